@@ -22,7 +22,7 @@ from benchmarks._table import Row, compare, installed, main
 from benchmarks.training import images, perceptron, step_with
 from dectool import optim, topology
 
-HOSTS, BATCH, LARGE, EVERY = 4, 64, 256, 20
+HOSTS, BATCH, LARGE, EVERY = 4, 64, 192, 20
 """LARGE: batch size for DiLoCo, whose rounds take seconds to send anyway."""
 
 RATES = {"1 Gbit/s": (125e6, 5, 1.2), "100 Mbit/s": (12.5e6, 3, 3.0)}
