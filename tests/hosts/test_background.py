@@ -75,3 +75,15 @@ def test_a_rank_that_returns_without_taking_part_is_named(cluster: dectool.Clust
     with pytest.raises(DeadlockError, match="3 returned"):
         cluster.run(program)
     assert cluster.run(lambda comm: comm.allreduce(1.0, "sum")).values == [4.0] * 4
+
+
+def test_large_averages_are_waited_for_in_any_order(cluster: dectool.Cluster) -> None:
+    def program(comm: Any) -> list[bytes]:
+        x, started = comm.rng("start").standard_normal(LARGE), []
+        for _ in range(3):
+            started.append(comm.ineighbor_allreduce(x))
+            x += 1.0
+        last = comm.neighbor_allreduce(x)
+        return [last.tobytes(), *(request.wait().tobytes() for request in reversed(started))]
+
+    assert cluster.run(program).values == dectool.run(program, n=4).values

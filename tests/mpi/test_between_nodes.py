@@ -119,13 +119,13 @@ def test_what_has_come_is_summed_before_the_rest_comes() -> None:
     for one, two, summed in ((STEP, 0, 0), (3 * STEP, STEP - 8, 0), (3 * STEP, 2 * STEP, 2 * STEP)):
         there.update({1: one, 2: two})
         average.result[:] = -1.0
-        assert not average.step()
+        assert not average.complete
         done = summed // 8
         np.testing.assert_allclose(average.result[:done], expected[:done], rtol=1e-14)
         assert (average.result[done:] == -1.0).all()
     for receipt, message in zip(receipts, others, strict=True):
         receipt.content = message
-    average.step()
+    assert average.complete
     done = 2 * STEP // 8
     np.testing.assert_allclose(average.result[done:], expected[done:], rtol=1e-14)
 

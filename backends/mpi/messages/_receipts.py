@@ -60,9 +60,9 @@ class Task:
 
     __slots__ = ("greenlet", "until", "waits")
 
-    def __init__(self) -> None:
+    def __init__(self, waits: Sequence[Receipt] = ()) -> None:
         self.greenlet: greenlet.greenlet
-        self.waits: Sequence[Receipt] = ()
+        self.waits = waits
         self.until: Callable[[], bool] | None = None
 
     @property

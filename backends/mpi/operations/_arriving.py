@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, final
 
 import numpy as np
 
 from dectool.backends.mpi.messages._engine import Engine
-from dectool.backends.mpi.messages._receipts import Receipt
+from dectool.backends.mpi.messages._receipts import Receipt, Task
 from dectool.communicator import Message, NeighborPlan
 from dectool.kernels import empty, weighted_sum
 
@@ -32,7 +32,8 @@ def so_far(engine: Engine, receipt: Receipt, itemsize: int) -> tuple[Message, in
     return None if incoming is None else (incoming.message, incoming.bytes // itemsize)
 
 
-class ArrivingAverage:
+@final
+class ArrivingAverage(Receipt):
     """The weighted average of one buffer with those of the in-neighbors.
 
     Args:
@@ -51,6 +52,7 @@ class ArrivingAverage:
         plan: NeighborPlan,
         dtype: str,
     ) -> None:
+        super().__init__(receipts[0].source, receipts[0].channel, Task(receipts), engine)
         self._engine = engine
         self._mine = mine
         self._own: Any = mine.buffers[0]
@@ -61,8 +63,11 @@ class ArrivingAverage:
         self.result: Any = empty(*_like(self._own))
         self._summed = 0
 
-    def step(self) -> bool:
-        """Sum the elements that all sources have sent; tell whether all data have arrived."""
+    @property
+    def complete(self) -> bool:
+        """Whether all data have arrived; to ask sums the elements that all sources have sent."""
+        if self._summed == self._own.size:
+            return all(receipt.complete for receipt in self._receipts)
         ready = self._own.size
         sources: list[Any] = []
         for receipt in self._receipts:
@@ -71,7 +76,7 @@ class ArrivingAverage:
                 return False
             message, there = begun
             self.agree = self.agree and self._agrees(message)
-            sources += message.buffers[:1]  # none if it stays on a device, which is an error
+            sources += message.buffers[:1]
             ready = ready if there is None else min(ready, there)
         complete = all(receipt.complete for receipt in self._receipts)
         enough = STEP // self._own.itemsize
@@ -89,17 +94,15 @@ class ArrivingAverage:
             and isinstance(message.buffers[0], np.ndarray)
         )
 
-    def _sum(self, sources: Sequence[Any], until: int) -> None:
-        part = slice(self._summed, until)
-        terms = [source[part] for source in sources]
+    def _sum(self, sources: list[Any], until: int) -> None:
         if self._plan.place is not None:
-            terms.insert(self._plan.place, self._own[part])
-        self.result[part] = weighted_sum(self._plan.weights, terms, self._dtype)
+            sources.insert(self._plan.place, self._own)
+        step = STEP // self._own.itemsize  # more at once would need new memory from the system
+        for start in range(self._summed, until, step):
+            part = slice(start, min(start + step, until))
+            terms = [source[part] for source in sources]
+            self.result[part] = weighted_sum(self._plan.weights, terms, self._dtype)
         self._summed = until
-
-    def missing(self) -> list[Receipt]:
-        """Return the receipts of missing messages."""
-        return [receipt for receipt in self._receipts if not receipt.complete]
 
 
 def _like(array: Any) -> tuple[tuple[int, ...], Any]:

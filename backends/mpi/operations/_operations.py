@@ -188,7 +188,7 @@ class MPIOperations(ByMessages):
                 if state == WAITING:
                     return self._await_exchange(exchange, buffers, layout, number, plan, out)
         if self._arrives_in_pieces(buffers, plan):
-            return self._average_arriving(buffers, layout, plan, channel, number)
+            return self.complete(self._start_arriving(buffers, layout, plan, channel, number))
         return self.average_by_message(buffers, layout, plan, channel, number)
 
     def start_average(
@@ -202,6 +202,10 @@ class MPIOperations(ByMessages):
                 if started is not None:
                     return started
             buffers = (kept.host(),)
+        if not (plan.factors or plan.pair) and self._arrives_in_pieces(buffers, plan):
+            if self.engine.beside is not None:
+                self.engine.beside.look()
+            return self._start_arriving(buffers, layout, plan, *self.numbered("neighbor_allreduce"))
         return super().start_average(buffers, layout, plan)
 
     def _arrives_in_pieces(self, buffers: Sequence[Buffer], plan: NeighborPlan) -> bool:
@@ -212,14 +216,15 @@ class MPIOperations(ByMessages):
             and any(self.world(source) not in near for source in plan.sources)
         )
 
-    def _average_arriving(
+    def _start_arriving(
         self,
         buffers: Sequence[Buffer],
         layout: Layout,
         plan: NeighborPlan,
         channel: Channel,
         number: int,
-    ) -> Sequence[Buffer]:
+    ) -> Started:
+        """Start an average whose packets leave as they are copied, and are summed on arrival."""
         engine = self.engine
         (own,) = buffers
         assert isinstance(own, np.ndarray)
@@ -227,10 +232,13 @@ class MPIOperations(ByMessages):
         Outgoing(engine, mine, own, [self.world(d) for d in plan.destinations], channel).send()
         receipts = [engine.expect(self.world(source), channel) for source in plan.sources]
         average = ArrivingAverage(engine, mine, receipts, plan, layout.dtypes[0])
-        engine.block(average.step, average.missing)
-        if average.agree:
-            return (average.result,)
-        return self.reduce(mine, [receipt.content for receipt in receipts], plan)
+
+        def finish(_: Sequence[Any]) -> Sequence[Buffer]:
+            if average.agree:
+                return (average.result,)
+            return self.reduce(mine, [receipt.content for receipt in receipts], plan)
+
+        return [average], finish
 
     def _exchange(
         self, plan: NeighborPlan, layout: Layout, buffers: Sequence[Buffer], channel: Channel
