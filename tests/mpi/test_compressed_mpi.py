@@ -20,7 +20,7 @@ def carried(comm: Any, name: str) -> tuple[int, int]:
 
     compressor = compression.get(name)
     counted: list[int] = []
-    original = comm._operations.engine._send
+    original = comm._operations.engine.send
 
     def send(data: Any, dest: int, tag: int) -> None:
         header = 8 + int.from_bytes(data[:8].tobytes(), "little")
@@ -29,9 +29,9 @@ def carried(comm: Any, name: str) -> tuple[int, int]:
         original(data, dest, tag)
 
     x = np.random.default_rng(comm.rank).normal(size=333).astype(np.float32)
-    comm._operations.engine._send = send
+    comm._operations.engine.send = send
     comm.neighbor_allreduce(x, topology.ring(4), compressor=compressor)
-    comm._operations.engine._send = original
+    comm._operations.engine.send = original
     return sum(counted), 2 * compressor.wire_bytes(333)
 
 

@@ -18,7 +18,7 @@ def counted(comm: Any, operation: Any) -> tuple[int, int]:
     from dectool.backends.mpi.messages import _wire
 
     sent: list[int] = []
-    original = comm._operations.engine._send
+    original = comm._operations.engine.send
 
     def send(data: Any, dest: int, tag: int) -> None:
         header = 8 + int.from_bytes(data[:8].tobytes(), "little")
@@ -27,9 +27,9 @@ def counted(comm: Any, operation: Any) -> tuple[int, int]:
         original(data, dest, tag)
 
     before = comm.bytes_sent
-    comm._operations.engine._send = send
+    comm._operations.engine.send = send
     operation(comm)
-    comm._operations.engine._send = original
+    comm._operations.engine.send = original
     return sum(sent), comm.bytes_sent - before
 
 
