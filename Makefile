@@ -80,7 +80,6 @@ bench: $(VENV)/.dev  ## speed, against rivals on the same machine
 	$(BIN)/python -m benchmarks.stragglers
 	$(BIN)/python -m benchmarks.hosts
 	$(BIN)/python -m benchmarks.training
-	$(BIN)/python -m benchmarks.training_hosts
 	$(BIN)/python -m benchmarks.rehearsal
 	$(BIN)/python -m benchmarks.bandwidths
 	$(BIN)/python -m benchmarks.accuracies

@@ -6,6 +6,8 @@ alike. A step is forward, backward and optimizer, and lasts until the slower pro
 
 decent-dp averages models as :class:`dectool.optim.AWC` does, in hooks of the backward pass. It is
 measured if it is installed: ``pip install decent-dp``.
+
+The lines of ``benchmarks.training_hosts`` follow in the same table.
 """
 
 from __future__ import annotations
@@ -186,5 +188,13 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
     ]
 
 
+def measure_with_hosts(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
+    """Measure on one node, then between hosts."""
+    from benchmarks import training_hosts  # which takes its model from here
+
+    (rows, notes), (more_rows, more_notes) = measure(tell), training_hosts.measure(tell)
+    return rows + more_rows, notes + more_notes
+
+
 if __name__ == "__main__":
-    main("A training step of two processes", measure, unit="ms")
+    main("A training step of two processes, and of four hosts", measure_with_hosts, unit="ms")
