@@ -123,6 +123,7 @@ def main(
     measure: Callable[[Callable[[str], None]], tuple[list[Row], list[str]]],
     *,
     unit: str,
+    with_notes: bool = False,
 ) -> None:
     """Run a benchmark from the command line: print a table, and with ``--json FILE`` save its rows.
 
@@ -130,6 +131,7 @@ def main(
         title: Title of the table.
         measure: Returns rows and notes; takes a function that reports the current case.
         unit: Unit of ``ours`` and ``rival``.
+        with_notes: Whether the file has "notes" and "rows", in place of the rows alone.
     """
     parser = argparse.ArgumentParser(description=title)
     parser.add_argument("--json", metavar="FILE", type=Path, help="write the rows to FILE")
@@ -140,7 +142,9 @@ def main(
     show(f"{title}, in {unit}", rows, notes=notes)
     if file is not None:
         temporary = file.with_name(f".{file.name}.part")
-        temporary.write_text(json.dumps([asdict(row) for row in rows], indent=1) + "\n")
+        listed = [asdict(row) for row in rows]
+        content = {"notes": notes, "rows": listed} if with_notes else listed
+        temporary.write_text(json.dumps(content, indent=1) + "\n")
         temporary.replace(file)
 
 

@@ -1,125 +1,126 @@
 """Kernels, averages and a training step on a GPU, against copies on the same device.
 
-python -m benchmarks.gpu --json benchmarks/results/gpu.json
+A rate counts the bytes that have to be read and written, each once, however many passes a kernel
+takes. The file that is written has the GPU's model and all versions, and the manual shows it.
+
+    python -m benchmarks.gpu --json benchmarks/results/gpu.json
 """
 
 from __future__ import annotations
 
-import sys
+import os
+import platform
 import time
 from collections.abc import Callable
-from importlib.metadata import version
+from functools import partial
 from statistics import median
 from typing import Any
 
-import numpy as np
+import torch
 
 import dectool
-from benchmarks._table import Row, compare, main
+from benchmarks._table import Row, compare, installed, main
 from benchmarks.training import images, perceptron, step_with
-from dectool import optim, topology
+from dectool import compression, optim, topology
+from dectool.backends import devices
 
-NUMBERS, REPETITIONS = 1 << 26, 20
+NUMBERS, AVERAGED, BATCH = 1 << 27, 1 << 24, 8192
 KERNELS, AVERAGE, STEP = 0.7, 0.6, 1.05
 """Least share of the rate of a copy, for kernels and for an average; longest training step."""
 
-
-def seconds(work: Callable[[], object], stream: Any) -> float:
-    """Return the median time of work on a stream [s]."""
-    import cupy
-
-    found = []
-    for _ in range(REPETITIONS + 2):
-        start, end = cupy.cuda.Event(), cupy.cuda.Event()
-        start.record(stream)
-        work()
-        end.record(stream)
-        end.synchronize()
-        found.append(cupy.cuda.get_elapsed_time(start, end) / 1e3)
-    return median(found[2:])
+COMPRESSORS = ("minmax8:2048", "minmax8", "sign", "topk:0.01", "cast:bfloat16", "cast:float16")
 
 
-def rates() -> dict[str, float]:
-    """Return the bytes that a copy and each kernel move in a second."""
-    import cupy
-
-    from dectool.backends.devices import own_device
-
-    device = own_device()
-    stream = device.stream()
-    x = [cupy.random.rand(NUMBERS, dtype=np.float32) for _ in range(3)]
-    out = cupy.empty_like(x[0])
-    places = [device.memory(one) for one in x]
-    to = device.memory(out)
-    moved = {
-        "copy": (2 * to.nbytes, lambda: device.copy(to, places[0], stream)),
-        "weighted sum of 3": (
-            4 * to.nbytes,
-            lambda: device.weighted_sum(to, places, [0.2, 0.3, 0.5], "float32", stream),
-        ),
-    }
-    return {name: nbytes / seconds(work, stream) for name, (nbytes, work) in moved.items()}
-
-
-def averages(comm: Any) -> float:
-    """Return the median time of an average of 64 MiB [s]."""
-    import torch
-
-    x = torch.ones(1 << 24, device="cuda")
-    found = []
-    for _ in range(REPETITIONS):
-        comm.barrier()
-        start = time.perf_counter()
-        comm.neighbor_allreduce(x)
-        torch.cuda.synchronize()
-        found.append(time.perf_counter() - start)
-    return median(found)
-
-
-def steps(comm: Any) -> tuple[float, float]:
-    """Return the median time of a training step with and without dectool [s]."""
-    import torch
-
-    found: dict[str, list[float]] = {"alone": [], "ours": []}
-    ways: dict[str, Any] = {"alone": None, "ours": optim.AWC()}
-    taken = {name: step_with(way, comm, lambda: perceptron().cuda()) for name, way in ways.items()}
-    x, y = (one.cuda() for one in images(8192))
-    for _ in range(REPETITIONS + 5):
-        for name, step in taken.items():
-            torch.cuda.synchronize()
+def seconds(comm: Any, works: dict[str, Callable[[], Any]], times: int) -> dict[str, float]:
+    """Return the median time of each work [s]: in turn, ``times`` calls each, ``times`` over."""
+    streams = comm._operations.engine.devices.arrays.streams
+    found: dict[str, list[float]] = {name: [] for name in works}
+    for _ in range(1 + times):
+        for name, work in works.items():
+            comm.barrier()
             start = time.perf_counter()
-            step(x, y)
-            torch.cuda.synchronize()
-            found[name].append(time.perf_counter() - start)
-    return median(found["ours"][5:]), median(found["alone"][5:])
+            for _ in range(times):
+                work()
+            streams.synchronize("torch")
+            found[name].append(comm.allreduce(time.perf_counter() - start, "max") / times)
+    return {name: median(spent[1:]) for name, spent in found.items()}
+
+
+def kernels(comm: Any, device: str, size: int, times: int) -> list[Row]:
+    """Return the rate of each kernel."""
+    arrays = comm._operations.engine.devices.arrays
+    x, y, z, out = (arrays.opened(torch.randn(size, device=device), 0) for _ in range(4))
+    works = {
+        "copy": (2 * x.nbytes, partial(arrays.copy, out, x)),
+        "weighted sum of 3": (4 * x.nbytes, partial(arrays.sum, out, [0.2, 0.3, 0.5], [x, y, z])),
+    }
+    for name in COMPRESSORS:
+        C = compression.get(name)
+        codes = arrays.encode(C, x)
+        moved, decode = x.nbytes + codes.nbytes, partial(arrays.decode, C, codes, out)
+        works[f"{name}, compress"] = moved, partial(arrays.encode, C, x)
+        works[f"{name}, decompress"] = moved, decode
+        if isinstance(C, compression.MinMax8):
+            works[f"{name}, decompress and add"] = moved + x.nbytes, partial(decode, 0.5)
+    spent = seconds(comm, {name: work for name, (_, work) in works.items()}, times)
+    rates = {name: moved / spent[name] / 1e9 for name, (moved, _) in works.items()}
+    copy = rates.pop("copy")
+    return [
+        compare(f"{name}; a copy, GB/s", rate, copy, ratio_at_least=KERNELS)
+        for name, rate in rates.items()
+    ]
+
+
+def average(comm: Any, device: str, size: int, times: int) -> list[Row]:
+    """Return the rate of an average of two ranks, each of which reads two arrays and writes one."""
+    x, out = torch.ones(size, device=device), torch.empty(size, device=device)
+    works = {
+        "average": lambda: comm.neighbor_allreduce(x),
+        "copy": lambda: None if comm.rank else out.copy_(x),
+    }
+    spent = seconds(comm, works, times)
+    ours, copy = 6e-9 * x.nbytes / spent["average"], 2e-9 * x.nbytes / spent["copy"]
+    case = f"average of {x.nbytes >> 20} MiB on one device; a copy, GB/s"
+    return [compare(case, ours, copy, ratio_at_least=AVERAGE)]
+
+
+def steps(comm: Any, device: str, batch: int, times: int) -> list[Row]:
+    """Return the time of a training step of one rank with each strategy."""
+    x, y = (one.to(device) for one in images(batch))
+    ways = {"alone": None, "AWC": optim.AWC(), "AllReduce": optim.AllReduce()}
+    works = {
+        name: partial(step_with(way, comm, lambda: perceptron().to(device)), x, y)
+        for name, way in ways.items()
+    }
+    spent = seconds(comm, works, times)
+    alone = spent.pop("alone")
+    return [
+        compare(f"training step, {name}; alone, ms", 1e3 * ours, 1e3 * alone, ratio_at_most=STEP)
+        for name, ours in spent.items()
+    ]
 
 
 def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
-    """Measure all."""
-    try:
-        import cupy
+    """Measure all, on the first GPU."""
+    if not (torch.cuda.is_available() and installed("cupy")):
+        raise SystemExit("not measured: this needs a GPU, PyTorch with CUDA, and CuPy")
+    import cupy
+    import mpi4py
 
-        name = cupy.cuda.runtime.getDeviceProperties(0)["name"].decode()
-    except Exception as error:  # of an import, or of a missing driver
-        return [], [f"not measured: {type(error).__name__}: {error}"]
-    tell("kernels")
-    found = rates()
-    copy = found.pop("copy")
-    rows = [
-        compare(f"{what}; a copy, GB/s", rate / 1e9, copy / 1e9, ratio_at_least=KERNELS)
-        for what, rate in found.items()
-    ]
-    tell("averages")
-    spent = max(dectool.run(averages, n=2, backend="mpi", topology=topology.complete(2)).values)
-    rate = 2 * (1 << 26) / spent
-    case = "average of 64 MiB on one device; a copy, GB/s"
-    rows.append(compare(case, rate / 1e9, copy / 1e9, ratio_at_least=AVERAGE))
-    tell("training")
-    ours, alone = dectool.run(steps, n=1, backend="mpi").values[0]
-    rows.append(compare("training step; alone, ms", 1e3 * ours, 1e3 * alone, ratio_at_most=STEP))
-    versions = ", ".join(f"{package} {version(package)}" for package in ("torch", "numpy"))
-    return rows, [f"{name}; CuPy {cupy.__version__}, {versions}, Python {sys.version.split()[0]}"]
+    rows = []
+    for program, n, size in ((kernels, 1, NUMBERS), (average, 2, AVERAGED), (steps, 1, BATCH)):
+        tell(program.__name__)
+        rows += dectool.run(
+            program,
+            backend="mpi",
+            topology=topology.complete(n),
+            args=("cuda", size, 10),
+            env={"CUDA_VISIBLE_DEVICES": (devices.visible(os.environ) or ["0"])[0]},
+        ).values[0]
+    versions = ", ".join(f"{m.__name__} {m.__version__}" for m in (dectool, torch, cupy, mpi4py))
+    machine = f"{devices.own_device().identity()}; {versions}, Python {platform.python_version()}"
+    return rows, [machine]
 
 
 if __name__ == "__main__":
-    main("On a GPU", measure, unit="the units of each line")
+    main("On a GPU", measure, unit="the units of each line", with_notes=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from dectool._hosts import Host, check_slots, checked_hosts, checked_launcher, slots_of
@@ -50,6 +50,8 @@ class Result:
         trace: The record of the run, if ``trace=True``.
         faults: The report of faults, if any were given. A rank that crashed and did not return has
             the value ``None`` and the time of its crash.
+        transports: How the GPUs of each (source, destination) were connected: "nccl", "ipc" or
+            "staged". Empty if no operation needed that.
     """
 
     values: Sequence[Any]
@@ -59,6 +61,7 @@ class Result:
     bytes: int
     trace: Trace | None = None
     faults: FaultReport | None = None
+    transports: Mapping[tuple[int, int], str] = field(default_factory=dict)
 
     def __repr__(self) -> str:
         return (
@@ -193,6 +196,7 @@ def run(
         bytes=outcome.bytes,
         trace=outcome.trace,
         faults=outcome.faults,
+        transports=dict(outcome.transports),
     )
 
 

@@ -11,6 +11,7 @@ copyright = author
 version = release = dectool.__version__
 
 extensions = [
+    "gpu_results",
     "menu",
     "myst_nb",
     "pictures",

@@ -34,6 +34,25 @@ def small_suite(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="session")
+def cuda_bodies(tmp_path_factory: pytest.TempPathFactory):
+    """A function that runs a kernel of CUDA on the processor."""
+    from tests.kernels.cuda_on_cpu import compiled
+
+    return compiled(tmp_path_factory.mktemp("cuda"))
+
+
+@pytest.fixture
+def cuda(cuda_bodies, monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
+    """The device for CUDA, on a stand-in for CuPy that has a mebibyte for an array."""
+    from dectool.backends.devices._cuda import CudaDevice
+    from tests.devices import fake_cupy
+
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setitem(sys.modules, "cupy", fake_cupy.module(cuda_bodies, room=1 << 20))
+    return CudaDevice()
+
+
+@pytest.fixture(scope="session")
 def cluster() -> Iterator[dectool.Cluster]:
     """Eight processes for all tests, which pay once for their start and for what they import."""
     pytest.importorskip("mpi4py", reason="needs the extra mpi: pip install 'dectool[mpi]'")

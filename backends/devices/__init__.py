@@ -1,25 +1,16 @@
-"""Memory of GPUs: one thin device layer, and what moves the arrays of programs over it."""
+"""Memory of GPUs: one thin device layer, and what moves the arrays of programs over it.
+
+Read `_device.py`, the layer; `_streams.py`, the order of work; `_links.py`, the transports.
+"""
 
 from dectool.backends.devices._choice import (
-    about as about,
     claim_gpu as claim_gpu,
     has_device as has_device,
     own_device as own_device,
+    visible as visible,
 )
 from dectool.backends.devices._device import Device as Device
-from dectool.backends.devices._direct import (
-    DirectAverages as DirectAverages,
-    announcement as announcement,
-)
-from dectool.backends.devices._staging import Staging as Staging
+from dectool.backends.devices._links import Links as Links
+from dectool.backends.devices._session import Session as Session
 
-__all__ = [
-    "Device",
-    "DirectAverages",
-    "Staging",
-    "about",
-    "announcement",
-    "claim_gpu",
-    "has_device",
-    "own_device",
-]
+__all__ = ["Device", "Links", "Session", "claim_gpu", "has_device", "own_device", "visible"]

@@ -1,170 +1,162 @@
-"""A device in the memory of the host, which enforces the rules of CUDA and NCCL.
+"""A device in the memory of the host, which enforces the rules of CUDA.
 
-With ``DECTOOL_DEVICE=checking`` (or ``shared``, for one device that all ranks use) all NumPy arrays
-and CPU tensors of a run on processes count as arrays of this device, so that programs and tests run
-the code that moves arrays of GPUs:
+With ``DECTOOL_DEVICE=checking`` all NumPy arrays and tensors of a run on processes count as arrays
+of this device, so that programs and tests run the code that moves arrays of GPUs:
 
-- Work on a stream happens in order, now as late as possible, now at once. Where an event is
-  missing, the values are those of other memory (:data:`STALE`).
-- The program has just given each array its values, by work on its stream.
-- Memory that is used after it was freed is an error, and so are a send without a group, and sends
-  and receives that do not match.
+- Work on the program's stream happens at once, as that of NumPy does. Work on another stream
+  happens in order, and as late as possible.
+- A stream that has not waited for the program's finds :data:`STALE` bytes in all that the program
+  has used since, and what it writes there is lost.
+- Memory that is used after it was freed is an error.
 """
 
 from __future__ import annotations
 
 import ctypes
-import itertools
-import os
-import pickle
+import struct
 import sys
+import threading
 import weakref
-from bisect import bisect_right
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from functools import partial
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from dectool import kernels
-from dectool.backends.devices._device import Bytes, Connection, Device, Memory, Ranks
-from dectool.errors import BackendError
+from dectool.backends.devices import _twins
+from dectool.backends.devices._checked_connection import CheckedConnection, RuleError, Stream
+from dectool.backends.devices._device import (
+    HANDLE,
+    Bytes,
+    Connection,
+    Device,
+    Identity,
+    Kernel,
+    Memory,
+    Ranks,
+)
+from dectool.backends.mpi.memory._shared_memory import Place, SharedMemory, attach
 
 STALE = 0xAB
 """Byte of which memory consists before it has been written to."""
 
-
-class RuleError(BackendError):
-    """A rule of the device was broken, which on a GPU gives wrong values or hangs."""
-
-
-class _Stream:
-    """Work that is still to be done, and how much has been given and done."""
-
-    def __init__(self) -> None:
-        self.work: list[Callable[[], None]] = []
-        self.done = 0
-
-    def run(self, until: int) -> None:
-        """Do the first ``until`` pieces of work, as far as they are not done."""
-        while self.done < until:
-            self.done += 1
-            work, self.work[self.done - 1] = self.work[self.done - 1], _nothing
-            work()
+_PLACE = struct.Struct("<3q16s")
 
 
 class _Event(NamedTuple):
-    stream: _Stream
-    place: int
+    """How much work a stream had been given, and how much of the program's it had waited for."""
+
+    stream: Stream
+    given: int
+    seen: int
 
 
-def _nothing() -> None:
-    pass
+class _Allocation:
+    """Memory that lives as long as an object; ``used`` is when the program's stream last did."""
+
+    def __init__(self, owner: Any, freed: Callable[[Any], Any]) -> None:
+        self.owner = weakref.ref(owner, freed)
+        self.used = 0
 
 
 class CheckingDevice(Device):
     """The checking device of this rank.
 
     Args:
-        alone: Whether each rank has a device of its own, or all of a host share one.
-        at_once: Whether work on streams other than the program's happens at once; default: every
-            second time.
+        number: Number of the device on its node; ranks with the same one share it.
+
+    Attributes:
+        tensors: PyTorch's type of device whose tensors live on this one. With another than "cpu",
+            which must be in the memory of the host too, NumPy's arrays are those of the host.
+        waits: How often the host has waited for the device.
+        graph: While it is a list, the work that is given is appended, to be done again.
     """
 
-    def __init__(self, at_once: bool | None = None, *, alone: bool = True) -> None:
-        super().__init__()
-        self._alone = alone
-        self._turns = itertools.cycle((True, False) if at_once is None else (at_once,))
-        self._program = _Stream()
-        self._numbers = itertools.count(1)
-        self._alive: dict[int, tuple[int, int]] = {}
-        self._maps: list[Any] = []
+    tensors = "cpu"
+
+    def __init__(self, number: int = 0) -> None:
+        self._number = number
+        self._program = Stream()
+        self._lock = threading.Lock()
+        self._allocations: dict[int, _Allocation] = {}
+        self._shared: dict[int, tuple[Any, SharedMemory | None]] = {}
+        self.waits = 0
+        self.graph: list[Callable[[], Any]] | None = None
 
     # -- memory ------------------------------------------------------------------------------------
 
     def owns(self, x: Any) -> bool:
-        """Tell whether ``x`` is an array of the host with data."""
+        """Tell whether ``x`` is an array with data."""
         if isinstance(x, np.ndarray):
-            return True
+            return self.tensors == "cpu"
         torch = sys.modules.get("torch")
-        return torch is not None and isinstance(x, torch.Tensor) and x.device.type == "cpu"
+        return torch is not None and isinstance(x, torch.Tensor) and x.device.type == self.tensors
 
-    def flat(self, x: Any, lead: int) -> Any:
-        """Return memory to which the program's stream has still to write the values of ``x``."""
-        if not isinstance(x, np.ndarray):
-            torch = sys.modules["torch"]
+    def contiguous(self, x: Any) -> Any:
+        """Return an array to which the program's stream has just written."""
+        if isinstance(x, np.ndarray):
+            x = np.ascontiguousarray(x)
+        else:
             x = x.detach().resolve_conj().resolve_neg().contiguous()
-            x = (x.view(torch.uint16) if x.dtype == torch.bfloat16 else x).numpy()
-        values = np.array(x, order="C").reshape((*x.shape[:lead], -1) if x.size else x.shape)
-        late = self._allocated(values.nbytes).view(values.dtype).reshape(values.shape)
-        self._program.work.append(lambda: np.copyto(late, values))
-        return late
+        self.access(self.memory(x), self._program)
+        return x
 
     def empty(self, shape: tuple[int, ...], dtype: str, library: str) -> Any:
-        """Return memory that earlier work of the program still writes to."""
-        kind = np.dtype(np.uint16 if dtype == "bfloat16" else dtype)
-        values = self._allocated(int(np.prod(shape, dtype=np.int64)) * kind.itemsize)
-        address = self.memory(values)
-        self._program.work.append(lambda: self._wear(address))
-        flat = values.view(kind).reshape(shape)
+        """Return memory that the program's stream has just used."""
         if library == "torch":
             torch = sys.modules["torch"]
-            tensor = torch.from_numpy(flat)
-            return tensor.view(torch.bfloat16) if dtype == "bfloat16" else tensor
-        if dtype == "bfloat16":
-            import ml_dtypes
-
-            return flat.view(ml_dtypes.bfloat16)
-        return flat
-
-    def _wear(self, memory: Memory) -> None:
-        """Do the earlier work of the program, unless the memory has been freed since."""
-        if memory.allocation in self._alive:
-            self.bytes_of(memory).fill(STALE)
+            x = torch.empty(shape, dtype=getattr(torch, dtype), device=self.tensors)
+        else:
+            x = np.empty(shape, dtype)
+        self.access(self.memory(x), self._program)().fill(STALE)
+        return x
 
     def pinned(self, nbytes: int) -> Bytes:
         """Return memory of the host."""
-        return self._allocated(nbytes)
-
-    def _allocated(self, nbytes: int) -> Bytes:
-        memory = np.full(nbytes, STALE, np.uint8)
-        number = next(self._numbers)
-        self._alive[number] = (memory.ctypes.data, nbytes)
-        weakref.finalize(memory, self._alive.pop, number, None)
-        return memory
+        return np.full(nbytes, STALE, np.uint8)
 
     def memory(self, flat: Any) -> Memory:
-        """Return where an array lies, and to which allocation that belongs."""
-        if isinstance(flat, np.ndarray):
-            address, nbytes = flat.ctypes.data, flat.nbytes
-        else:
-            address, nbytes = flat.data_ptr(), flat.numel() * flat.element_size()
-        places = sorted((start, number) for number, (start, _) in self._alive.items())
-        place = bisect_right(places, (address, sys.maxsize)) - 1
-        number = places[place][1] if place >= 0 else 0
-        return Memory(address, nbytes, number)
-
-    def bytes_of(self, memory: Memory) -> Bytes:
-        """Return the bytes of memory that work on a stream uses now.
+        """Return where an array lies, and to which allocation that belongs.
 
         Raises:
-            RuleError: It was freed.
+            RuleError: The array has gaps.
         """
-        start, size = self._alive.get(memory.allocation, (0, -1))
-        if memory.nbytes and not start <= memory.address <= start + size - memory.nbytes:
+        is_tensor = hasattr(flat, "data_ptr")
+        if not (flat.is_contiguous() if is_tensor else flat.flags.c_contiguous):
+            raise RuleError(f"an array of shape {flat.shape} has gaps, and kernels know of none")
+        if is_tensor:
+            return Memory(flat.data_ptr(), flat.nbytes, self._allocation(flat.untyped_storage()))
+        root = flat
+        while isinstance(root.base, np.ndarray):
+            root = root.base
+        allocation = getattr(root.base, "allocation", None) or self._allocation(root)
+        return Memory(flat.ctypes.data, flat.nbytes, allocation)
+
+    def _allocation(self, owner: Any) -> _Allocation:
+        known, key = self._allocations, id(owner)
+        if key not in known:
+            known[key] = _Allocation(owner, partial(known.pop, key))
+        return known[key]
+
+    def access(self, memory: Memory, stream: Stream) -> Callable[[], Bytes]:
+        """Return the function by which work that is given to a stream now gets bytes later."""
+        allocation = memory.allocation
+        if stream is self._program:
+            with self._lock:
+                allocation.used = stream.seen = stream.seen + 1
+        if allocation.used > stream.seen:
+            return partial(self.pinned, memory.nbytes)
+        # The memory of a graph stays with it.
+        return partial(self._bytes, memory, None if self.graph is None else allocation.owner())
+
+    def _bytes(self, memory: Memory, kept: Any) -> Bytes:
+        if memory.allocation.owner() is None:
             raise RuleError(
                 f"{memory.nbytes} bytes of memory were freed before the work that uses them was "
                 "done; keep the array until an event has passed"
             )
-        if not memory.nbytes:
-            return np.empty(0, np.uint8)
-        buffer: Any = (ctypes.c_uint8 * memory.nbytes).from_address(memory.address)
-        return np.frombuffer(buffer, np.uint8)
-
-    def give(self, library: str) -> None:
-        """Do the program's work, and what it waits for."""
-        self._program.run(len(self._program.work))
+        return self.view(memory, np.dtype(np.uint8), kept)
 
     # -- order -------------------------------------------------------------------------------------
 
@@ -174,174 +166,104 @@ class CheckingDevice(Device):
 
     def stream(self) -> Any:
         """Return a new stream."""
-        return _Stream()
+        return Stream()
 
     def record(self, stream: Any) -> Any:
         """Return an event."""
-        return _Event(stream, len(stream.work))
+        return _Event(stream, stream.given, stream.seen)
 
     def wait(self, stream: Any, event: Any) -> None:
         """Let later work on a stream begin after an event."""
-        self.do(stream, lambda: event.stream.run(event.place))
+        if stream is self._program:
+            event.stream.run(event.given)
+        else:
+            stream.seen = max(stream.seen, event.seen)
+            stream.add(partial(event.stream.run, event.given))
 
     def synchronize(self, event: Any) -> None:
         """Do the work before an event."""
-        event.stream.run(event.place)
+        self.waits += 1
+        if not self.is_done(event):
+            event.stream.run(event.given)
 
     def is_done(self, event: Any) -> bool:
-        """Tell whether the work before an event is done."""
-        return bool(event.stream.done >= event.place)
+        """Tell whether the work before an event is done.
 
-    def do(self, stream: _Stream, work: Callable[[], None]) -> None:
-        """Give work to a stream."""
-        stream.work.append(work)
-        if stream is not self._program and next(self._turns):
-            stream.run(len(stream.work))
+        Raises:
+            RuleError: A graph is being captured.
+        """
+        if self.graph is not None:
+            raise RuleError("the host asks for an event while a graph is captured")
+        return bool(event.stream.done >= event.given)
+
+    def is_capturing(self, stream: Any) -> bool:
+        """Tell whether there is a :attr:`graph`."""
+        return self.graph is not None
 
     # -- work --------------------------------------------------------------------------------------
 
     def copy(self, to: Memory, source: Memory, stream: Any) -> None:
         """Copy bytes."""
-        self.do(stream, lambda: np.copyto(self.bytes_of(to), self.bytes_of(source)))
+        self._do(stream, np.copyto, to, source)
 
-    def weighted_sum(
-        self,
-        out: Memory,
-        terms: Sequence[Memory],
-        weights: Sequence[float],
-        dtype: str,
-        stream: Any,
-    ) -> None:
-        """Sum arrays by the kernel of the host."""
-        kind = np.dtype(np.uint16 if dtype == "bfloat16" else dtype)
+    def clear(self, memory: Memory, stream: Any) -> None:
+        """Set bytes to zero."""
+        self._do(stream, lambda data: data.fill(0), memory)
 
-        def work() -> None:
-            values = [self.bytes_of(term).view(kind) for term in terms]
-            self.bytes_of(out).view(kind)[:] = kernels.weighted_sum(weights, values, dtype)
+    def launch(self, kernel: Kernel, out: Memory, inputs: Sequence[Memory], stream: Any) -> None:
+        """Run the twin of a kernel."""
+        self._do(stream, partial(_twins.run, kernel), out, *inputs)
 
-        self.do(stream, work)
-
-    def encode_minmax(
-        self, codes: Memory, x: Memory, count: int, block: int, dtype: str, stream: Any
-    ) -> None:
-        """Compress by the kernel of the host."""
+    def _do(self, stream: Stream, function: Callable[..., None], *used: Memory) -> None:
+        accesses = [self.access(memory, stream) for memory in used]
 
         def work() -> None:
-            row = self.bytes_of(x).view(dtype)[None]
-            self.bytes_of(codes)[:] = kernels.minmax8_encode(row, block, dtype)[0]
+            function(*(access() for access in accesses))
 
-        self.do(stream, work)
-
-    def decode_minmax(
-        self, x: Memory, codes: Memory, count: int, block: int, dtype: str, stream: Any
-    ) -> None:
-        """Decompress by the kernel of the host."""
-
-        def work() -> None:
-            row = self.bytes_of(codes)[None]
-            self.bytes_of(x).view(dtype)[:] = kernels.minmax8_decode(row, count, block, dtype)[0]
-
-        self.do(stream, work)
+        if self.graph is not None:
+            self.graph.append(work)
+        if stream is self._program:
+            work()
+        else:
+            stream.add(work)
 
     # -- other ranks -------------------------------------------------------------------------------
 
-    def identity(self) -> str:
-        """Return a name, which processes with devices of their own do not share."""
-        return str(os.getpid()) if self._alone else "shared"
+    def identity(self) -> Identity:
+        """Return the number of the device; it has no versions."""
+        return Identity(str(self._number), "checking device", 0, 0)
 
-    def connect(self, ranks: Ranks) -> Connection | None:
-        """Send by the processes, if each has a device of its own."""
-        return CheckedConnection(self, ranks) if self._alone else None
+    def connect(self, ranks: Ranks, members: Sequence[int]) -> Connection:
+        """Send by the processes."""
+        return CheckedConnection(self, ranks)
 
     def share(self, nbytes: int) -> tuple[Memory, bytes]:
         """Return memory that other processes can map."""
-        from dectool.backends.mpi.memory._shared_memory import SharedMemory
-
         shared = SharedMemory(nbytes)
-        return self._mapped(shared.map, shared), pickle.dumps(shared.place)
+        ctypes.memset(shared.map, STALE, nbytes)
+        return self._mapped(shared.map, shared), _PLACE.pack(*shared.place).ljust(HANDLE)
 
-    def reach(self, handle: bytes) -> Memory:
+    def reach(self, handle: bytes) -> Memory | None:
         """Map the memory of another process."""
-        from dectool.backends.mpi.memory._shared_memory import attach
+        return self._mapped(attach(Place(*_PLACE.unpack_from(handle))), None)
 
-        return self._mapped(attach(pickle.loads(handle)), None)
+    def _mapped(self, buffer: Any, shared: SharedMemory | None) -> Memory:
+        self._shared[ctypes.addressof(buffer)] = buffer, shared
+        return Memory(ctypes.addressof(buffer), len(buffer), self._allocation(buffer))
 
-    def _mapped(self, buffer: Any, shared: Any) -> Memory:
-        address, nbytes, number = ctypes.addressof(buffer), len(buffer), next(self._numbers)
-        self._alive[number] = address, nbytes
-        self._maps.append((buffer, shared))
-        return Memory(address, nbytes, number)
+    def view(self, memory: Memory, dtype: np.dtype[Any], owner: object) -> np.ndarray[Any, Any]:
+        """Return memory as an array of NumPy."""
+        if not memory.nbytes:
+            return np.empty(0, dtype)
+        shape, data = (memory.nbytes // dtype.itemsize,), (memory.address, False)
+        interface = {"shape": shape, "typestr": dtype.str, "data": data, "version": 3}
+        base = SimpleNamespace(
+            __array_interface__=interface, allocation=memory.allocation, owner=owner
+        )
+        return np.asarray(base)
 
-
-class CheckedConnection(Connection):
-    """Sends between checking devices, by the processes.
-
-    Args:
-        device: The device of this rank.
-        ranks: The ranks.
-    """
-
-    def __init__(self, device: CheckingDevice, ranks: Ranks) -> None:
-        self._device = device
-        self._ranks = ranks
-        self._group: list[tuple[str, Memory, int, _Stream]] | None = None
-        self.sent: dict[tuple[str, int], int] = defaultdict(int)
-
-    @contextmanager
-    def group(self) -> Iterator[None]:
-        """Collect sends and receives: what is sent leaves at once, as soon as it is there."""
-        group: list[tuple[str, Memory, int, _Stream]] = []
-        self._group = group
-        try:
-            yield
-        finally:
-            self._group = None
-        if not group:
-            return
-        stream = group[0][3]
-        if any(other is not stream for *_, other in group):
-            raise RuleError("a group of sends and receives must be on one stream")
-        stream.run(len(stream.work))
-        for kind, memory, rank, _ in group:
-            if kind == "send":
-                self._ranks.exchange(self._packed(memory, rank), ())
-        stream.work.append(lambda: self._receive(group))
-
-    def send(self, memory: Memory, rank: int, stream: Any) -> None:
-        """Send as part of a group."""
-        self._join("send", memory, rank, stream)
-
-    def receive(self, memory: Memory, rank: int, stream: Any) -> None:
-        """Receive as part of a group."""
-        self._join("receive", memory, rank, stream)
-
-    def _join(self, kind: str, memory: Memory, rank: int, stream: Any) -> None:
-        if self._group is None:
-            raise RuleError(
-                f"{kind} without a group: it blocks until the other rank has called its own, which "
-                "may wait for this one; use `with connection.group():`"
-            )
-        self._group.append((kind, memory, rank, stream))
-
-    def _packed(self, memory: Memory, rank: int) -> list[tuple[Any, int]]:
-        """Return what is sent to a rank: number and size, then the bytes."""
-        head = np.array([self._next("send", rank), memory.nbytes], np.int64)
-        return [(head, rank), (self._device.bytes_of(memory), rank)]
-
-    def _next(self, kind: str, rank: int) -> int:
-        self.sent[kind, rank] += 1
-        return self.sent[kind, rank]
-
-    def _receive(self, group: Sequence[tuple[str, Memory, int, Any]]) -> None:
-        for kind, memory, rank, _ in group:
-            if kind == "send":
-                continue
-            head, told = np.array([self._next(kind, rank), memory.nbytes]), np.zeros(2, np.int64)
-            self._ranks.exchange((), [(told, rank)])
-            if not np.array_equal(head, told):
-                raise RuleError(
-                    f"rank {self._ranks.rank} receives {head[1]} bytes as number {head[0]} from "
-                    f"rank {rank}, which sends {told[1]} bytes as number {told[0]}; both must give "
-                    "the same sizes in the same order"
-                )
-            self._ranks.exchange((), [(self._device.bytes_of(memory), rank)])
+    def release(self, memory: Memory, *, own: bool) -> None:
+        """Unmap memory; others that still read this rank's own find stale bytes."""
+        buffer, _ = self._shared.pop(memory.address)
+        if own:
+            ctypes.memset(buffer, STALE, len(buffer))

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import math
 import sys
-from collections import deque
-from collections.abc import Iterable, Sequence
-from pathlib import Path
+from collections.abc import Sequence
+from functools import cache, cached_property
 from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool import kernels
 from dectool._optional import require
-from dectool.backends.devices._device import Bytes, Connection, Device, Memory, Ranks
-from dectool.backends.devices._nccl import connected
-from dectool.errors import BackendError
-
-_THREADS, _MOST_BLOCKS, _CHUNK_THREADS = 256, 8192, 1024
+from dectool.backends.devices import _nccl
+from dectool.backends.devices._device import (
+    Bytes,
+    Connection,
+    Device,
+    Identity,
+    Kernel,
+    Memory,
+    Ranks,
+)
+from dectool.backends.devices._nvrtc import compiled
+from dectool.communicator.arrays._layout import itemsize
+from dectool.errors import ArgumentError, BackendError
 
 
 class _Foreign(NamedTuple):
@@ -32,18 +39,17 @@ class _Foreign(NamedTuple):
 class CudaDevice(Device):
     """The GPU of this rank, which CuPy and PyTorch share; loaded with the first array."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._loaded: Any = None
-        self._kernels: Any = None
-        self._kept: deque[tuple[Any, Any]] = deque()
-
-    @property
+    @cached_property
     def _cupy(self) -> Any:
-        if self._loaded is None:
-            purpose = "sending arrays of a GPU"
-            self._loaded = require("cupy", extra="cuda12", purpose=purpose)
-        return self._loaded
+        cuda = getattr(getattr(sys.modules.get("torch"), "version", None), "cuda", None) or ""
+        extra = "cuda13" if cuda.startswith("13") else "cuda12"
+        return require("cupy", extra=extra, purpose="sending arrays of a GPU")
+
+    @cached_property
+    def _function(self) -> Any:
+        module = self._cupy.cuda.Module()
+        module.load(compiled(self._cupy))
+        return cache(module.get_function)
 
     # -- memory ------------------------------------------------------------------------------------
 
@@ -54,13 +60,23 @@ class CudaDevice(Device):
             return bool(x.device.type == "cuda")
         return not isinstance(x, np.ndarray) and hasattr(x, "__cuda_array_interface__")
 
-    def flat(self, x: Any, lead: int) -> Any:
-        """Return an array as contiguous and flat behind ``lead`` leading axes."""
-        torch = sys.modules.get("torch")
-        shape = (*x.shape[:lead], int(np.prod(x.shape[lead:], dtype=np.int64)))
-        if torch is not None and isinstance(x, torch.Tensor):
-            return x.detach().resolve_conj().resolve_neg().reshape(shape).contiguous()
-        return self._cupy.ascontiguousarray(self._cupy.asarray(x)).reshape(shape)
+    def contiguous(self, x: Any) -> Any:
+        """Return an array without gaps.
+
+        Raises:
+            ArgumentError: It is on another GPU than the current one.
+        """
+        is_tensor, current = hasattr(x, "data_ptr"), self._cupy.cuda.runtime.getDevice()
+        x = x if is_tensor else self._cupy.asarray(x)
+        number = x.device.index if is_tensor else x.device.id
+        if number != current:
+            raise ArgumentError(
+                f"got an array on GPU {number}, and this rank has GPU {current}; move it there, "
+                "as in x.cuda()"
+            )
+        if is_tensor:
+            return x.detach().resolve_conj().resolve_neg().contiguous()
+        return self._cupy.ascontiguousarray(x)
 
     def empty(self, shape: tuple[int, ...], dtype: str, library: str) -> Any:
         """Return an uninitialized array.
@@ -76,11 +92,15 @@ class CudaDevice(Device):
         except Exception as error:
             if "OutOfMemory" not in type(error).__name__:
                 raise
-            raise BackendError(
-                f"the GPU has no room for an array of {dtype}{list(shape)}; of its "
-                f"{self._cupy.cuda.runtime.memGetInfo()[1]} bytes "
-                f"{self._cupy.cuda.runtime.memGetInfo()[0]} are free"
-            ) from error
+            nbytes = math.prod(shape) * itemsize(dtype)
+            raise self._no_room(f"an array of {dtype}{list(shape)}", nbytes) from error
+
+    def _no_room(self, what: str, nbytes: int) -> BackendError:
+        free, total = self._cupy.cuda.runtime.memGetInfo()
+        return BackendError(
+            f"the GPU has no room for {what}, {nbytes} bytes: of its {total} bytes {free} are "
+            "free; send smaller buckets, or to fewer neighbors"
+        )
 
     def memory(self, flat: Any) -> Memory:
         """Return where a contiguous array lies."""
@@ -133,6 +153,10 @@ class CudaDevice(Device):
         """Tell whether an event has passed."""
         return bool(event.done)
 
+    def is_capturing(self, stream: Any) -> bool:
+        """Tell whether work goes into a CUDA graph, which that of the default stream never does."""
+        return bool(stream.ptr and stream.is_capturing())
+
     # -- work --------------------------------------------------------------------------------------
 
     def copy(self, to: Memory, source: Memory, stream: Any) -> None:
@@ -143,86 +167,65 @@ class CudaDevice(Device):
                 to.address, source.address, to.nbytes, runtime.memcpyDefault, stream.ptr
             )
 
-    def weighted_sum(
-        self,
-        out: Memory,
-        terms: Sequence[Memory],
-        weights: Sequence[float],
-        dtype: str,
-        stream: Any,
-    ) -> None:
-        """Sum arrays by a kernel, which reads addresses and weights from a table."""
-        real = {"complex64": "float32", "complex128": "float64"}.get(dtype, dtype)
-        itemsize = 2 if real == "bfloat16" else np.dtype(real).itemsize
-        size = out.nbytes // itemsize
-        if not size:
-            return
-        host = self.pinned(16 * len(terms))
-        host[: 8 * len(terms)].view(np.uint64)[:] = [term.address for term in terms]
-        host[8 * len(terms) :].view(np.float64)[:] = weights
-        table = self._cupy.empty(host.nbytes, np.uint8)
-        self.wait(stream, self.record(self.program("array")))  # on which the table was allocated
-        self.copy(self.memory(table), self.memory(host), stream)
-        blocks = min(-(-size // _THREADS), _MOST_BLOCKS)
-        given = map(np.uint64, (table.data.ptr, len(terms), out.address, size))
-        self._launch(f"dectool_cuda_sum_{real}", blocks, _THREADS, given, stream)
-        self._kept.append((self.record(stream), (host, table)))
-        while self._kept and self.is_done(self._kept[0][0]):
-            self._kept.popleft()
+    def clear(self, memory: Memory, stream: Any) -> None:
+        """Set bytes to zero."""
+        if memory.nbytes:
+            self._cupy.cuda.runtime.memsetAsync(memory.address, 0, memory.nbytes, stream.ptr)
 
-    def encode_minmax(
-        self, codes: Memory, x: Memory, count: int, block: int, dtype: str, stream: Any
-    ) -> None:
-        """Compress, with a block of threads for each chunk."""
-        given = map(np.uint64, (x.address, codes.address, count, block))
-        name = f"dectool_cuda_minmax_encode_{dtype}"
-        self._launch(name, -(-count // block), _CHUNK_THREADS, given, stream)
+    def launch(self, kernel: Kernel, out: Memory, inputs: Sequence[Memory], stream: Any) -> None:
+        """Run a kernel."""
+        from dectool.backends.devices._launches import launches  # which loads the compressors
 
-    def decode_minmax(
-        self, x: Memory, codes: Memory, count: int, block: int, dtype: str, stream: Any
-    ) -> None:
-        """Decompress, with a block of threads for each chunk."""
-        given = map(np.uint64, (codes.address, x.address, count, block))
-        weight = np.dtype(dtype).type(1)
-        name = f"dectool_cuda_minmax_decode_{dtype}"
-        blocks = -(-count // block)
-        self._launch(name, blocks, _CHUNK_THREADS, (*given, np.int32(0), weight), stream)
-
-    def _launch(
-        self, name: str, blocks: int, threads: int, given: Iterable[Any], stream: Any
-    ) -> None:
-        if self._kernels is None:
-            self._kernels = self._compiled()
         with stream:
-            self._kernels.get_function(name)((blocks,), (threads,), tuple(given))
-
-    def _compiled(self) -> Any:
-        """Compile the kernels, which CuPy keeps in a folder of the user."""
-        headers = Path(kernels.__file__).parent
-        options = ("--fmad=false", "--std=c++17", f"-I{headers}")
-        return self._cupy.RawModule(code='#include "compression.h"\n', options=options)
+            for step in launches(kernel, out, inputs):
+                if isinstance(step, Memory):
+                    self.clear(step, stream)
+                else:
+                    self._function(step.name)((step.blocks,), (step.threads,), step.arguments)
 
     # -- other ranks -------------------------------------------------------------------------------
 
-    def identity(self) -> str:
-        """Return the place of the GPU on its bus."""
+    def identity(self) -> Identity:
+        """Return the place of the GPU on its bus, its model, and versions."""
         runtime = self._cupy.cuda.runtime
-        return str(runtime.deviceGetPCIBusId(runtime.getDevice()))
+        number = runtime.getDevice()
+        model = runtime.getDeviceProperties(number)["name"].decode()
+        bus = str(runtime.deviceGetPCIBusId(number))
+        return Identity(bus, model, runtime.driverGetVersion(), _nccl.version())
 
-    def connect(self, ranks: Ranks) -> Connection | None:
-        """Connect by NCCL; ``None`` where ranks share a GPU, which it refuses.
-
-        Raises:
-            BackendError: Ranks have different versions of NCCL.
-        """
-        return connected(ranks, self.identity())
+    def connect(self, ranks: Ranks, members: Sequence[int]) -> Connection:
+        """Connect by NCCL."""
+        return _nccl.NcclConnection(ranks, members)
 
     def share(self, nbytes: int) -> tuple[Memory, bytes]:
-        """Return memory of CUDA itself, as a handle would stand for a whole pool."""
+        """Return memory of CUDA itself, as a handle would stand for a whole pool.
+
+        Raises:
+            BackendError: There is not enough memory.
+        """
         runtime = self._cupy.cuda.runtime
-        address = runtime.malloc(nbytes)
+        try:
+            address = runtime.malloc(nbytes)
+        except runtime.CUDARuntimeError as error:
+            raise self._no_room("memory that ranks share", nbytes) from error
         return Memory(address, nbytes), runtime.ipcGetMemHandle(address)
 
-    def reach(self, handle: bytes) -> Memory:
-        """Return the memory of another process."""
-        return Memory(self._cupy.cuda.runtime.ipcOpenMemHandle(handle), 0)
+    def reach(self, handle: bytes) -> Memory | None:
+        """Return the memory of another process, unless its GPU is no peer of this one."""
+        runtime = self._cupy.cuda.runtime
+        try:
+            return Memory(runtime.ipcOpenMemHandle(handle), 0)
+        except runtime.CUDARuntimeError:
+            return None
+
+    def view(self, memory: Memory, dtype: np.dtype[Any], owner: object) -> Any:
+        """Return shared memory as an array of CuPy."""
+        cuda = self._cupy.cuda
+        lent = cuda.UnownedMemory(memory.address, memory.nbytes, owner, cuda.runtime.getDevice())
+        shape = (memory.nbytes // dtype.itemsize,)
+        return self._cupy.ndarray(shape, dtype, cuda.MemoryPointer(lent, 0))
+
+    def release(self, memory: Memory, *, own: bool) -> None:
+        """Give up shared memory."""
+        runtime = self._cupy.cuda.runtime
+        (runtime.free if own else runtime.ipcCloseMemHandle)(memory.address)

@@ -1,20 +1,29 @@
-"""What dectool needs of a device: a dozen functions, which CUDA and a checking CPU device have.
+"""What dectool needs of a device, which CUDA and a checking CPU device have.
 
 Work on a stream happens later, in the order in which it was given. What another stream has to wait
-for is said by events. All else in this folder is written against this class, so that tests without
-a GPU run the same code as a cluster.
+for is said by events. All else in this folder is written against these classes, so that tests
+without a GPU run the same code as a cluster.
 """
 
 from __future__ import annotations
 
 import abc
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, ClassVar, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 
+if TYPE_CHECKING:
+    from dectool.compression import Compressor
+
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]
+
+MOST_TERMS = 16
+"""Most terms of one :class:`Sum`; the same as in `cuda_sums.h`."""
+
+HANDLE = 64
+"""Size of a handle of :meth:`Device.share` [byte]."""
 
 
 class Memory(NamedTuple):
@@ -23,42 +32,109 @@ class Memory(NamedTuple):
     Attributes:
         address: Its first byte.
         nbytes: Its size [byte].
-        allocation: Number of the allocation it belongs to, where the device counts them.
+        allocation: What it belongs to, where the device keeps track.
     """
 
     address: int
     nbytes: int
-    allocation: int = 0
+    allocation: Any = None
+
+    def part(self, start: int, nbytes: int) -> Memory:
+        """Return ``nbytes`` bytes from ``start`` on."""
+        return Memory(self.address + start, nbytes, self.allocation)
+
+
+class Identity(NamedTuple):
+    """What ranks tell each other of their devices.
+
+    Attributes:
+        bus: What tells the device from others of its node.
+        model: Its name.
+        driver: The version of CUDA that the driver has, 12040 for 12.4.
+        nccl: Version of NCCL, 22707 for 2.27.7; ``None`` without it.
+    """
+
+    bus: str
+    model: str
+    driver: int
+    nccl: int | None
+
+    def __str__(self) -> str:
+        n = self.nccl
+        nccl = "no NCCL" if n is None else f"NCCL {n // 10000}.{n // 100 % 100}.{n % 100}"
+        cuda = f"{self.driver // 1000}.{self.driver % 1000 // 10}"
+        return f"{self.model}, a driver for CUDA {cuda}, {nccl}"
+
+
+class Sum(NamedTuple):
+    """(zero + Σ weight · term) / divisor, rounded as by :func:`dectool.kernels.weighted_sum`."""
+
+    weights: Sequence[float]
+    dtype: str
+    zero: float = 0.0
+    divisor: int = 1
+
+
+class Convert(NamedTuple):
+    """Conversion from float32 to half precision, or back."""
+
+    source: str
+    target: str
+
+
+class Encode(NamedTuple):
+    """Compression of a vector of ``size`` numbers; its second input is memory to work in."""
+
+    compressor: Compressor
+    size: int
+    dtype: str
+
+
+class Decode(NamedTuple):
+    """Decompression; with a ``weight``, which min-max codes take, that many times it is added."""
+
+    compressor: Compressor
+    size: int
+    dtype: str
+    weight: float | None = None
+
+
+Kernel = Sum | Convert | Encode | Decode
 
 
 class Ranks(Protocol):
-    """What connecting devices needs of the processes."""
+    """What devices need of the processes of a communicator: objects from host to host.
+
+    Attributes:
+        node: A number that the ranks of a node share.
+    """
 
     rank: int
     size: int
-    host: str
+    node: int
 
-    def gather(self, value: Any) -> list[Any]:
-        """Return the values of all ranks, which call this together."""
-        ...
+    def tell(self, content: Any, dest: int, topic: Hashable) -> None:
+        """Send an object, without waiting."""
 
-    def exchange(self, outgoing: Sequence[Any], incoming: Sequence[Any]) -> None:
-        """Send and receive arrays of bytes, given as pairs with the other rank."""
-        ...
+    def listen(self, source: int, topic: Hashable) -> Any:
+        """Return the receipt of the next object, which is ``complete`` once that is here."""
 
-    def trade(self, told: Mapping[int, Any], sources: Sequence[int]) -> list[Any]:
-        """Send an object to each of some ranks; return those of others."""
-        ...
+    def hear(self, receipts: Sequence[Any]) -> list[Any]:
+        """Wait for objects."""
+
+    def look(self) -> None:
+        """Take in what has arrived."""
+
+    def meanwhile(self, go_on: Callable[[], Sequence[Any]]) -> None:
+        """Call a function whenever the rank waits; it returns the receipts that it misses."""
 
 
 class Connection(abc.ABC):
-    """What sends from device to device, among some ranks.
+    """What sends from device to device while the host does other work, by the rules of NCCL.
 
-    Attributes:
-        goes_on: Whether it does so while the host does other work.
+    The first send to a rank, and the first receive from one, may block the host until that rank
+    has called its own.
     """
-
-    goes_on: ClassVar[bool] = True
 
     @abc.abstractmethod
     def group(self) -> AbstractContextManager[Any]:
@@ -72,26 +148,21 @@ class Connection(abc.ABC):
     def receive(self, memory: Memory, rank: int, stream: Any) -> None:
         """Receive from another rank what it has sent next."""
 
-    def check(self) -> None:  # noqa: B027 (most cannot fail behind the host's back)
+    @abc.abstractmethod
+    def check(self) -> None:
         """Raise if sending has failed since.
 
         Raises:
             BackendError: It has, as when another rank has died.
         """
 
-    def close(self, *, settled: bool) -> None:  # noqa: B027 (most have nothing to close)
-        """Close the connection, at once if other ranks have not ended in order."""
+    @abc.abstractmethod
+    def close(self) -> None:
+        """Close the connection without waiting for other ranks; what is under way ends."""
 
 
 class Device(abc.ABC):
-    """The device of this rank.
-
-    Attributes:
-        connections: Those that are open.
-    """
-
-    def __init__(self) -> None:
-        self.connections: list[Connection] = []
+    """The device of this rank."""
 
     # -- memory ------------------------------------------------------------------------------------
 
@@ -100,12 +171,15 @@ class Device(abc.ABC):
         """Tell whether an array lives on a device like this."""
 
     @abc.abstractmethod
-    def flat(self, x: Any, lead: int) -> Any:
-        """Return an array as contiguous and flat behind ``lead`` leading axes."""
+    def contiguous(self, x: Any) -> Any:
+        """Return an array of the program without gaps: itself, or a copy."""
 
     @abc.abstractmethod
     def empty(self, shape: tuple[int, ...], dtype: str, library: str) -> Any:
         """Return an uninitialized array of a library, "torch" or "array", from its own pool.
+
+        Earlier work on the program's stream may still use the memory, and later work there may as
+        soon as the array is dropped.
 
         Raises:
             BackendError: There is not enough memory; says how much was asked for.
@@ -122,9 +196,6 @@ class Device(abc.ABC):
         It is given back when nothing refers to the array any more, so it must be kept until work
         that uses it is done.
         """
-
-    def give(self, library: str) -> None:  # noqa: B027 (a real device has its own order)
-        """Note that arrays go back to the program, which may use them on its stream."""
 
     # -- order -------------------------------------------------------------------------------------
 
@@ -152,6 +223,10 @@ class Device(abc.ABC):
     def is_done(self, event: Any) -> bool:
         """Tell whether an event has passed."""
 
+    @abc.abstractmethod
+    def is_capturing(self, stream: Any) -> bool:
+        """Tell whether work goes into a CUDA graph, so that the host must not ask for its end."""
+
     # -- work --------------------------------------------------------------------------------------
 
     @abc.abstractmethod
@@ -159,47 +234,35 @@ class Device(abc.ABC):
         """Copy bytes, in any direction."""
 
     @abc.abstractmethod
-    def weighted_sum(
-        self,
-        out: Memory,
-        terms: Sequence[Memory],
-        weights: Sequence[float],
-        dtype: str,
-        stream: Any,
-    ) -> None:
-        """Sum arrays with the bits of :func:`dectool.kernels.weighted_sum`."""
+    def clear(self, memory: Memory, stream: Any) -> None:
+        """Set bytes to zero."""
 
     @abc.abstractmethod
-    def encode_minmax(
-        self, codes: Memory, x: Memory, count: int, block: int, dtype: str, stream: Any
-    ) -> None:
-        """Write the bytes of :func:`dectool.kernels.minmax8_encode` for one row."""
-
-    @abc.abstractmethod
-    def decode_minmax(
-        self, x: Memory, codes: Memory, count: int, block: int, dtype: str, stream: Any
-    ) -> None:
-        """Write the numbers of :func:`dectool.kernels.minmax8_decode` for one row."""
+    def launch(self, kernel: Kernel, out: Memory, inputs: Sequence[Memory], stream: Any) -> None:
+        """Run a kernel, with the bits of the host; ``out`` is not empty."""
 
     # -- other ranks -------------------------------------------------------------------------------
 
     @abc.abstractmethod
-    def identity(self) -> str:
-        """Return what tells the device from others of its host."""
+    def identity(self) -> Identity:
+        """Return place, model and versions."""
 
     @abc.abstractmethod
-    def connect(self, ranks: Ranks) -> Connection | None:
-        """Connect the devices of all ranks; ``None`` if they cannot send to each other."""
-
-    def close(self, *, settled: bool) -> None:
-        """Close all connections, at once if other ranks have not ended in order."""
-        while self.connections:
-            self.connections.pop().close(settled=settled)
+    def connect(self, ranks: Ranks, members: Sequence[int]) -> Connection:
+        """Connect some ranks, each with a device of its own; all of them call this."""
 
     @abc.abstractmethod
     def share(self, nbytes: int) -> tuple[Memory, bytes]:
-        """Return memory that other ranks on this device can reach, and its handle."""
+        """Return new memory that other ranks of the node can reach, and its handle."""
 
     @abc.abstractmethod
-    def reach(self, handle: bytes) -> Memory:
-        """Return the memory of another rank."""
+    def reach(self, handle: bytes) -> Memory | None:
+        """Return where the memory of another rank begins; ``None`` if it is out of reach."""
+
+    @abc.abstractmethod
+    def view(self, memory: Memory, dtype: np.dtype[Any], owner: object) -> Any:
+        """Return shared memory as a flat array, which like its views refers to ``owner``."""
+
+    @abc.abstractmethod
+    def release(self, memory: Memory, *, own: bool) -> None:
+        """Give up shared memory; a rank's own only after all others have."""

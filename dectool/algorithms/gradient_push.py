@@ -11,6 +11,7 @@ from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
 from dectool.algorithms._needs import Needs
 from dectool.algorithms._push import push
 from dectool.communicator import Communicator
+from dectool.communicator.arrays._buckets import Buckets
 
 
 @dataclass(frozen=True)
@@ -25,6 +26,8 @@ class _GradientPush(Algorithm):
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start with the value ``x`` and the weight 1."""
         kind = getattr(x, "dtype", np.float64)
+        if isinstance(x, Buckets) and [bucket.dtype for bucket in x] == ["float32"]:
+            kind = np.float32  # a model on a GPU gets the bits that it has as a vector
         return State(x=x, s=x, w=comm.per_rank(lambda rank: np.ones(1, kind)))
 
 

@@ -14,9 +14,10 @@ import numpy as np
 import typer
 
 import dectool
-from dectool.backends import devices, names
+from dectool.backends import names
 from dectool.cli import _options as options
 from dectool.cli._errors import FAILED, describe
+from dectool.cli._gpus import about_gpus
 from dectool.cli._output import console
 from dectool.cli._tables import print_json
 
@@ -98,7 +99,7 @@ def _about(faults: _Faults, backends: dict[str, str | None], works: bool) -> dic
             for package, wrong in faults.items()
         ],
         "backends": {name: wrong or "works" for name, wrong in backends.items()},
-        "gpus": devices.about(),
+        "gpus": about_gpus(),
         "core_works": works,
     }
 
@@ -118,7 +119,7 @@ def _show(faults: _Faults, backends: dict[str, str | None], works: bool) -> None
     out.print(table)
     for name, wrong in backends.items():
         out.print(f"backend {name}: {wrong or f'{_RANKS} ranks average rightly'}")
-    out.print(f"GPUs: {devices.about()}", soft_wrap=True)
+    out.print(f"GPUs: {about_gpus()}", soft_wrap=True)
     broken = [p for p, wrong in faults.items() if wrong]
     for remedy in dict.fromkeys(package.remedy for package in broken):
         brings = ", ".join(p.name for p in broken if p.remedy == remedy)

@@ -8,7 +8,7 @@ around all of them costs 200.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Self
@@ -26,6 +26,7 @@ from dectool.communicator._request import Request
 from dectool.communicator.arrays._bucket import Bucket
 from dectool.communicator.arrays._bucket_size import BUCKET_BYTES
 from dectool.communicator.arrays._buckets import Buckets
+from dectool.communicator.arrays._devices import MOVED, SUMMED
 from dectool.communicator.arrays._packing import (
     Buffer,
     Layout,
@@ -38,8 +39,12 @@ from dectool.communicator.arrays._packing import (
 )
 from dectool.communicator.compressed._coded import is_payload
 from dectool.communicator.compressed._collectives import ALLREDUCE, BROADCAST
-from dectool.communicator.compressed._encode import checked_compressor, compress
-from dectool.communicator.operations._collectives import check_algorithm, check_operator
+from dectool.communicator.compressed._encode import checked_compressor, compress, resident_with
+from dectool.communicator.operations._collectives import (
+    check_algorithm,
+    check_operator,
+    resident_in,
+)
 from dectool.communicator.operations._hierarchical import HIERARCHICAL
 from dectool.communicator.operations._missing import checked_policy
 from dectool.communicator.operations._operations import Operations, Pending, Started
@@ -405,7 +410,7 @@ class Communicator:
         if compressor is not None or is_payload(x):
             found = self._start_coded_average(x, compressor, plan, "neighbor_allreduce").wait()
             return found if out is None else _received(out, found.layout, found.opened)
-        buffers, layout = self._operations.pack_to_average(x)
+        buffers, layout = self._operations.pack_resident(x, SUMMED)
         if not layout.averageable:
             layout.require_averageable("neighbor_allreduce")
         if out is None:
@@ -435,7 +440,7 @@ class Communicator:
         plan = self._plan(topology, self_weight, src_weights, dst_weights, missing)
         if compressor is not None or is_payload(x):
             return self._start_coded_average(x, compressor, plan, "neighbor_allreduce")
-        buffers, layout = self._operations.pack_to_average(x)
+        buffers, layout = self._operations.pack_resident(x, SUMMED)
         layout.require_averageable("neighbor_allreduce")
         return self._request(self._operations.start_average(buffers, layout, plan), layout)
 
@@ -487,7 +492,7 @@ class Communicator:
             coded, _ = compress(ops, x, compressor, "neighbor_allgather")
             started = ops.start_coded_gather(coded, plan, "neighbor_allgather")
             return self._request(started, coded.layout)
-        buffers, layout = ops.pack(x)
+        buffers, layout = ops.pack_resident(x, MOVED)
         if missing is not None and not isinstance(missing, str):
             rows, row_layout = pack(missing, 1)
             same_layout(layout, row_layout, "neighbor_allgather: x and the rows of missing")
@@ -524,7 +529,8 @@ class Communicator:
         if type(x) is Buckets:
             return x.start(self.ineighbor_alltoall, topology, compressor=compressor)
         ops, plan = self._operations, self._plan(topology)
-        buffers, layout = pack(x, 1)
+        resident = compressor is None and not ops.lead
+        buffers, layout = ops.pack_resident(x, MOVED, 1) if resident else pack(x, 1)
         if compressor is None:
             return self._request(ops.start_scatter(buffers, layout, plan), layout)
         layout.require_averageable("neighbor_alltoall with a compressor")
@@ -660,7 +666,8 @@ class Communicator:
         """
         if type(x) is Buckets:
             return x.each(self.hierarchical_neighbor_allreduce, topology, compressor=compressor)
-        buffers, layout = self._hierarchical_argument(x, topology, compressor)
+        resident = SUMMED if compressor is None else resident_with(compressor)
+        buffers, layout = self._hierarchical_argument(x, topology, compressor, resident)
         coding = self._coding(compressor)
         return unpack(self._operations.hierarchical(buffers, layout, topology, coding), layout)
 
@@ -671,13 +678,13 @@ class Communicator:
         if type(x) is Buckets:
             return x.start(self.ihierarchical_neighbor_allreduce, topology, compressor=compressor)
         buffers, layout = self._hierarchical_argument(x, topology, compressor)
-        buffers, coding = own(buffers), self._coding(compressor)
+        coding = self._coding(compressor)
         return self._in_background(
-            lambda ops: ops.hierarchical(buffers, layout, topology, coding), layout
+            lambda ops, mine: ops.hierarchical(mine, layout, topology, coding), buffers, layout
         )
 
     def _hierarchical_argument(
-        self, x: Any, topology: Any, compressor: Any
+        self, x: Any, topology: Any, compressor: Any, resident: Collection[str] = ()
     ) -> tuple[tuple[Buffer, ...], Layout]:
         if self.size % self.local_size:
             raise UnsupportedOperation(
@@ -689,7 +696,7 @@ class Communicator:
                 f"topology is {topology!r}; a hierarchical operation needs a Topology of the "
                 f"{self.num_nodes} nodes"
             )
-        buffers, layout = self._operations.pack(x)
+        buffers, layout = self._operations.pack_resident(x, resident)
         layout.require_averageable("hierarchical_neighbor_allreduce")
         if compressor is None:
             return buffers, layout
@@ -861,14 +868,15 @@ class Communicator:
         if type(x) is Buckets:
             return x.start(self.iallreduce, op, algorithm, compressor=compressor, number=number)
         buffers, layout = self._allreduce_argument(x, op, algorithm, compressor)
-        buffers = own(buffers)
         if compressor is None:
             return self._in_background(
-                lambda ops: ops.allreduce(buffers, layout, op, algorithm), layout
+                lambda ops, mine: ops.allreduce(mine, layout, op, algorithm), buffers, layout
             )
         calls = self._calls(number)
         return self._in_background(
-            lambda ops: ops.coded_allreduce(buffers, layout, op, compressor, calls), layout
+            lambda ops, mine: ops.coded_allreduce(mine, layout, op, compressor, calls),
+            buffers,
+            layout,
         )
 
     def _allreduce_argument(
@@ -876,7 +884,8 @@ class Communicator:
     ) -> tuple[tuple[Buffer, ...], Layout]:
         if algorithm != "auto":
             check_algorithm(algorithm)
-        buffers, layout = self._operations.pack(x)
+        resident = resident_in(op) if compressor is None else resident_with(compressor)
+        buffers, layout = self._operations.pack_resident(x, resident)
         check_operator(op, layout)
         if compressor is None:
             return buffers, layout
@@ -912,7 +921,7 @@ class Communicator:
         """
         if type(x) is Buckets:
             return x.each(self.reduce_scatter, op)
-        buffers, layout = self._rows_argument(x, "reduce_scatter")
+        buffers, layout = self._rows_argument(x, "reduce_scatter", resident_in(op))
         check_operator(op, layout)
         return unpack(self._operations.reduce_scatter(buffers, layout, op), layout)
 
@@ -920,10 +929,11 @@ class Communicator:
         """Start a :meth:`reduce_scatter`."""
         if type(x) is Buckets:
             return x.start(self.ireduce_scatter, op)
-        buffers, layout = self._rows_argument(x, "reduce_scatter")
+        buffers, layout = self._rows_argument(x, "reduce_scatter", resident_in(op))
         check_operator(op, layout)
-        buffers = own(buffers)
-        return self._in_background(lambda ops: ops.reduce_scatter(buffers, layout, op), layout)
+        return self._in_background(
+            lambda ops, mine: ops.reduce_scatter(mine, layout, op), buffers, layout
+        )
 
     def allgather(self, x: Any) -> Any:
         """Return the values of all ranks, with a new leading axis over ranks.
@@ -939,16 +949,15 @@ class Communicator:
         """
         if type(x) is Buckets:
             return x.each(self.allgather)
-        buffers, layout = self._operations.pack(x)
+        buffers, layout = self._operations.pack_resident(x, MOVED)
         return unpack(self._operations.allgather(buffers, layout), layout)
 
     def iallgather(self, x: Any) -> Request[Any]:
         """Start an :meth:`allgather`."""
         if type(x) is Buckets:
             return x.start(self.iallgather)
-        buffers, layout = self._operations.pack(x)
-        buffers = own(buffers)
-        return self._in_background(lambda ops: ops.allgather(buffers, layout), layout)
+        buffers, layout = self._operations.pack_resident(x, MOVED)
+        return self._in_background(lambda ops, mine: ops.allgather(mine, layout), buffers, layout)
 
     def alltoall(self, x: Any) -> Any:
         """Send row i of ``x`` to rank i; return the rows that all ranks sent to this one.
@@ -964,20 +973,21 @@ class Communicator:
         """
         if type(x) is Buckets:
             return x.each(self.alltoall)
-        buffers, layout = self._rows_argument(x, "alltoall")
+        buffers, layout = self._rows_argument(x, "alltoall", MOVED)
         return unpack(self._operations.alltoall(buffers, layout), layout)
 
     def ialltoall(self, x: Any) -> Request[Any]:
         """Start an :meth:`alltoall`."""
         if type(x) is Buckets:
             return x.start(self.ialltoall)
-        buffers, layout = self._rows_argument(x, "alltoall")
-        buffers = own(buffers)
-        return self._in_background(lambda ops: ops.alltoall(buffers, layout), layout)
+        buffers, layout = self._rows_argument(x, "alltoall", MOVED)
+        return self._in_background(lambda ops, mine: ops.alltoall(mine, layout), buffers, layout)
 
-    def _rows_argument(self, x: Any, operation: str) -> tuple[tuple[Buffer, ...], Layout]:
+    def _rows_argument(
+        self, x: Any, operation: str, resident: Collection[str]
+    ) -> tuple[tuple[Buffer, ...], Layout]:
         ops = self._operations
-        buffers, layout = ops.pack(x, 1)
+        buffers, layout = ops.pack_resident(x, resident, 1)
         axis = len(ops.lead)
         for buffer in buffers:
             if buffer.shape[axis] != ops.size:
@@ -1007,7 +1017,8 @@ class Communicator:
             return x.each(self.broadcast, root, compressor=compressor)
         ops = self._operations
         root = checked_peer(root, ops.size, "root")
-        buffers, layout = ops.pack(x)
+        resident = MOVED if compressor is None else resident_with(compressor)
+        buffers, layout = self._operations.pack_resident(x, resident)
         if compressor is None:
             return unpack(ops.broadcast(buffers, layout, root), layout)
         buffers, layout = dense(buffers, layout)
@@ -1019,14 +1030,18 @@ class Communicator:
         if type(x) is Buckets:
             return x.start(self.ibroadcast, root, compressor=compressor)
         root = checked_peer(root, self.size, "root")
-        buffers, layout = self._operations.pack(x)
+        resident = MOVED if compressor is None else resident_with(compressor)
+        buffers, layout = self._operations.pack_resident(x, resident)
         if compressor is None:
-            buffers = own(buffers)
-            return self._in_background(lambda ops: ops.broadcast(buffers, layout, root), layout)
+            return self._in_background(
+                lambda ops, mine: ops.broadcast(mine, layout, root), buffers, layout
+            )
         buffers, layout = dense(buffers, layout)
-        buffers, number = own(buffers), self._operations.count(BROADCAST)
+        number = self._operations.count(BROADCAST)
         return self._in_background(
-            lambda ops: ops.coded_broadcast(buffers, layout, root, compressor, number), layout
+            lambda ops, mine: ops.coded_broadcast(mine, layout, root, compressor, number),
+            buffers,
+            layout,
         )
 
     def barrier(self) -> None:
@@ -1286,9 +1301,12 @@ class Communicator:
         return Request(self, pending, lambda received: unpack(finish(received), layout))
 
     def _in_background(
-        self, work: Callable[[Operations], Sequence[Buffer]], layout: Layout
+        self,
+        work: Callable[[Operations, Sequence[Buffer]], Sequence[Buffer]],
+        buffers: Sequence[Buffer],
+        layout: Layout,
     ) -> Request[Any]:
-        pending: Pending = self._operations.background(work)
+        pending: Pending = self._operations.start_collective(work, buffers)
         return Request(self, [pending], lambda results: unpack(results[0], layout))
 
 

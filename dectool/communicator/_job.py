@@ -84,6 +84,7 @@ class Outcome(NamedTuple):
         unreceived: (source, destination, channel) of each message that was never received.
         observer: The observer, with what it has collected.
         faults: Fault report, or ``None`` for a run without faults.
+        transports: How arrays of GPUs go, by (source, destination).
     """
 
     values: Sequence[Any]
@@ -94,3 +95,4 @@ class Outcome(NamedTuple):
     unreceived: Sequence[tuple[int, int, Any]] = ()
     observer: Observer | None = None
     faults: FaultReport | None = None
+    transports: Mapping[tuple[int, int], str] = {}

@@ -68,6 +68,11 @@ class Cast(Compressor):
             raise ArgumentError(f"Cast(dtype={self.dtype!r}): {nearest(str(self.dtype), _FORMATS)}")
         _numpy_format(self.dtype)
 
+    @property
+    def device_dtypes(self) -> tuple[str, ...]:
+        """Single precision, for the formats of 16 bits."""
+        return ("float32",) if self.dtype in _HALVES else ()
+
     def contraction(self, count: int) -> float:
         """Return 1 - 4**-p."""
         del count

@@ -5,11 +5,12 @@ from __future__ import annotations
 import abc
 import dataclasses
 import math
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import numpy as np
 
 from dectool.communicator.arrays._arrays import Leaf, Phantom, close_array
+from dectool.communicator.arrays._devices import device_arrays, is_on_device, of_host
 from dectool.compression._draw import Draw
 from dectool.compression._formats import (
     ITEMSIZE,
@@ -61,6 +62,11 @@ class Compressor(abc.ABC):
     def uses_rng(self) -> bool:
         """Whether ``compress`` draws random numbers, so that it needs ``rng``."""
         return False
+
+    @property
+    def device_dtypes(self) -> tuple[str, ...]:
+        """Dtypes whose vectors a GPU compresses itself; others are copied to the host first."""
+        return ()
 
     @property
     def unbiased(self) -> bool:
@@ -121,7 +127,7 @@ class Compressor(abc.ABC):
             ArgumentError: The compressor is random and ``rng`` is missing; or x contains infinity
                 or NaN and the compressor does not support them (see its documentation).
         """
-        return self.compress_buffer(*open_rows(x, lead), rng)
+        return self.compress_buffer(*open_rows(x, lead, resident=bool(self.device_dtypes)), rng)
 
     def compress_buffer(
         self, buffer: Array | Phantom, leaf: Leaf, shape: tuple[int, ...], rng: Any
@@ -138,9 +144,12 @@ class Compressor(abc.ABC):
         if isinstance(buffer, Phantom):
             data = Phantom((rows, self.wire_bytes(count, leaf.dtype)), 1)
             return Payload(self, data, leaf, shape)
+        if is_on_device(buffer) and rows == 1 and leaf.dtype in self.device_dtypes:
+            codes: Any = device_arrays().encode(self, buffer)
+            return Payload(self, codes[None], leaf, shape)
         if not count:
             return Payload(self, np.empty((rows, 0), np.uint8), leaf, shape)
-        wide = np.ascontiguousarray(widen(buffer, leaf.dtype))
+        wide = np.ascontiguousarray(widen(of_host(buffer), leaf.dtype))
         draw = Draw(rng, rows, type(self).__name__)
         with np.errstate(all="ignore"):
             encoded = self._encode(wide, leaf.dtype, draw)
@@ -178,9 +187,9 @@ class Compressor(abc.ABC):
                 f"decompress: the payload was made by {payload.compressor.name}, "
                 f"and {self.name} cannot read it; sender and receiver must use one compressor"
             )
-        dtype = payload.dtype
-        if isinstance(payload.data, Phantom):
-            return Phantom((payload.data.shape[0], payload.count), ITEMSIZE[dtype])
+        dtype, data = payload.dtype, payload.stored
+        if isinstance(data, Phantom):
+            return Phantom((data.shape[0], payload.count), ITEMSIZE[dtype])
         if (reference is not None) != self.needs_reference:
             raise ContractError(
                 f"{self.name} sends only what tells x from a vector that is near: "
@@ -188,8 +197,11 @@ class Compressor(abc.ABC):
                 if self.needs_reference
                 else f"{self.name} needs no reference: call decompress(payload)"
             )
+        if is_on_device(data):
+            out = data.empty((1, payload.count), dtype)
+            return cast("Array", device_arrays().decode(self, data, out))
         with np.errstate(all="ignore"):
-            values = self._values(payload, payload.data, reference)
+            values = self._values(payload, data, reference)
             return narrow(saturated(values, dtype), dtype)
 
     def _values(self, payload: Payload, data: Array, reference: Array | None) -> Array:

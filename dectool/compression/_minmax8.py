@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, cast, final
+from typing import final
 
 import numpy as np
 
-from dectool.communicator.arrays._devices import ON_DEVICE, installed
-from dectool.communicator.arrays._packing import vector_on_device
 from dectool.compression._checks import check_count
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import Draw
 from dectool.compression._formats import ITEMSIZE, Array, from_bytes
-from dectool.compression._payload import Payload
 from dectool.kernels import (
     minmax8_decode,
     minmax8_encode,
@@ -79,29 +76,10 @@ class MinMax8(Compressor):
         """Check the block."""
         check_count("MinMax8", "block", self.block, optional=True)
 
-    def compress(self, x: Any, rng: Any = None, *, lead: int | None = None) -> Payload:
-        """Return the payload of ``x``; see :meth:`Compressor.compress`.
-
-        A vector on a device is compressed there.
-        """
-        there = vector_on_device(x, lead)
-        if there is None:
-            return super().compress(x, rng, lead=lead)
-        vector, leaf = there
-        size, block = self._size(vector.size, leaf.dtype), self._length(vector.size)
-        return Payload(self, vector.compressed(size, block)[None], leaf)
-
-    def decompress(self, payload: Payload, reference: Any = None) -> Any:
-        """Return the decompressed array; see :meth:`Compressor.decompress`."""
-        leaf, data = payload.leaf, cast("Array", payload.data)
-        arrays = installed(leaf.origin)
-        if arrays is None or payload.lead or leaf.dtype not in ("float32", "float64"):
-            return super().decompress(payload, reference)
-        if not payload.count or payload.compressor != self or reference is not None:
-            return super().decompress(payload, reference)
-        block, library = self._length(payload.count), leaf.origin.removesuffix(ON_DEVICE)
-        flat = arrays.decompress(data[0], payload.count, block, leaf.dtype, library)
-        return flat.reshape(leaf.shape)
+    @property
+    def device_dtypes(self) -> tuple[str, ...]:
+        """Single and double precision."""
+        return ("float32", "float64")
 
     def contraction(self, count: int) -> float | None:
         """Return 1 - 2b/255² for chunks of b numbers, which holds for any range."""

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool.communicator.arrays._arrays import Leaf, Phantom, open_array
+from dectool.communicator.arrays._arrays import Leaf, Phantom, open_array, open_resident
+from dectool.communicator.arrays._devices import of_host, on_device
 from dectool.compression._formats import Array, check_dtype
 from dectool.errors import ArgumentTypeError, ContractError
 
@@ -28,9 +29,7 @@ class Payload:
 
     Attributes:
         compressor: The compressor, needed to read the payload.
-        data: The bytes, an array of ``uint8`` of shape (rows, width), one row for each vector;
-            a :class:`~dectool.communicator.Phantom` for a meta tensor. Rows of different size are
-            padded with zeros, which are not sent.
+        stored: :attr:`data` where it is: on a GPU if the array was compressed there.
         sizes: Size of each row [byte].
         leaf: Library and dtype of the array, and the shape of one row.
         lead: Leading axes, such as the rank axis; ``()`` for a single vector.
@@ -45,7 +44,7 @@ class Payload:
         array([ 0., -3.,  0.], dtype=float32)
     """
 
-    __slots__ = ("compressor", "data", "lead", "leaf", "sizes")
+    __slots__ = ("compressor", "lead", "leaf", "sizes", "stored")
 
     def __init__(
         self,
@@ -56,11 +55,28 @@ class Payload:
         sizes: Array | None = None,
     ) -> None:
         self.compressor = compressor
-        self.data = data
+        self.stored: Any = data
         self.leaf = leaf
         self.lead = lead
         rows, width = data.shape
         self.sizes: Array = np.full(rows, width, np.int64) if sizes is None else sizes
+
+    @property
+    def data(self) -> Array | Phantom:
+        """The bytes, an array of ``uint8`` of shape (rows, width), one row for each vector.
+
+        A :class:`~dectool.communicator.Phantom` for a meta tensor. Rows of different size are
+        padded with zeros, which are not sent.
+        """
+        data: Array | Phantom = of_host(self.stored)
+        return data
+
+    @data.setter
+    def data(self, data: Array | Phantom) -> None:
+        self.stored = data
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Payload, (self.compressor, self.data, self.leaf, self.lead, self.sizes)
 
     @property
     def count(self) -> int:
@@ -86,14 +102,13 @@ class Payload:
         Raises:
             ArgumentTypeError: The array was a meta tensor, which has no data.
         """
-        if isinstance(self.data, Phantom):
+        data = self.data
+        if isinstance(data, Phantom):
             raise ArgumentTypeError(
                 "to_bytes: the payload of a meta tensor has a size and no bytes; "
                 "compress a tensor on device 'cpu'"
             )
-        return b"".join(
-            row[:size].tobytes() for row, size in zip(self.data, self.sizes, strict=True)
-        )
+        return b"".join(row[:size].tobytes() for row, size in zip(data, self.sizes, strict=True))
 
     @classmethod
     def from_bytes(
@@ -111,7 +126,7 @@ class Payload:
         Raises:
             ContractError: The number of bytes is wrong, or the compressor cannot have made them.
         """
-        _, leaf, shape = open_rows(like, lead)
+        _, leaf, shape = open_rows(like, lead, resident=True)
         received = np.frombuffer(data, np.uint8)
         rows = int(np.prod(shape, dtype=np.int64))
         if rows != 1 and not compressor.fixed_size:
@@ -125,15 +140,17 @@ class Payload:
             )
         payload = cls(compressor, received.reshape(rows, -1), leaf, shape)
         compressor.check(payload)
+        if rows == 1 and leaf.dtype in compressor.device_dtypes:
+            payload.stored = on_device(payload.stored, "uint8", leaf.origin)
         return payload
 
     def row(self, index: int) -> Payload:
         """Return the payload of one row, with the bytes that a single rank would make."""
         data: Array | Phantom
-        if isinstance(self.data, Phantom):
+        if isinstance(self.stored, Phantom):
             data = Phantom((1, int(self.sizes[index])), 1)
         else:
-            data = self.data[index : index + 1, : int(self.sizes[index])]
+            data = self.stored[index : index + 1, : int(self.sizes[index])]
         return Payload(self.compressor, data, self.leaf)
 
     def __repr__(self) -> str:
@@ -141,19 +158,22 @@ class Payload:
         return f"Payload({self.compressor.name}, {self.nbytes} bytes for {self.dtype}{shape})"
 
 
-def open_rows(x: Any, lead: int | None) -> tuple[Array | Phantom, Leaf, tuple[int, ...]]:
+def open_rows(
+    x: Any, lead: int | None, *, resident: bool = False
+) -> tuple[Array | Phantom, Leaf, tuple[int, ...]]:
     """Return the buffer of ``x`` as rows, the description of a row, and the leading axes.
 
     Args:
         x: Array or number.
         lead: Number of leading axes that count vectors; ``None`` for all but the last. It is not
             inferred from ``rng``, which deterministic compressors do not get.
+        resident: Whether the buffer of an array on a device stays there.
     """
     axes = len(getattr(x, "shape", ()))
     keep = max(0, axes - 1) if lead is None else lead
     if not 0 <= keep <= axes:
         raise ContractError(f"compress: x has {axes} axes, so lead={keep} cannot be in front")
-    flat, leaf = open_array(x, 0)
+    flat, leaf = open_resident(x, 0) if resident else open_array(x, 0)
     check_dtype(leaf.dtype)
     shape = tuple(getattr(x, "shape", ()))[:keep]
     leaf = leaf._replace(shape=leaf.shape[keep:])

@@ -45,6 +45,11 @@ class ScaledSign(Compressor):
 
     word: ClassVar[str | None] = "sign"
 
+    @property
+    def device_dtypes(self) -> tuple[str, ...]:
+        """Single precision."""
+        return ("float32",)
+
     def contraction(self, count: int) -> float:
         """Return 1/d, which an x with a single nonzero element attains."""
         return 1.0 / max(1, count)

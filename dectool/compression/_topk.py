@@ -53,6 +53,11 @@ class TopK(WithPlaces):
         """Check k."""
         check_share("TopK", self.k)
 
+    @property
+    def device_dtypes(self) -> tuple[str, ...]:
+        """Single and double precision."""
+        return ("float32", "float64")
+
     def contraction(self, count: int) -> float:
         """Return k/d."""
         return self.kept(count) / max(1, count)

@@ -8,9 +8,12 @@
 #define DECTOOL_CAST(NAME, FROM, TO, CONVERT, FIRST)                                               \
     extern "C" __global__ void NAME(const FROM *x, TO *out, uint64_t size)                         \
     {                                                                                              \
-        uint64_t step = (uint64_t)gridDim.x * blockDim.x;                                          \
-        for (uint64_t i = (uint64_t)blockIdx.x * blockDim.x + threadIdx.x; i < size; i += step)    \
-            out[i] = CONVERT(x[i]);                                                                \
+        DECTOOL_IN_GRID(i, size, DECTOOL_PACK) {                                                   \
+            dectool_pack<FROM> from = dectool_load(x, i, size);                                    \
+            dectool_pack<TO> to;                                                                   \
+            DECTOOL_IN_PACK(j) to.at[j] = CONVERT(from.at[j]);                                     \
+            dectool_store(out, i, size, to);                                                       \
+        }                                                                                          \
     }
 
 #else

@@ -10,7 +10,9 @@
 
 #include "numbers.h"
 
-#ifndef __CUDACC_RTC__
+#ifdef __CUDACC_RTC__
+#include "cuda_packs.h"
+#else
 #include "parallel.h"
 #endif
 
@@ -49,6 +51,7 @@
 #include "casts.h"
 
 #ifdef __CUDACC_RTC__
+#include "cuda_signs.h"
 #include "cuda_sums.h"
 #endif
 

@@ -3,7 +3,7 @@
 #include "levels_of.h"
 #include "minmax_of.h"
 #ifdef __CUDACC_RTC__
-#include "cuda_of.h"
+#include "cuda_minmax_of.h"
 #include "cuda_select_of.h"
 #else
 #include "signs_of.h"

@@ -1,10 +1,11 @@
-/* Positions of the k largest magnitudes for CUDA, for one type; compiled by NVRTC only.
+/* The k largest magnitudes for CUDA, for one type; compiled by NVRTC only.
 
    The search of select_of.h, by kernels that are launched one after the other: for each digit
-   `histogram` on any grid and `pick` on one thread; then `count` with a block for each tile, `offsets`
-   on one thread, and `places` with a block for each tile. A state of four numbers passes between
-   them: the least magnitude, the span of the digits below, how many magnitudes are larger, and how
-   many equal ones are taken. */
+   `histogram` on any grid and `pick` on one block; then `count` with a block for each tile, `offsets`
+   on one block of at most 256 threads, and `places` with a block for each tile. A state of four
+   numbers, at first zeros, passes between them: the least magnitude, a mask of its digits that are
+   known, how many magnitudes are larger, and how many equal ones are taken. See
+   dectool.compression.TopK for the format. */
 
 #ifndef DECTOOL_CUDA_SELECT_H
 #define DECTOOL_CUDA_SELECT_H
@@ -22,31 +23,48 @@ DECTOOL_INLINE BITS NAME(dectool_cuda_magnitude)(REAL x)
 }
 
 /* Count the digits at `shift` of the magnitudes in the current range; `counts` starts with zeros. */
-extern "C" __global__ void NAME(dectool_cuda_histogram)(const REAL *x, uint64_t count, int shift,
-                                                        const uint64_t *state, unsigned *counts)
+extern "C" __global__ void NAME(dectool_cuda_histogram)(const REAL *x, uint64_t count,
+                                                        uint64_t shift, const uint64_t *state,
+                                                        uint64_t *counts)
 {
-    BITS low = (BITS)state[0], span = (BITS)state[1], base = low >> shift;
-    uint64_t step = (uint64_t)gridDim.x * blockDim.x;
-    for (uint64_t i = (uint64_t)blockIdx.x * blockDim.x + threadIdx.x; i < count; i += step) {
-        BITS magnitude = NAME(dectool_cuda_magnitude)(x[i]);
-        if ((BITS)(magnitude - low) <= span)
-            atomicAdd(&counts[(magnitude >> shift) - base], 1u);
+    __shared__ unsigned here[DECTOOL_DIGIT];
+    BITS low = (BITS)state[0], known = (BITS)state[1];
+    for (uint32_t digit = threadIdx.x; digit < DECTOOL_DIGIT; digit += blockDim.x)
+        here[digit] = 0;
+    __syncthreads();
+    DECTOOL_IN_GRID(i, count, DECTOOL_PACK) {
+        dectool_pack<REAL> pack = dectool_load(x, i, count);
+        DECTOOL_IN_PACK(j) {
+            BITS magnitude = NAME(dectool_cuda_magnitude)(pack.at[j]);
+            if (i + j < count && (magnitude & known) == low)
+                atomicAdd(&here[(magnitude - low) >> shift], 1u);
+        }
     }
+    __syncthreads();
+    for (uint32_t digit = threadIdx.x; digit < DECTOOL_DIGIT; digit += blockDim.x)
+        if (here[digit])
+            atomicAdd(&counts[digit], (uint64_t)here[digit]);
 }
 
 /* Narrow the range to the digit that has the k-th largest magnitude; clear the counts. */
-extern "C" __global__ void NAME(dectool_cuda_pick)(uint64_t k, int shift, uint64_t *state,
-                                                   unsigned *counts)
+extern "C" __global__ void NAME(dectool_cuda_pick)(uint64_t k, uint64_t shift, uint64_t *state,
+                                                   uint64_t *counts)
 {
-    uint64_t digit = DECTOOL_DIGIT, larger = state[2];
-    while (larger + counts[digit - 1] < k)
-        larger += counts[--digit];
-    state[0] = ((state[0] >> shift) + digit - 1) << shift;
-    state[1] = ((uint64_t)1 << shift) - 1;
+    __shared__ uint64_t here[DECTOOL_DIGIT];
+    for (uint32_t digit = threadIdx.x; digit < DECTOOL_DIGIT; digit += blockDim.x) {
+        here[digit] = counts[digit];
+        counts[digit] = 0;
+    }
+    __syncthreads();
+    if (threadIdx.x)
+        return;
+    uint64_t digit = DECTOOL_DIGIT - 1, larger = state[2];
+    while (larger + here[digit] < k)
+        larger += here[digit--];
+    state[0] += digit << shift;
+    state[1] = ~(uint64_t)0 << shift;
     state[2] = larger;
     state[3] = k - larger;
-    for (digit = 0; digit < DECTOOL_DIGIT; digit++)
-        counts[digit] = 0;
 }
 
 /* Count what a tile has above the k-th largest magnitude, and equal to it. */
@@ -78,10 +96,25 @@ extern "C" __global__ void NAME(dectool_cuda_count)(const REAL *x, uint64_t coun
 extern "C" __global__ void NAME(dectool_cuda_offsets)(uint64_t number, const uint64_t *state,
                                                       uint64_t *tiles)
 {
-    uint64_t place = 0, missing = state[3];
-    for (uint64_t tile = 0; tile < number; tile++) {
-        uint64_t above = tiles[2 * tile], equal = tiles[2 * tile + 1];
-        uint64_t taken = equal < missing ? equal : missing;
+    __shared__ uint64_t aboves[256], equals[256];
+    uint64_t each = (number + blockDim.x - 1) / blockDim.x, first = threadIdx.x * each;
+    uint64_t last = first + each < number ? first + each : number, above = 0, equal = 0;
+    for (uint64_t tile = first; tile < last; tile++) {
+        above += tiles[2 * tile];
+        equal += tiles[2 * tile + 1];
+    }
+    aboves[threadIdx.x] = above;
+    equals[threadIdx.x] = equal;
+    __syncthreads();
+    above = equal = 0;
+    for (uint32_t thread = 0; thread < threadIdx.x; thread++) {
+        above += aboves[thread];
+        equal += equals[thread];
+    }
+    uint64_t missing = equal < state[3] ? state[3] - equal : 0, place = above + state[3] - missing;
+    for (uint64_t tile = first; tile < last; tile++) {
+        uint64_t taken = tiles[2 * tile + 1] < missing ? tiles[2 * tile + 1] : missing;
+        above = tiles[2 * tile];
         tiles[2 * tile] = place;
         tiles[2 * tile + 1] = taken;
         place += above + taken;
@@ -89,10 +122,10 @@ extern "C" __global__ void NAME(dectool_cuda_offsets)(uint64_t number, const uin
     }
 }
 
-/* Write the positions of a tile, ascending. A block has 32 threads. */
+/* Write a tile's positions, of `width` bytes each, and its numbers. A block has 32 threads. */
 extern "C" __global__ void NAME(dectool_cuda_places)(const REAL *x, uint64_t count,
                                                      const uint64_t *state, const uint64_t *tiles,
-                                                     int64_t *out)
+                                                     uint8_t *out, uint64_t k, uint64_t width)
 {
     uint64_t first = (uint64_t)blockIdx.x * DECTOOL_SELECTED;
     uint64_t place = tiles[2 * blockIdx.x], taken = tiles[2 * blockIdx.x + 1];
@@ -106,10 +139,27 @@ extern "C" __global__ void NAME(dectool_cuda_places)(const REAL *x, uint64_t cou
         if (i < count && magnitude == least)
             mine = (uint64_t)__popc(equal & before) < taken;
         uint32_t chosen = __ballot_sync(0xffffffffu, mine);
-        if (mine)
-            out[place + __popc(chosen & before)] = (int64_t)i;
+        if (mine) {
+            uint64_t kept = place + __popc(chosen & before);
+            for (uint64_t byte = 0; byte < width; byte++)
+                out[kept * width + byte] = (uint8_t)(i >> 8 * byte);
+            memcpy(out + k * width + kept * sizeof(REAL), x + i, sizeof(REAL));
+        }
         place += __popc(chosen);
         uint64_t found = __popc(equal);
         taken -= found < taken ? found : taken;
+    }
+}
+
+/* Write the k numbers to their positions; `out` starts with zeros, and any grid will do. */
+extern "C" __global__ void NAME(dectool_cuda_spread)(const uint8_t *data, REAL *out, uint64_t count,
+                                                     uint64_t k, uint64_t width)
+{
+    DECTOOL_IN_GRID(kept, k, 1) {
+        uint64_t i = 0;
+        for (uint64_t byte = 0; byte < width; byte++)
+            i |= (uint64_t)data[kept * width + byte] << 8 * byte;
+        if (i < count)
+            memcpy(out + i, data + k * width + kept * sizeof(REAL), sizeof(REAL));
     }
 }

@@ -1,25 +1,40 @@
 /* Weighted sums for CUDA, with the order and the rounding of weighted_sum.h; compiled by NVRTC only.
 
-   A table has the addresses of all terms, then their weights as doubles. Any grid will do. */
+   out = (zero + sum of weight[k] * term[k]) / divisor. With -0.0 for `zero` that is a plain product,
+   sum or quotient. `out` may be one of the terms. Any grid will do. */
 
 #ifndef DECTOOL_CUDA_SUMS_H
 #define DECTOOL_CUDA_SUMS_H
 
-#include "numbers.h"
+#define DECTOOL_CUDA_TERMS 16
+
+/* An argument by value, so that a launch needs no copy from the host and a CUDA graph can hold it. */
+template <typename Wide>
+struct dectool_terms {
+    uint64_t address[DECTOOL_CUDA_TERMS];
+    Wide weight[DECTOOL_CUDA_TERMS];
+    Wide zero, divisor;
+};
 
 #define DECTOOL_SAME(x) (x)
 
 #define DECTOOL_CUDA_SUM(NAME, TYPE, WIDE, WIDEN, NARROW)                                          \
-    extern "C" __global__ void NAME(const uint64_t *table, uint64_t count, TYPE *out,              \
+    extern "C" __global__ void NAME(const dectool_terms<WIDE> terms, uint64_t count, TYPE *out,    \
                                     uint64_t size)                                                 \
     {                                                                                              \
-        const double *weights = (const double *)(table + count);                                   \
-        uint64_t step = (uint64_t)gridDim.x * blockDim.x;                                          \
-        for (uint64_t i = (uint64_t)blockIdx.x * blockDim.x + threadIdx.x; i < size; i += step) {  \
-            WIDE total = WIDEN(((const TYPE *)table[0])[i]) * (WIDE)weights[0] + (WIDE)0;          \
-            for (uint64_t k = 1; k < count; k++)                                                   \
-                total += WIDEN(((const TYPE *)table[k])[i]) * (WIDE)weights[k];                    \
-            out[i] = NARROW(total);                                                                \
+        DECTOOL_IN_GRID(i, size, DECTOOL_PACK) {                                                   \
+            dectool_pack<WIDE> total;                                                              \
+            dectool_pack<TYPE> x;                                                                  \
+            DECTOOL_IN_PACK(j) total.at[j] = terms.zero;                                           \
+            for (uint64_t k = 0; k < count; k++) {                                                 \
+                x = dectool_load((const TYPE *)terms.address[k], i, size);                         \
+                DECTOOL_IN_PACK(j) total.at[j] += WIDEN(x.at[j]) * terms.weight[k];                \
+            }                                                                                      \
+            if (terms.divisor != 1) {                                                              \
+                DECTOOL_IN_PACK(j) total.at[j] /= terms.divisor;                                   \
+            }                                                                                      \
+            DECTOOL_IN_PACK(j) x.at[j] = NARROW(total.at[j]);                                      \
+            dectool_store(out, i, size, x);                                                        \
         }                                                                                          \
     }
 

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, final
+
 import torch
+
+from dectool.communicator.arrays._devices import device_arrays, lives_on_device
+from dectool.errors import UnsupportedOperation
 
 _KINDS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
 
-def sum_of_bits(x: torch.Tensor) -> int:
-    """Return a number that differs after nearly any change of the values.
+def sum_of_bits(x: torch.Tensor) -> Any:
+    """Return a number that differs after nearly any change of the values; on a GPU, as a tensor.
 
     It takes half the time of a comparison with a copy. Arrays without data have 0.
 
@@ -25,4 +32,41 @@ def sum_of_bits(x: torch.Tensor) -> int:
         x = torch.view_as_real(x)
     kind = _KINDS.get(x.dtype.itemsize, torch.int64)
     wide = torch.int64 if x.dtype.itemsize == 8 else torch.int32
-    return int(x.view(kind).sum(dtype=wide))
+    total = x.view(kind).sum(dtype=wide)
+    return total if lives_on_device(x) else int(total)
+
+
+@final
+class ChangeGuard:
+    """Refuses changes of arrays. The host does not wait for a GPU, so it learns of those later."""
+
+    def __init__(self) -> None:
+        self._open: deque[tuple[Callable[[], Any], Callable[[int], str]]] = deque()
+
+    def check(
+        self, sums: Sequence[Any], arrays: Sequence[torch.Tensor], why: Callable[[int], str]
+    ) -> None:
+        """Compare arrays with their earlier :func:`sum_of_bits`; not within a CUDA graph.
+
+        Args:
+            sums: The earlier sums.
+            arrays: The arrays.
+            why: Returns the message for the place of an array.
+
+        Raises:
+            UnsupportedOperation: An array has changed; on a GPU, one of this call or an earlier.
+        """
+        now = [sum_of_bits(array) for array in arrays]
+        if now and all(isinstance(one, torch.Tensor) for one in (*sums, *now)):
+            device = device_arrays()
+            if device.is_capturing("torch"):
+                return
+            differ = device.opened(torch.stack([*sums]) != torch.stack(now), 0)
+            self._open.append((device.start_fetch(differ), why))
+        else:
+            self._open.append((lambda: [a != b for a, b in zip(sums, now, strict=True)], why))
+        while self._open and (found := self._open[0][0]()) is not None:
+            _, why = self._open.popleft()
+            for place, differs in enumerate(found):
+                if differs:
+                    raise UnsupportedOperation(why(place))

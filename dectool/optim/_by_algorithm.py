@@ -17,12 +17,28 @@ import greenlet
 import numpy as np
 import torch
 
+from dectool import algorithms
 from dectool.algorithms import Algorithm, Needs, State
 from dectool.algorithms._algorithm import Gradient
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Strategy
+
+LINEAR = (
+    algorithms.DGD,
+    algorithms.ATC,
+    algorithms.EXTRA,
+    algorithms.ExactDiffusion,
+    algorithms.NIDS,
+    algorithms.D2,
+    algorithms.DIGing,
+    algorithms.ATCGradientTracking,
+    algorithms.PushPull,
+    algorithms.DmSGD,
+    algorithms.DecentLaM,
+)
+"""Algorithms that only add, scale and average their vectors, which can therefore stay on a GPU."""
 
 
 class OfAlgorithm(Strategy):
@@ -96,6 +112,8 @@ class OfAlgorithm(Strategy):
         """Run the algorithm from the stored state to where it waited for a gradient."""
         state = saved["state"]
         past = Past(**{**saved, "state": None if state is None else State(**state)})
+        # It may have been saved on another kind of device.
+        r.in_buckets = isinstance(past.start if past.state is None else past.state.x, Buckets)
         return State(dialogue=Dialogue(self.algorithm, r, past))
 
 
@@ -124,6 +142,11 @@ class ByAlgorithm(OfAlgorithm):
     def name(self) -> str:
         """Name of the algorithm."""
         return self.algorithm.name
+
+    def init(self, r: Replica) -> State:
+        """Start the algorithm; with vectors of the host, unless it is one of :data:`LINEAR`."""
+        r.in_buckets = r.in_buckets and type(self.algorithm) in LINEAR
+        return super().init(r)
 
     def __repr__(self) -> str:
         return repr(self.algorithm)

@@ -8,6 +8,7 @@ import torch
 
 from dectool.algorithms import Needs, check_needs
 from dectool.communicator import Communicator
+from dectool.communicator.arrays._devices import lives_on_device
 from dectool.errors import ArgumentTypeError, UnsupportedOperation
 from dectool.optim._parameters import dtype_name, memory_format, parameters_of
 from dectool.optim._replica import schedule_of
@@ -54,6 +55,7 @@ def check_parameters(
         ArgumentTypeError: A parameter holds integers.
         UnsupportedOperation: A parameter is on a device that backends do not support.
     """
+    devices: dict[bool, str] = {}
     for place, parameter in enumerate(parameters_of(optimizer)):
         name = names.get(parameter, str(place))
         if not (parameter.is_floating_point() or parameter.is_complex()):
@@ -61,11 +63,19 @@ def check_parameters(
                 f"parameter {name} is {dtype_name(parameter)}, and averages of integers are none; "
                 "make it a buffer of the model (register_buffer), or leave it out of the optimizer"
             )
-        if parameter.device.type not in ("cpu", "meta"):
+        if parameter.device.type not in ("cpu", "meta") and not lives_on_device(parameter):
             raise UnsupportedOperation(
-                f"parameter {name} is on device '{parameter.device}'; networks train on 'cpu', or "
-                "on 'meta' without numbers: move the model with model.cpu()"
+                f"parameter {name} is on device '{parameter.device}'; networks train on 'cpu', on "
+                "'meta' without numbers, or on 'cuda' with backend='mpi': move the model with "
+                "model.cpu()"
             )
+        if parameter.requires_grad:
+            devices.setdefault(lives_on_device(parameter), f"{name} on '{parameter.device}'")
+    if len(devices) > 1:
+        raise UnsupportedOperation(
+            f"the optimizer has parameter {' and '.join(devices.values())}; move the whole model "
+            "to the GPU, or make an optimizer for each device"
+        )
 
 
 def check_topology(strategy: Strategy, comm: Communicator) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -13,7 +13,9 @@ from dectool.algorithms import State
 from dectool.algorithms._compressed import plain_compressor
 from dectool.algorithms._two_phases import first_errors as first_errors_of, mean_with_feedback
 from dectool.communicator.arrays._buckets import Buckets
-from dectool.compression import Compressor, Payload
+from dectool.communicator.arrays._devices import device_arrays, is_on_device, lives_on_device
+from dectool.communicator.arrays._packing import join
+from dectool.compression import Cast, Compressor, MinMax8, Payload
 from dectool.errors import ArgumentError
 from dectool.optim._parameters import dtype_name
 from dectool.optim._pieces import PIECE, pieces as _pieces
@@ -72,11 +74,7 @@ class Differences:
 
     def __init__(self, r: Replica, s: State, compressor: Compressor) -> None:
         rng = r.comm.rng("compression", r.k) if compressor.uses_rng else None
-
-        def encode(x: torch.Tensor, sent: torch.Tensor) -> Payload:
-            return compressor.compress(x - sent, rng)
-
-        self._own = [_encoded(flats, compressor, encode) for flats in _flats(r.x, s.sent)]
+        self._own = [_encoded(x, sent, compressor, rng) for x, sent in _flats(r.x, s.sent)]
         r.comm._clock.spend("compress", r.x.nbytes)
         wires = [wire for wire, _ in self._own]
         self._others = r.apart.ineighbor_allgather(wires, r.comm.topology)
@@ -114,14 +112,14 @@ def gossip(
     for (x, sent, pull), (own, others) in zip(_flats(r.x, s.sent, s.pull), payloads, strict=True):
         if x.is_meta:
             continue
-        begin = 0
-        for payload, (x_, sent_, pull_) in zip(own, _pieces(x, sent, pull), strict=True):
-            q = compressor.decompress(payload)
+        begin, (C, size) = 0, _at_a_time(x, compressor)
+        for payload, (x_, sent_, pull_) in zip(own, _pieces(x, sent, pull, size=size), strict=True):
+            q = C.decompress(payload)
             sent_.add_(q)
             pull_.add_(q, alpha=W.self_weight(i) - 1.0)
             end = begin + payload.nbytes
             for weight, row in zip(weights, others, strict=True):
-                q = compressor.decompress(Payload.from_bytes(row[begin:end], compressor, x_))
+                q = C.decompress(_received(row[begin:end], payload, x_))
                 pull_.add_(q, alpha=weight)
             x_.add_(pull_, alpha=gamma)
             begin = end
@@ -133,18 +131,40 @@ def _flats(*buckets: Buckets) -> Iterator[tuple[torch.Tensor, ...]]:
     return zip(*(one.flats for one in buckets), strict=True)
 
 
+def _at_a_time(x: torch.Tensor, compressor: Compressor) -> tuple[Compressor, int]:
+    """Return what compresses an array, and how many numbers at a time.
+
+    A GPU takes all pieces in one launch, if a compressor has the same bytes for that.
+    """
+    if lives_on_device(x) and len(x) > PIECE:
+        if isinstance(compressor, Cast):
+            return compressor, len(x)
+        if isinstance(compressor, MinMax8) and not PIECE % (compressor.block or PIECE):
+            return MinMax8(compressor.block or PIECE), len(x)
+    return compressor, PIECE
+
+
 def _encoded(
-    flats: Sequence[torch.Tensor], compressor: Compressor, encode: Callable[..., Payload]
+    x: torch.Tensor, sent: torch.Tensor, compressor: Compressor, rng: Any
 ) -> tuple[Any, list[Payload]]:
-    """Return the payloads of all pieces of an array, as one array of bytes and one by one."""
-    first = flats[0]
-    if first.is_meta:
-        whole, rest = divmod(len(first), PIECE)
-        dtype = dtype_name(first)
+    """Return the payloads of all pieces of x - sent, as one array of bytes and one by one."""
+    if x.is_meta:
+        whole, rest = divmod(len(x), PIECE)
+        dtype = dtype_name(x)
         size = whole * compressor.wire_bytes(PIECE, dtype) + compressor.wire_bytes(rest, dtype)
         return torch.empty(size, dtype=torch.uint8, device="meta"), []
-    payloads = [encode(*pieces) for pieces in _pieces(*flats)]
-    return np.concatenate([np.asarray(payload.data)[0] for payload in payloads]), payloads
+    C, size = _at_a_time(x, compressor)
+    payloads = [C.compress(x_ - sent_, rng) for x_, sent_ in _pieces(x, sent, size=size)]
+    wire = join([payload.stored[0] for payload in payloads])
+    return wire.flat if is_on_device(wire) else wire, payloads
+
+
+def _received(data: Any, own: Payload, like: torch.Tensor) -> Payload:
+    """Return the payload of a neighbor's bytes for the same piece, where they are."""
+    if not is_on_device(own.stored):
+        return Payload.from_bytes(data, own.compressor, like)
+    codes: Any = device_arrays().opened(data, 0)
+    return Payload(own.compressor, codes[None], own.leaf)
 
 
 # -- gradients: error feedback ---------------------------------------------------------------------
@@ -175,4 +195,4 @@ def _numbers(flat: Any) -> np.ndarray[Any, Any]:
             "a model without data has no gradients to compress; leave compressor= out, or use "
             "device 'cpu'"
         )
-    return (flat if flat.dtype.itemsize > 2 else flat.float()).numpy()  # type: ignore[no-any-return]
+    return (flat if flat.dtype.itemsize > 2 else flat.float()).cpu().numpy()  # type: ignore[no-any-return]

@@ -25,6 +25,11 @@ class Gossip(Strategy):
         if self.compressor is not None:
             object.__setattr__(self, "needs", self.needs._replace(time_varying=False))
 
+    @property
+    def capturable(self) -> bool:
+        """True; a compressor that runs on the host is refused where it is called."""
+        return True
+
     def init(self, r: Replica) -> State:
         """Begin with replicas at zero."""
         return State() if self.compressor is None else first_replicas(r)

@@ -9,7 +9,7 @@ import torch
 
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import UnsupportedOperation
-from dectool.optim._bits import sum_of_bits
+from dectool.optim._bits import ChangeGuard, sum_of_bits
 
 if TYPE_CHECKING:
     from dectool.communicator.arrays._bucket import Bucket
@@ -21,8 +21,9 @@ class GradientBuckets:
     """Averages gradients in buckets, each of which leaves when its last gradient is ready.
 
     A simulated program computes before time passes, so its buckets leave in the step, at the times
-    at which they were ready. Between hosts they leave in the hooks of the parameters, in the same
-    order on all ranks. On one host they follow the backward pass, which they would only slow down.
+    at which they were ready. Between hosts and by NCCL they leave in the hooks of the parameters,
+    in the same order on all ranks; on GPUs from the second step on, when they are connected. On the
+    cores of one host they follow the backward pass, which they would only slow down.
 
     Args:
         r: The replica.
@@ -36,6 +37,8 @@ class GradientBuckets:
         self._how = how
         self._message = Buckets(r.message_layout, bucket_bytes=most, order="reversed", align=1)
         self._places = {id(parameter): place for place, parameter in enumerate(r.trained, 1)}
+        self._guard = ChangeGuard()
+        self._in_hooks = not r.on_device and r.overlaps
         self._begin()
         r.passes.ready = self._ready
 
@@ -45,7 +48,7 @@ class GradientBuckets:
 
     def _begin(self) -> None:
         self._passes: set[Any] = set()
-        self._sums: dict[int, int] = {}
+        self._sums: dict[int, Any] = {}
         self._requests: list[Any] = []
 
     def _ready(self, parameter: torch.Tensor, backward: Any) -> None:
@@ -58,7 +61,7 @@ class GradientBuckets:
         left = self._message[: len(self._requests)]
         if not any(place in bucket.indices for bucket in left):
             self._sums[place] = sum_of_bits(gradient)
-        if self._r.comm._operations.has_thread:
+        if self._in_hooks:
             while self._is_complete(self._message[len(self._requests)]):
                 self._send()
 
@@ -72,7 +75,7 @@ class GradientBuckets:
         with torch.no_grad():
             for place, flat in zip(bucket.indices, bucket.views, strict=True):
                 r.copy_gradient(place, flat)
-        if r.comm._clock.virtual or r.comm._operations.has_thread:
+        if r.comm._clock.virtual or r.overlaps:
             self._requests.append(r.apart.iallreduce(bucket, **self._how))
         else:
             self._requests.append(r.comm.allreduce(bucket, **self._how))
@@ -96,6 +99,7 @@ class GradientBuckets:
             mean = request.wait() if hasattr(request, "wait") else request
             means.update(zip(bucket.indices, mean.views, strict=True))
         self._begin()
+        self._in_hooks = r.overlaps
         there, *gradients = (means[place] for place in range(len(means)))
         r.set_gradients(gradients, there)
 
@@ -106,14 +110,19 @@ class GradientBuckets:
                 "gradients leave in the first; put all but the last into `with "
                 "optimizer.no_sync():`"
             )
-        for parameter in self._r.trained:
-            known = self._sums.get(self._places[id(parameter)])
-            if known is not None and (
-                parameter.grad is None or sum_of_bits(parameter.grad) != known
-            ):
-                raise UnsupportedOperation(
-                    f"the gradient of {self._r.parameters.name(parameter)} was changed before the "
-                    "step, and with bucket_bytes it has left by then; clip with "
-                    "optimizer.clip_grad_norm_, and call optimizer.synchronize() before other "
-                    "changes"
-                )
+        places = sorted(self._sums)
+        sent = [self._r.trained[place - 1] for place in places]
+
+        def why(place: int) -> str:
+            return (
+                f"the gradient of {self._r.parameters.name(sent[place])} was changed before the "
+                "step, and with bucket_bytes it has left by then; clip with "
+                "optimizer.clip_grad_norm_, and call optimizer.synchronize() before other changes"
+            )
+
+        gradients = []
+        for place, parameter in enumerate(sent):
+            if parameter.grad is None:
+                raise UnsupportedOperation(why(place))
+            gradients.append(parameter.grad)
+        self._guard.check([self._sums[place] for place in places], gradients, why)

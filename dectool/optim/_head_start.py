@@ -1,4 +1,4 @@
-"""Messages between hosts that leave before the gradients are computed."""
+"""Messages between hosts or GPUs that leave before the gradients are computed."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from typing import Any, final
 
 import torch
 
-from dectool.errors import UnsupportedOperation
-from dectool.optim._bits import sum_of_bits
+from dectool.optim._bits import ChangeGuard, sum_of_bits
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Strategy
 
@@ -44,6 +43,10 @@ class HeadStart:
     change the parameters between there and the step, by a weight decay of their own, say. The first
     step shows whether this one does; then its messages leave in the step.
 
+    On a GPU they leave with the first gradient too: one rank may take a forward pass alone, and a
+    transfer by NCCL that nobody answers never ends. To new neighbors they leave in the step, since
+    the host waits while NCCL connects them.
+
     Args:
         r: The replica.
         model: The model, if known.
@@ -65,15 +68,17 @@ class HeadStart:
     ) -> None:
         self._r = r
         self._send = send
-        self._sent: list[int] = []
+        self._sent: list[Any] = []
+        self._guard = ChangeGuard()
+        self._connected: set[tuple[int, int]] = set()
         self._graph: Any = None
         self._request: Any = None
         self._allowed: bool | None = False
-        if type(strategy).send_early is Strategy.send_early or not r.comm._operations.has_thread:
+        if type(strategy).send_early is Strategy.send_early or not r.overlaps:
             return
         self._allowed = None
         r.passes.first = self._begin
-        if model is not None:
+        if model is not None and not r.on_device:
             model.register_forward_pre_hook(_BeforeForward(self._begin))
 
     def _begin(self) -> None:
@@ -85,7 +90,7 @@ class HeadStart:
             r.select_graph(r.k)
             self._graph = r.comm.topology
             self._sent = [sum_of_bits(flat) for flat in r.x.flats]
-            if self._allowed:
+            if self._allowed and self._edges() <= self._connected:
                 self._request = self._send()
 
     def take(self) -> Any:
@@ -98,22 +103,26 @@ class HeadStart:
             return None
         r, graph, request = self._r, self._graph, self._request
         self._graph = self._request = None
+        self._connected |= self._edges()
         if self._allowed is None:
-            self._allowed = graph is not None and not self._changed
+            self._allowed = graph is not None and self._sent == list(map(sum_of_bits, r.x.flats))
         elif request is not None:
             if graph is not r.comm.topology:
                 return None
-            if self._changed:
-                raise UnsupportedOperation(
-                    f"the parameters were changed before step {r.k}, after a forward pass that had "
-                    "sent them to other hosts; change them right after a step, before the next "
-                    "forward pass"
-                )
+            began = "the first gradient, which" if r.on_device else "a forward pass that"
+            why = (
+                f"the parameters were changed before step {r.k}, after {began} had sent them to "
+                "other ranks; change them right after a step, before the next forward pass"
+            )
+            self._guard.check(self._sent, r.x.flats, lambda _: why)
         return request
 
-    @property
-    def _changed(self) -> bool:
-        return self._sent != [sum_of_bits(flat) for flat in self._r.x.flats]
+    def _edges(self) -> set[tuple[int, int]]:
+        """Return the edges between this rank's GPU and others in the present graph."""
+        if not self._r.on_device:
+            return set()
+        i, W = self._r.comm.rank, self._r.comm.topology
+        return {(j, i) for j in W.in_neighbors(i)} | {(i, j) for j in W.out_neighbors(i)}
 
     def forget(self) -> None:
         """Drop what was started, as all ranks do when they load other values."""

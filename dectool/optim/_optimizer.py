@@ -11,6 +11,7 @@ import torch
 
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
+from dectool.communicator.arrays._devices import device_arrays
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 from dectool.optim._agreement import broadcast as broadcast_from, check_agreement
 from dectool.optim._by_algorithm import checked_strategy
@@ -22,7 +23,7 @@ from dectool.optim._checks import (
     tensors_of,
 )
 from dectool.optim._head_start import HeadStart
-from dectool.optim._replica import Replica
+from dectool.optim._replica import Replica, schedule_of
 from dectool.optim._strategy import Strategy
 
 
@@ -325,6 +326,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 "a step within averaged() would be undone at its end; train after the block"
             )
         replica = self._replica
+        if replica.on_device and device_arrays().is_capturing("torch"):
+            self._check_capture()
         if replica.refresh():
             self._head_start.forget()
             if self._windows:
@@ -351,6 +354,15 @@ class DistributedOptimizer(torch.optim.Optimizer):
             stacklevel=3,
         )
 
+    def _check_capture(self) -> None:
+        """Raise if the replays of a CUDA graph would not be the steps that follow."""
+        if not self._strategy.capturable or self._is_joining or schedule_of(self._comm) is not None:
+            raise UnsupportedOperation(
+                f"a CUDA graph repeats one step, and the steps of {self._strategy.name} differ "
+                "here; use AllReduce, ATC or AWC on a fixed topology and outside of join(), or "
+                "call step() outside of the graph"
+            )
+
     def _is_asked_for_state(self) -> bool:
         """Tell whether torch.distributed.checkpoint calls this step to initialize the state.
 
@@ -361,9 +373,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         gradients = [parameter.grad for parameter in self._replica.trained]
         if any(parameter.is_meta for parameter in self._replica.trained):
             return False
-        return all(g is not None and not g.any() for g in gradients) and all(
-            float(group.get("lr", 1.0)) == 0.0 for group in self.param_groups
-        )
+        # The step sizes first: to look at gradients waits for a GPU.
+        standing = all(float(group.get("lr", 1.0)) == 0.0 for group in self.param_groups)
+        return standing and all(g is not None and not g.any() for g in gradients)
 
     @contextmanager
     def averaged(self) -> Iterator[None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Any
@@ -31,7 +32,8 @@ class _UnderWay:
     """The current backward pass, or the last one.
 
     PyTorch numbers its graph tasks, but recomputed layers (checkpointing) start tasks of their own
-    within a pass. So a pass is identified by the outermost call on the stack.
+    within a pass. So a pass is identified by the outermost call on the stack. Hooks of tensors on a
+    GPU run on a thread of PyTorch, while that call is on the stack of the program's thread.
     """
 
     def __init__(self) -> None:
@@ -39,16 +41,13 @@ class _UnderWay:
         self._call: FrameType | None = None
         self._pass = _Pass()
 
-    def current(self) -> _Pass:
+    def current(self, program: int) -> _Pass:
         task = torch._C._current_graph_task_id()
         if task == self._task:
             return self._pass
-        call: FrameType | None = None
-        frame: FrameType | None = sys._getframe()
-        while frame is not None:
-            if frame.f_code.co_name == "_engine_run_backward":
-                call = frame
-            frame = frame.f_back
+        elsewhere = program != threading.get_ident()
+        call = _outermost(sys._current_frames().get(program)) if elsewhere else None
+        call = call or _outermost(sys._getframe())
         if call is None or call is not self._call:
             self._pass = _Pass()
         self._task, self._call = task, call
@@ -57,6 +56,15 @@ class _UnderWay:
     def forget(self) -> None:
         """Release the stack frame, which references the loss."""
         self._task, self._call = -1, None
+
+
+def _outermost(frame: FrameType | None) -> FrameType | None:
+    call = None
+    while frame is not None:
+        if frame.f_code.co_name == "_engine_run_backward":
+            call = frame
+        frame = frame.f_back
+    return call
 
 
 _under_way = _UnderWay()
@@ -91,12 +99,12 @@ class BackwardPasses:
 
     def watch(self, parameters: Sequence[torch.nn.Parameter]) -> None:
         """Count passes that reach these parameters too."""
-        reached = self._reached
+        reached, program = self._reached, threading.get_ident()
 
         def count(parameter: torch.Tensor) -> None:
             if not reached and self.first is not None:
                 self.first()
-            backward = _under_way.current()
+            backward = _under_way.current(program)
             reached[backward] = None
             if self.ready is not None and not self.quiet:
                 self.ready(parameter, backward)

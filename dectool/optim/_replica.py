@@ -6,10 +6,12 @@ import copy
 from collections.abc import Callable, Mapping
 from typing import Any, Self, final
 
+import numpy as np
 import torch
 
 from dectool.communicator import EARLY, Communicator
 from dectool.communicator.arrays._buckets import Buckets
+from dectool.communicator.arrays._devices import lives_on_device
 from dectool.communicator.arrays._spec import Spec
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim._gradient_buckets import GradientBuckets
@@ -39,6 +41,7 @@ class Replica:
         parameters: The parameters, and where they lie.
         passes: Counter of backward passes whose time has not passed yet.
         started: What the strategy has started before this step.
+        in_buckets: Whether :attr:`vector` is ``x`` itself, which stays on its GPU.
     """
 
     def __init__(
@@ -58,6 +61,7 @@ class Replica:
         self._watch_gradients()
         self._buckets: GradientBuckets | None = None
         self.started: Any = None
+        self.in_buckets = self.trained[0].device.type != "cpu"
         self._apart: tuple[Communicator, Communicator] | None = None
         self._message: Buckets | None = None
 
@@ -78,6 +82,11 @@ class Replica:
         self.parameters.x.copy_from(values)
         self.changed()
 
+    @property
+    def on_device(self) -> bool:
+        """Whether the model is on a GPU."""
+        return lives_on_device(self.trained[0])
+
     def changed(self) -> None:
         """Tell PyTorch that ``x`` has been written to, so that late backward passes raise."""
         for parameter in self.trained:
@@ -85,21 +94,22 @@ class Replica:
 
     @property
     def vector(self) -> Any:
-        """``x`` as one NumPy vector (d,), without a copy; assigned values are copied into it.
+        """``x`` as one NumPy vector (d,), a copy only of a GPU's; assigned values are copied.
 
-        Where NumPy has none, as of bfloat16, several dtypes or a model without data, ``x`` itself.
+        With :attr:`in_buckets`, and where NumPy has none, as of bfloat16, several dtypes or a model
+        without data, ``x`` itself.
         """
         flat = self.x[0].flat
-        if len(self.x) > 1 or flat.device.type != "cpu" or flat.dtype == torch.bfloat16:
+        if self.in_buckets or len(self.x) > 1 or flat.is_meta or flat.dtype == torch.bfloat16:
             return self.x
-        return flat.numpy()
+        return flat.cpu().numpy()
 
     @vector.setter
     def vector(self, x: Any) -> None:
         if isinstance(x, Buckets):
             self.x = x
         else:
-            self.vector[:] = x
+            self.x[0].write(np.asarray(x, self.x[0].dtype))
             self.changed()
 
     def refresh(self) -> bool:
@@ -239,13 +249,17 @@ class Replica:
 
     def set_gradients(self, means: Any, there: torch.Tensor) -> None:
         """Replace the gradients by means, where ``there`` is not zero, else by ``None``."""
-        some = [True] * len(self.trained) if there.is_meta else (there != 0).tolist()
+        some = [there.is_meta or parameter.grad is not None for parameter in self.trained]
+        if not all(some):  # to read the flags waits for a GPU
+            some = (there != 0).tolist()
         for has, parameter, mean in zip(some, self.trained, means, strict=True):
             parameter.grad = shaped(mean, parameter) if has else None
 
     def _has_gradient(self) -> torch.Tensor:
-        flags = torch.tensor([float(parameter.grad is not None) for parameter in self.trained])
-        return flags.to(self.trained[0].device)
+        flags = [float(parameter.grad is not None) for parameter in self.trained]
+        if all(flags):  # a copy from the host waits for a GPU
+            return torch.ones(len(flags), device=self.trained[0].device)
+        return torch.tensor(flags).to(self.trained[0].device)
 
     # -- averages --------------------------------------------------------------------------------
 
@@ -273,12 +287,18 @@ class Replica:
         self.changed()
 
     @property
+    def overlaps(self) -> bool:
+        """Whether messages move while the program computes in real time: by NCCL, or a thread."""
+        ops = self.comm._operations
+        return (self.on_device and ops.devices_overlap()) or ops.has_thread
+
+    @property
     def apart(self) -> Communicator:
         """The same ranks, for messages that some ranks send earlier in their programs than others.
 
         They have numbers of their own, so that they match whatever else the programs send.
         """
-        if not self.comm._operations.has_thread:
+        if not self.overlaps:
             return self.comm
         if self._apart is None or self._apart[0] is not self.comm:
             self._apart = self.comm, self.comm._again(EARLY)

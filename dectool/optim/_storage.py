@@ -66,7 +66,7 @@ def _described(value: Any, place: str, tensors: dict[str, torch.Tensor]) -> Any:
         return value
     if isinstance(value, torch.Tensor):
         # Parameters are views of one buffer, which the format does not have.
-        tensors[place] = value.detach().clone(memory_format=torch.contiguous_format)
+        tensors[place] = value.detach().cpu().clone(memory_format=torch.contiguous_format)
         return {"tensor": place}
     if isinstance(value, np.ndarray):
         tensors[place] = torch.from_numpy(np.ascontiguousarray(value).reshape(value.shape))
@@ -112,6 +112,7 @@ def _key(key: Any) -> Any:
 
 def _in_buckets(flats: list[torch.Tensor], like: Buckets) -> Buckets:
     """Return stored arrays as buckets: those of the model, or of a part of it."""
+    flats = [flat.to(like[0].flat.device) for flat in flats]
     if [len(flat) for flat in flats] == [len(flat) for flat in like.flats]:
         return like.of(flats)
     return Buckets(flats, bucket_bytes=None, align=1)

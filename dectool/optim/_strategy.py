@@ -43,6 +43,11 @@ class Strategy(abc.ABC):
         """Name for tables and error messages."""
         return type(self).__name__
 
+    @property
+    def capturable(self) -> bool:
+        """Whether all steps do the same, in the same memory, so a CUDA graph can repeat one."""
+        return False
+
     def check(self, optimizer: torch.optim.Optimizer) -> None:  # noqa: B027 (most ignore nothing)
         """Raise if the strategy would ignore an option of the wrapped optimizer."""
 
@@ -66,8 +71,8 @@ class Strategy(abc.ABC):
     def send_early(self, r: Replica, s: State) -> Any:  # noqa: B027 (most send nothing early)
         """Start what can travel while gradients are computed, as it needs the model alone.
 
-        Between hosts it is called before the gradients, else by :meth:`step`. It must not change
-        the state.
+        Between hosts or GPUs it is called before the gradients, else by :meth:`step`. It must not
+        change the state.
 
         Returns:
             A request, whose result :meth:`step` gets by :meth:`Replica.while_computing`; ``None``

@@ -83,6 +83,8 @@ def save(path: str | os.PathLike[str], optimizer: DistributedOptimizer, **others
             for name, one in others.items()
         },
     }
+    if (gpu := _gpu(optimizer)) is not None:
+        tree["random on the GPU"] = gpu.get_rng_state()
     folder.mkdir(parents=True, exist_ok=True)
     _storage.write(folder / _file(comm.rank), tree)
     comm.barrier()
@@ -142,6 +144,8 @@ def load(
             comm.barrier()  # an algorithm that goes on may write to others at once
             optimizer._state = strategy.restored(replica, tree["strategy"])
             torch.set_rng_state(tree["random"])
+            if (gpu := _gpu(optimizer)) is not None and "random on the GPU" in tree:
+                gpu.set_rng_state(tree["random on the GPU"])
         else:
             _begin_again(folder, optimizer, tree["strategy"], stored)
         comm.barrier()
@@ -173,6 +177,12 @@ def _about(folder: Path) -> dict[str, Any]:
             "dectool"
         )
     return about
+
+
+def _gpu(optimizer: DistributedOptimizer) -> Any:
+    """Return PyTorch's module for the model's device, ``torch.cuda``; ``None`` for the host."""
+    kind = optimizer._replica.trained[0].device.type
+    return None if kind in ("cpu", "meta") else getattr(torch, kind)
 
 
 def _file(rank: int) -> str:
@@ -243,5 +253,5 @@ def _share(
     for rank in np.arange(comm.rank, stored, comm.size):
         model = _storage.read(folder / _file(int(rank)), optimizer._replica.x)["model"]
         for into, name in zip(total, names, strict=True):
-            into += model[name]
+            into += model[name].to(into.device)
     return total

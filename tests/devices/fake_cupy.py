@@ -16,6 +16,8 @@ import numpy as np
 class ndarray:  # noqa: N801 (CuPy's name)
     """An array of the "GPU"."""
 
+    device = SimpleNamespace(id=0)
+
     def __init__(self, host: np.ndarray[Any, Any]) -> None:
         self.host = host
 
@@ -29,6 +31,7 @@ class ndarray:  # noqa: N801 (CuPy's name)
 
     shape = property(lambda self: self.host.shape)
     dtype = property(lambda self: self.host.dtype)
+    itemsize = property(lambda self: self.host.itemsize)
     nbytes = property(lambda self: self.host.nbytes)
 
     def reshape(self, *shape: Any) -> ndarray:
@@ -92,7 +95,7 @@ def module(run: Any, room: int = 1 << 30) -> Any:
 
     def kernel(name: str) -> Any:
         def launched(grid: Any, block: Any, given: Any) -> None:
-            run(name, *map(int, given), blocks=grid[0], threads=block[0])
+            run(name, *given, blocks=grid[0], threads=block[0])
 
         return launched
 
@@ -100,19 +103,55 @@ def module(run: Any, room: int = 1 << 30) -> Any:
         assert (kind, stream) == (4, 0)
         ctypes.memmove(to, source, nbytes)
 
+    class CUDARuntimeError(RuntimeError):
+        pass
+
+    allocated = {}
+
+    def malloc(nbytes: int) -> int:
+        if nbytes > room:
+            raise CUDARuntimeError
+        memory = np.empty(nbytes, np.uint8)
+        allocated[memory.ctypes.data] = memory
+        return memory.ctypes.data
+
+    def opened(handle: bytes) -> int:
+        if int.from_bytes(handle) not in allocated:
+            raise CUDARuntimeError
+        return int.from_bytes(handle)
+
     runtime = SimpleNamespace(
-        memcpyAsync=copied, memcpyDefault=4, memGetInfo=lambda: (room, 2 * room)
+        CUDARuntimeError=CUDARuntimeError,
+        memcpyAsync=copied,
+        memcpyDefault=4,
+        memsetAsync=lambda at, value, nbytes, stream: ctypes.memset(at, value, nbytes),
+        memGetInfo=lambda: (room, 2 * room),
+        malloc=malloc,
+        free=allocated.pop,
+        ipcGetMemHandle=lambda address: address.to_bytes(64),
+        ipcOpenMemHandle=opened,
+        ipcCloseMemHandle=allocated.__getitem__,
+        getDevice=lambda: 0,
+        getDeviceProperties=lambda number: {"name": b"Stand-in"},
+        deviceGetPCIBusId=lambda number: "0000:01:00.0",
+        driverGetVersion=lambda: 12040,
     )
     return SimpleNamespace(
         empty=empty,
+        ndarray=lambda shape, dtype, memory: ndarray(np.ndarray(shape, dtype, memory)),
         asarray=lambda x: x,
         ascontiguousarray=lambda x: ndarray(np.ascontiguousarray(x.host)),
-        RawModule=lambda code, options: SimpleNamespace(get_function=kernel),
         cuda=SimpleNamespace(
             alloc_pinned_memory=bytearray,
             get_current_stream=Stream,
             Stream=Stream,
             Event=Event,
+            Device=lambda: SimpleNamespace(compute_capability="90"),
+            Module=lambda: SimpleNamespace(load=bytes, get_function=kernel),
+            UnownedMemory=lambda at, size, owner, device: (ctypes.c_char * size).from_address(at),
+            MemoryPointer=lambda memory, offset: memory,
+            compiler=SimpleNamespace(compile_using_nvrtc=lambda source, options: (b"code", None)),
+            nvrtc=SimpleNamespace(getVersion=lambda: (12, 9)),
             runtime=runtime,
         ),
     )

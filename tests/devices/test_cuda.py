@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,32 +13,27 @@ import numpy as np
 import pytest
 
 from dectool import compression, fusion, kernels
-from dectool.backends.devices import Staging, claim_gpu
+from dectool.backends.devices import _nccl, _nvrtc, claim_gpu
+from dectool.backends.devices._arrays import Arrays
 from dectool.backends.devices._cuda import CudaDevice
-from dectool.backends.devices._device import Memory
-from dectool.backends.devices._nccl import connected
+from dectool.backends.devices._device import Identity, Memory
+from dectool.backends.devices._ipc import Sharing
+from dectool.backends.devices._links import transports
 from dectool.communicator.arrays._devices import OnDevice, install
-from dectool.communicator.arrays._packing import pack, unpack
-from dectool.errors import BackendError
+from dectool.communicator.arrays._packing import average, pack, unpack
+from dectool.errors import ArgumentError, BackendError
 from tests.devices import fake_cupy
-from tests.kernels.cuda_on_cpu import compiled
-
-
-@pytest.fixture(scope="module")
-def run(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    return compiled(tmp_path_factory.mktemp("cuda"))
 
 
 @pytest.fixture
-def device(run: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[CudaDevice]:
-    monkeypatch.setitem(sys.modules, "cupy", fake_cupy.module(run, room=1 << 20))
-    device = CudaDevice()
-    before = install(Staging(device))
-    yield device
+def arrays(cuda: CudaDevice) -> Iterator[Arrays]:
+    arrays = Arrays(cuda)
+    before = install(arrays)
+    yield arrays
     install(before)
 
 
-@pytest.mark.usefixtures("device")
+@pytest.mark.usefixtures("arrays")
 def test_containers_and_buckets_come_out_as_they_went_in() -> None:
     x = {"a": fake_cupy.ndarray(np.arange(6.0).reshape(2, 3)), "b": [np.ones(2)]}
     buffers, layout = pack(x)
@@ -53,35 +49,64 @@ def test_containers_and_buckets_come_out_as_they_went_in() -> None:
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64", "float16", "complex64"])
-def test_sums_have_the_bits_of_the_host(device: CudaDevice, dtype: str) -> None:
-    terms = [np.random.default_rng(seed).normal(size=999).astype(dtype) for seed in range(9)]
-    weights = [0.1 * (k + 1) for k in range(9)]
-    out = np.empty_like(terms[0])
-    device.weighted_sum(
-        device.memory(out), [device.memory(t) for t in terms], weights, dtype, device.stream()
-    )
-    assert out.tobytes() == kernels.weighted_sum(weights, terms, dtype).tobytes()
+@pytest.mark.parametrize("count", [9, 16, 17, 40])
+def test_sums_have_the_bits_of_the_host(arrays: Arrays, dtype: str, count: int) -> None:
+    terms = [np.random.default_rng(seed).normal(size=999).astype(dtype) for seed in range(count)]
+    weights = [0.1 * (k + 1) for k in range(count)]
+    out = average(weights, [arrays.opened(fake_cupy.ndarray(t), 0) for t in terms], dtype)
+    assert out.host().tobytes() == kernels.weighted_sum(weights, terms, dtype).tobytes()
 
 
-def test_codes_alone_leave_the_gpu(device: CudaDevice) -> None:
+@pytest.mark.parametrize("name", ["minmax8", "minmax8:64", "sign", "topk:0.1", "cast:bfloat16"])
+def test_codes_alone_leave_the_gpu(arrays: Arrays, name: str) -> None:
     x = np.random.default_rng(0).normal(size=1000).astype("float32")
-    for block in (None, 64):
-        compressor = compression.MinMax8(block)
-        payload = compressor.compress(fake_cupy.ndarray(x))
-        expected = compressor.compress(x)
-        assert payload.to_bytes() == expected.to_bytes()
-        back = compressor.decompress(payload)
+    compressor, there = compression.get(name), fake_cupy.ndarray(x)
+    payload, expected = compressor.compress(there), compressor.compress(x)
+    assert payload.to_bytes() == expected.to_bytes()
+    for one in (payload, compression.Payload.from_bytes(expected.to_bytes(), compressor, there)):
+        back = compressor.decompress(one)
         assert back.host.tobytes() == compressor.decompress(expected).tobytes()
+    assert arrays.fetched == expected.nbytes
 
 
-def test_too_little_memory_is_told(device: CudaDevice) -> None:
+def test_too_little_memory_is_told(cuda: CudaDevice) -> None:
     with pytest.raises(BackendError, match=r"no room for an array of float64\[1000000\].*1048576"):
-        device.empty((1_000_000,), "float64", "array")
+        cuda.empty((1_000_000,), "float64", "array")
+    with pytest.raises(BackendError, match="memory that ranks share, 2000000 bytes"):
+        cuda.share(2_000_000)
+
+
+def test_an_array_of_another_gpu_is_refused(cuda: CudaDevice) -> None:
+    x = fake_cupy.ndarray(np.ones(3))
+    x.device = SimpleNamespace(id=1)
+    with pytest.raises(ArgumentError, match="on GPU 1, and this rank has GPU 0"):
+        cuda.contiguous(x)
+
+
+def test_memory_is_reached_by_its_handle(arrays: Arrays) -> None:
+    owner, other = Sharing(arrays), Sharing(arrays)
+    x = arrays.opened(fake_cupy.ndarray(np.arange(3.0)), 0)
+    handle = owner.share(512)
+    owner.buffers(handle, [x, x])[1][...] = x
+    assert other.buffers(handle, [x, x])[1].host().tolist() == [0, 1, 2]
+    other.leave_all()
+    owner.free_all()
+    with pytest.raises(BackendError, match="DECTOOL_TRANSPORT=staged"):
+        other.buffers(handle, [x])
+
+
+def test_kernels_are_compiled_again_only_if_a_header_changes(cuda, monkeypatch, tmp_path) -> None:
+    cupy, codes = sys.modules["cupy"], iter([b"first", b"second"])
+    cupy.cuda.compiler.compile_using_nvrtc = lambda source, options: (next(codes), None)
+    monkeypatch.setattr(_nvrtc, "HEADERS", tmp_path)
+    assert [_nvrtc.compiled(cupy), _nvrtc.compiled(cupy)] == [b"first"] * 2
+    (tmp_path / "new.h").write_text("/* */")
+    assert _nvrtc.compiled(cupy) == b"second"
 
 
 def test_each_rank_of_a_node_has_a_gpu(tmp_path: Path) -> None:
-    for gpu in range(4):
-        (tmp_path / f"0000:{gpu}").mkdir()
+    for name in ("4", "5", "6", "7", "ctl", "-uvm"):
+        (tmp_path / f"nvidia{name}").touch()
     found: list[Any] = []
     for rank in range(5):
         environment: dict[str, str] = {}
@@ -96,24 +121,13 @@ def test_each_rank_of_a_node_has_a_gpu(tmp_path: Path) -> None:
     assert nothing == {}
 
 
-class Ranks:
-    """Two ranks, the other of which has answered already."""
-
-    rank, size, host = 0, 2, "here"
-
-    def __init__(self, other: Any) -> None:
-        self.other = other
-
-    def gather(self, value: Any) -> list[Any]:
-        return [value, self.other]
-
-
 def nccl(version: int | None) -> Any:
     class NcclError(RuntimeError):
         pass
 
     class NcclCommunicator:
         def __init__(self, size: int, unique: Any, rank: int) -> None:
+            self.aborted = threading.Event()
             self.calls = [(size, unique, rank)]
 
         def send(self, *given: int) -> None:
@@ -128,6 +142,7 @@ def nccl(version: int | None) -> Any:
 
         def abort(self) -> None:
             self.calls.append("abort")
+            self.aborted.set()
 
     return SimpleNamespace(
         available=version is not None,
@@ -143,25 +158,38 @@ def nccl(version: int | None) -> Any:
 
 def test_gpus_are_connected_by_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", nccl(23000))
-    connection: Any = connected(Ranks(("here", "01", 23000, None)), "00")
+    monkeypatch.setattr(_nccl, "PAUSE", 0.001)
+    told: list[Any] = []
+    ranks: Any = SimpleNamespace(rank=2, tell=lambda *given: told.append(given[:2]))
+    connection = _nccl.NcclConnection(ranks, [2, 5])
+    assert told == [(b"unique", 5)]
     stream = SimpleNamespace(ptr=7)
     with connection.group():
-        connection.send(Memory(100, 8), 1, stream)
-        connection.receive(Memory(200, 8), 1, stream)
+        connection.send(Memory(100, 8), 5, stream)
+        connection.receive(Memory(200, 8), 5, stream)
     calls = connection._communicator.calls
     assert calls == [(2, b"unique", 0), ("send", 100, 8, 1, 1, 7), ("recv", 200, 8, 1, 1, 7)]
     connection.check()
-    connection.send(Memory(100, 8), 1, stream)
-    with pytest.raises(BackendError, match="lost the connection to another rank: remote process"):
+    connection.send(Memory(100, 8), 5, stream)
+    assert connection._communicator.aborted.wait(50)  # while the program calls nothing
+    with pytest.raises(BackendError, match=r"another rank: remote process exited.*with rank 5"):
         connection.check()
-    connection.close(settled=False)
-    assert calls[-1] == "abort"
+    connection.close()
+    assert calls.count("abort") == 1
 
 
-def test_gpus_that_nccl_cannot_connect(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", nccl(23000))
-    assert connected(Ranks(("here", "00", 23000, None)), "00") is None  # the same GPU
-    with pytest.raises(BackendError, match="rank 0 23000, rank 1 22907"):
-        connected(Ranks(("here", "01", 22907, None)), "00")
-    monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", nccl(None))
-    assert connected(Ranks(("here", "01", None, None)), "00") is None
+def test_a_gpu_tells_what_it_is(cuda: CudaDevice, monkeypatch: pytest.MonkeyPatch) -> None:
+    for version, words in ((23007, "NCCL 2.30.7"), (None, "no NCCL")):
+        monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", nccl(version))
+        assert str(cuda.identity()) == f"Stand-in, a driver for CUDA 12.4, {words}"
+
+
+def test_the_transport_follows_from_places_and_versions() -> None:
+    gpu = Identity("00", "H100", 12040, 23000)
+    assert transports(0, [(0, gpu), (0, gpu)]) == {1: "ipc"}
+    assert transports(0, [(0, gpu), (1, gpu._replace(model="A100", driver=12080))]) == {1: "nccl"}
+    assert transports(0, [(node, gpu._replace(nccl=None)) for node in (0, 1)]) == {1: "staged"}
+    with pytest.raises(BackendError, match=r"rank 0 has H100.*2\.30\.0; rank 1 has.*2\.29\.7"):
+        transports(0, [(0, gpu), (1, gpu._replace(nccl=22907))])
+    with pytest.raises(BackendError, match=r"CUDA 12\.4.*rank 1 has H100, a driver for CUDA 13\.0"):
+        transports(0, [(0, gpu), (1, gpu._replace(driver=13000))])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from typing import Any
 
 import numpy as np
@@ -9,9 +11,12 @@ import pytest
 import torch
 
 import dectool
-from dectool import optim, topology
-from dectool.errors import MissingDependencyError
+from dectool import compression, optim, topology
+from dectool.cli._gpus import about_gpus
+from dectool.errors import BackendError, ContractError, MissingDependencyError
 from dectool.testing import CHECKS, Check, ClusterRunner
+from tests.devices import programs
+from tests.mpi.window_ways import by_way
 from tests.optim.networks import RING, N, flat, samples, wrapped
 
 
@@ -44,43 +49,149 @@ def test_training(devices: dectool.Cluster, strategy: Any) -> None:
     assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
 
 
-def test_averages_go_from_device_to_device(devices: dectool.Cluster) -> None:
+EACH_WAY = pytest.mark.parametrize("devices", ["nccl", "ipc", "mixed", "staged"], indirect=True)
+
+
+@EACH_WAY
+@pytest.mark.parametrize("program", [programs.operations, programs.windows])
+def test_each_transport_has_the_bits_and_the_traffic_of_the_simulator(devices, program) -> None:
+    for n in (1, 4):
+        how = {"n": n, "ranks_per_node": min(n, 2)}
+        real = devices.run(program, args=("gpu",), timeout=30, **how)
+        expected = dectool.run(program, args=("cpu",), **how)
+        assert real.values == expected.values
+        assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
+
+
+def test_windows_between_hosts_and_with_a_neighbor_on_the_host(devices) -> None:
+    expected = dectool.run(programs.windows, n=3, args=("cpu",)).values
+    assert devices.run(by_way(programs.windows, "messages"), n=3, args=("gpu",)).values == expected
+
+    def uneven(comm: Any) -> Any:
+        programs.drawing(comm, "gpu")
+        return programs.windows(comm, "gpu" if comm.rank else "cpu")
+
+    assert devices.run(uneven, n=3).values == expected
+
+
+@pytest.mark.parametrize(
+    ("devices", "ways"),
+    [
+        ("nccl", ["nccl"] * 3),
+        ("ipc", ["ipc"] * 3),
+        ("mixed", ["nccl", "ipc", "staged"]),
+        ("staged", ["staged"] * 3),
+    ],
+    indirect=["devices"],
+)
+def test_only_staged_codes_reach_the_host(devices, ways) -> None:
     def program(comm: Any) -> int:
-        for step in range(3):
-            if (comm.rank + step) % 2:
-                comm.neighbor_allreduce(np.ones(1000))
-            else:
-                request = comm.ineighbor_allreduce(np.ones(1000))
-                comm.barrier()
-                assert request.wait().tolist() == [1.0] * 1000
-                continue
-            comm.barrier()
-        return int(sum(comm._operations.kept["devices"]._between.sent.values()))
+        comm.neighbor_allreduce(np.ones(8000, np.float32), compressor=compression.ScaledSign())
+        return comm._operations.engine.devices.arrays.fetched
 
-    # Each sends to two neighbors and receives from two, three times.
-    assert devices.run(program, n=4, topology=topology.ring(4)).values == [12] * 4
+    result = devices.run(program, topology=topology.complete(4))
+    assert [result.transports[0, rank] for rank in (1, 2, 3)] == ways
+    assert all(result.transports[j, i] == way for (i, j), way in result.transports.items())
+    assert result.values == [1004 * ("staged" in ways)] * 4
 
 
-def test_ranks_that_share_a_device() -> None:
-    """Averages of arrays that grow, in a ring and then in another graph."""
+def test_by_nccl_the_host_waits_for_no_data(devices) -> None:
+    def program(comm: Any) -> tuple[int, int]:
+        for i in ("", "i"):
+            programs.between_devices(comm, programs.drawing(comm, "gpu"), 100, i)
+        arrays = comm._operations.engine.devices.arrays
+        return arrays.fetched, arrays.device.waits
 
-    def program(comm: Any) -> list[Any]:
+    assert devices.run(program, n=3).values == [(0, 0)] * 3
+
+
+@EACH_WAY
+def test_started_operations_return_before_others_have_started(devices) -> None:
+    def program(comm: Any) -> list[float]:
+        x = np.full(3, float(comm.rank))
+        comm.neighbor_allreduce(x)  # connects
+        if comm.rank:
+            comm.recv(comm.rank - 1)
+        requests = [comm.ineighbor_allreduce(x), comm.iallreduce(x)]
+        if comm.rank < 3:
+            comm.send(0, comm.rank + 1)
+        return [request.wait()[0] for request in requests]
+
+    assert devices.run(program, topology=topology.complete(4), timeout=30).values == [[1.5] * 2] * 4
+
+
+@pytest.mark.parametrize("devices", ["ipc"], indirect=True)
+def test_ranks_that_share_a_device(devices) -> None:
+    """Averages of arrays that grow, in a ring and then in another graph; some ranks start them."""
+
+    def program(comm: Any) -> list[bytes]:
         found = []
         for size in (3, 1000, 70_000, 10):
             x = np.random.default_rng([size, comm.rank]).normal(size=size)
             for graph in (topology.ring(4), topology.exponential(4)):
-                x = comm.neighbor_allreduce(x, graph)
-            found.append(x)
-        direct = comm._operations.kept.get("devices") if comm.backend == "mpi" else None
-        return [found, type(getattr(direct, "_between", None)).__name__]
+                started = comm.ineighbor_allreduce(x, graph) if comm.rank % 2 else None
+                x = started.wait() if started else comm.neighbor_allreduce(x, graph)
+            found.append(x.tobytes())
+        return found
 
-    pytest.importorskip("mpi4py", reason="needs the extra mpi: pip install 'dectool[mpi]'")
-    real = dectool.run(program, n=4, backend="mpi", env={"DECTOOL_DEVICE": "shared"})
-    expected = dectool.run(program, n=4)
-    for (ours, between), (theirs, _) in zip(real.values, expected.values, strict=True):
-        assert between == "ByHandles"
-        assert [x.tobytes() for x in ours] == [x.tobytes() for x in theirs]
-    assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
+    assert devices.run(program, n=4).values == dectool.run(program, n=4).values
+
+
+@pytest.mark.parametrize("devices", ["ipc"], indirect=True)
+def test_memory_is_used_again(devices) -> None:
+    def program(comm: Any) -> tuple[int, int]:
+        for _ in range(30):
+            with comm.window(comm.neighbor_allreduce(np.ones(100)), "x") as window:
+                window.put()
+        session = comm._operations.engine.devices
+        return len(session.sharing._own), session.arrays.fetched
+
+    for shared, fetched in devices.run(program, n=2).values:
+        assert shared <= 3  # two messages and a window
+        assert fetched == 0
+
+
+@pytest.mark.parametrize("connected", [False, True])
+@pytest.mark.parametrize("operation", ["iallreduce", "ineighbor_allreduce"])
+@pytest.mark.parametrize(
+    ("fault", "words"),
+    [("size", r"float32\[5\]"), ("dtype", r"float64\[2\]"), ("order", "in the same order")],
+)
+def test_what_nccl_would_take_silently_is_an_error(devices, connected, operation, fault, words):
+    def program(comm: Any) -> None:
+        x, names = np.ones(4, np.float32), [operation, "ineighbor_allgather"]
+        if connected:
+            comm.neighbor_allreduce(x)
+        if comm.rank:
+            x = {"size": np.ones(5, np.float32), "dtype": np.ones(2)}.get(fault, x)
+            names = names[:: -1 if fault == "order" else 1]
+        for request in [getattr(comm, name)(x) for name in names]:
+            request.wait()
+
+    with pytest.raises(ContractError, match=words):
+        devices.run(program, n=2, timeout=30)
+
+
+def test_a_dead_rank_is_named() -> None:
+    def program(comm: Any) -> None:
+        comm.allreduce(np.ones(3))
+        request = comm.iallreduce(np.ones(3))
+        if comm.rank:
+            os.kill(os.getpid(), signal.SIGKILL)
+        request.wait()
+
+    with pytest.raises(BackendError, match=r"rank 1 of 2.*SIGKILL"):
+        dectool.run(program, n=2, backend="mpi", env={"DECTOOL_DEVICE": "checking"})
+
+
+def test_the_doctor_tells_the_transports(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert about_gpus() == "none of NVIDIA"
+    monkeypatch.setenv("DECTOOL_DEVICE", "checking:1")
+    head, first, second = about_gpus().splitlines()
+    assert (head, first[-8:], second[-8:]) == ("2 ranks average rightly", "to 1 ipc", "to 0 ipc")
+    monkeypatch.setenv("DECTOOL_TRANSPORT", "fast")
+    assert "DECTOOL_TRANSPORT='fast' must be 'auto' or 'staged'" in about_gpus()
 
 
 def test_an_array_of_a_gpu_needs_cupy() -> None:

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections import deque
+from contextlib import nullcontext, suppress
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 
-from dectool.backends.devices import DirectAverages, Staging
+from dectool.backends.devices import Links, Session
 from dectool.backends.devices._checking import CheckingDevice, RuleError
-from dectool.communicator import NeighborPlan
-from dectool.communicator.arrays._devices import OnDevice, install
+from dectool.backends.devices._streams import Streams
+from dectool.backends.mpi.windows._on_devices import DeviceValues
+from dectool.communicator.arrays._devices import install
+from dectool.compression import MinMax8
 
 X = np.arange(6.0)
 
@@ -19,28 +23,27 @@ X = np.arange(6.0)
 class OneRank:
     """A rank that talks to itself."""
 
-    rank, size, host = 0, 1, "here"
+    rank, size, node = 0, 1, 0
 
     def __init__(self) -> None:
         self.sent: deque[Any] = deque()
+        self.look = self.meanwhile = lambda *given: None
 
-    def gather(self, value: Any) -> list[Any]:
-        return [value]
+    def tell(self, content: Any, dest: int, topic: Any) -> None:
+        self.sent.append(np.array(content))
 
-    def trade(self, told: Any, sources: Any) -> list[Any]:
-        return [told[source] for source in sources]
+    def listen(self, source: int, topic: Any) -> Any:
+        return SimpleNamespace(complete=False)
 
-    def exchange(self, outgoing: Any, incoming: Any) -> None:
-        self.sent += [np.array(data).reshape(-1).view(np.uint8) for data, _ in outgoing]
-        for data, _ in incoming:
-            data.reshape(-1).view(np.uint8)[:] = self.sent.popleft()
+    def hear(self, receipts: Any) -> list[Any]:
+        return [self.sent.popleft() for _ in receipts]
 
 
 class Forgetful(CheckingDevice):
-    """A device of which one call of ``wait`` is left out."""
+    """A device of which one wait is left out, of a stream or of the host."""
 
-    def __init__(self, left_out: int, at_once: bool = False) -> None:
-        super().__init__(at_once)
+    def __init__(self, left_out: int) -> None:
+        super().__init__()
         self.calls = 0
         self.left_out = left_out
 
@@ -49,52 +52,83 @@ class Forgetful(CheckingDevice):
         if self.calls != self.left_out:
             super().wait(stream, event)
 
-
-def there_and_back(device: Any) -> np.ndarray[Any, Any]:
-    staging = Staging(device)
-    values = staging.fetch(staging.flat(X, 0), X.dtype, "array")
-    return np.array(staging.place(values, "float64", "array"))
-
-
-def compressed(device: Any) -> np.ndarray[Any, Any]:
-    staging = Staging(device)
-    codes = staging.compress(staging.flat(X, 0), 64, 6, "float64", "array")
-    return np.array(staging.decompress(codes, 6, 6, "float64", "array"))
+    def synchronize(self, event: Any) -> None:
+        self.calls += 1
+        if self.calls != self.left_out:
+            super().synchronize(event)
 
 
-def averaged(device: Any) -> np.ndarray[Any, Any]:
-    """Return the average of X with itself as sent by NCCL."""
-    before = install(Staging(device))
+def there_and_back(session: Session, x: Any) -> Any:
+    return x.here(x.host())
+
+
+def compressed(session: Session, x: Any) -> Any:
+    codes = session.arrays.encode(MinMax8(), x)
+    return session.arrays.decode(MinMax8(), there_and_back(session, codes), x.empty())
+
+
+def by_nccl(session: Session, x: Any) -> Any:
+    links, room = Links(session, OneRank()), x.empty()
+    links._connection = session.arrays.device.connect(OneRank(), [0])
+    branch = links.transfer([(0, [x.copy()])], [(0, [room])])
+    branch.join()
+    return room.scaled(1.0)
+
+
+def by_ipc(session: Session, x: Any) -> Any:
+    mailbox = Links(session, OneRank()).mailbox
+    return mailbox.read(0, mailbox.write([x], [0]), [x])[0].scaled(1.0)
+
+
+def into_a_window(session: Session, x: Any) -> Any:
+    values = DeviceValues(session, [x], 0, 1)
+    memory = bytearray(values.tail)
+    values.allocate(memory, 1)
+    (cell,) = values.buffers(memory, 0)
+    with session.arrays.streams.beside("array"), values.holding(nullcontext()):
+        cell[...] = x
+    return cell
+
+
+def result(work: Any, device: CheckingDevice) -> np.ndarray[Any, Any]:
+    session = Session(device, everywhere=True)
+    before = install(session.arrays)
     try:
-        plan = NeighborPlan((0,), (0,), (0.5, 0.5), 0)
-        mean = DirectAverages(device, OneRank()).average(OnDevice(X, "float64", "array"), plan)
-        return np.array(mean.flat)
+        return np.array(work(session, session.arrays.opened(X.copy(), 0)).flat)
     finally:
         install(before)
 
 
-def averaged_by_handles(device: Any) -> np.ndarray[Any, Any]:
-    """Return the average of X with itself as another rank on the device has sent it."""
-    device._alone = False
-    return averaged(device)
-
-
 @pytest.mark.parametrize(
     ("work", "waits"),
-    [(there_and_back, 3), (compressed, 3), (averaged, 2), (averaged_by_handles, 2)],
+    [(there_and_back, 4), (compressed, 4), (by_nccl, 2), (by_ipc, 2), (into_a_window, 2)],
 )
 def test_each_event_is_needed(work: Any, waits: int) -> None:
-    for at_once in (False, True):
-        whole = Forgetful(0, at_once)
-        assert work(whole) == pytest.approx(X, abs=0.01)
-        assert whole.calls == waits
+    whole = Forgetful(0)
+    assert result(work, whole) == pytest.approx(X, abs=0.01)
+    assert whole.calls == waits
     for left_out in range(1, waits + 1):
-        found = [work(Forgetful(left_out, at_once)) for at_once in (False, True)]
-        assert any(wrong != pytest.approx(X, abs=0.01) for wrong in found), left_out
+        with suppress(RuleError):  # of memory that the wait would have protected
+            assert result(work, Forgetful(left_out)) != pytest.approx(X, abs=0.01), left_out
+
+
+def test_what_a_transfer_uses_must_be_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    current = Streams.current
+    monkeypatch.setattr(Streams, "current", lambda self, library, *used: current(self, library))
+    with pytest.raises(RuleError, match="freed before the work"):
+        result(by_nccl, CheckingDevice())
+
+
+def test_the_host_must_not_wait_within_a_graph(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Streams, "refuse_capture", lambda self, library: None)
+    device = CheckingDevice()
+    device.graph = []
+    with pytest.raises(RuleError, match="while a graph is captured"):
+        result(there_and_back, device)
 
 
 def test_memory_is_kept_until_it_has_been_used() -> None:
-    device = CheckingDevice(at_once=False)
+    device = CheckingDevice()
     stream, out = device.stream(), device.pinned(8)
 
     def copy(keep: bool) -> Any:
@@ -112,14 +146,14 @@ def test_memory_is_kept_until_it_has_been_used() -> None:
 
 def test_sends_and_receives_belong_to_a_group() -> None:
     device = CheckingDevice()
-    connection = device.connect(OneRank())
+    connection = device.connect(OneRank(), [0])
     with pytest.raises(RuleError, match="send without a group"):
         connection.send(device.memory(device.pinned(8)), 0, device.stream())
 
 
 def test_a_group_is_on_one_stream() -> None:
     device = CheckingDevice()
-    connection = device.connect(OneRank())
+    connection = device.connect(OneRank(), [0])
     group = connection.group()
     group.__enter__()
     for stream in (device.stream(), device.stream()):
@@ -130,8 +164,8 @@ def test_a_group_is_on_one_stream() -> None:
 
 @pytest.mark.parametrize("received", [[8, 16], [16, 8, 8]], ids=["size", "order"])
 def test_what_is_sent_and_received_must_match(received: list[int]) -> None:
-    device = CheckingDevice(at_once=False)
-    connection = device.connect(OneRank())
+    device = CheckingDevice()
+    connection = device.connect(OneRank(), [0])
     stream, sent = device.stream(), [16, 8, 8][: len(received)]
     if len(received) == 3:
         received = [8, 16, 8]

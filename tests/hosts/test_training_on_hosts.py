@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ import torch
 import dectool
 from dectool import optim, topology
 from dectool.errors import UnsupportedOperation
+from tests.devices import programs
 
 GRAPH = topology.one_peer_exponential(4)
 
@@ -106,3 +108,25 @@ def test_gradients_leave_with_the_backward_pass(cluster: dectool.Cluster) -> Non
 def test_a_change_after_the_forward_pass_is_no_surprise(cluster: dectool.Cluster) -> None:
     with pytest.raises(UnsupportedOperation, match="changed before step 3, after a forward pass"):
         cluster.run(train, topology=GRAPH, args=(optim.AWC(), "late", True))
+
+
+def test_devices_that_the_ranks_of_each_host_share(cluster: dectool.Cluster) -> None:
+    """All three transports at once, beside the threads of messages and of windows."""
+
+    def choose(comm: Any, device: str) -> None:
+        os.environ["DECTOOL_DEVICE"] = device
+
+    def program(comm: Any) -> Any:
+        if comm.backend == "mpi":  # the cluster has started without devices
+            comm._operations.engine.devices._everywhere = True
+        strategies = optim.AWC("minmax8"), optim.AllReduce(bucket_bytes=100)
+        models = [programs.train(comm, "cpu", strategy).tobytes() for strategy in strategies]
+        return models, programs.windows(comm, "cpu")
+
+    cluster.run(choose, args=("checking:1",))
+    try:
+        real = cluster.run(program, topology=topology.complete(4))
+    finally:
+        cluster.run(choose, args=("cuda",))
+    assert real.values == dectool.run(program, topology=topology.complete(4)).values
+    assert [real.transports[0, rank] for rank in (1, 2, 3)] == ["ipc", "nccl", "staged"]

@@ -42,6 +42,12 @@ static Type atomicAdd(Type *at, Type value)
     return before;
 }
 
+template <typename Type>
+static void atomicMax(Type *at, Type value)
+{
+    *at = value > *at ? value : *at;
+}
+
 static int __popc(unsigned word)
 {
     return __builtin_popcount(word);
@@ -124,32 +130,38 @@ struct Call<kernel> {
     {
         with(arguments, std::index_sequence_for<Types...>());
     }
+    static bool takes(const size_t *sizes)
+    {
+        return ((*sizes++ == sizeof(Types)) && ...) && !*sizes;
+    }
 };
 
-#define OF_KINDS(name)                                                                             \
-    {#name "_float32", Call<cuda::name##_float32>::run},                                           \
-    {#name "_float64", Call<cuda::name##_float64>::run}
-#define ONE(name) {#name, Call<cuda::name>::run}
+#define ONE(name) {#name, Call<cuda::name>::run, Call<cuda::name>::takes}
+#define OF_KINDS(name) ONE(name##_float32), ONE(name##_float64)
 
 static const struct {
     const char *name;
     void (*run)(void **);
+    bool (*takes)(const size_t *);
 } kernels[] = {
     OF_KINDS(dectool_cuda_minmax_encode), OF_KINDS(dectool_cuda_minmax_decode),
-    OF_KINDS(dectool_cuda_pack_signs),    OF_KINDS(dectool_cuda_sum),
+    OF_KINDS(dectool_cuda_minmax_range),  OF_KINDS(dectool_cuda_sum),
     OF_KINDS(dectool_cuda_histogram),     OF_KINDS(dectool_cuda_pick),
     OF_KINDS(dectool_cuda_count),         OF_KINDS(dectool_cuda_offsets),
-    OF_KINDS(dectool_cuda_places),
+    OF_KINDS(dectool_cuda_places),        OF_KINDS(dectool_cuda_spread),
+    ONE(dectool_cuda_pack_signs),         ONE(dectool_cuda_scale_signs),
+    ONE(dectool_cuda_unpack_signs),
     ONE(dectool_cuda_sum_float16),        ONE(dectool_cuda_sum_bfloat16),
     ONE(dectool_narrow_float16),          ONE(dectool_narrow_bfloat16),
     ONE(dectool_widen_float16),           ONE(dectool_widen_bfloat16),
 };
 
-/* Run a kernel by its name; return 0, or 1 if there is none. */
-extern "C" int run(const char *name, void **arguments, unsigned blocks, unsigned threads)
+/* Run a kernel by its name; return 0, or 1 if there is none with arguments of these sizes. */
+extern "C" int run(const char *name, void **arguments, const size_t *sizes, unsigned blocks,
+                   unsigned threads)
 {
     for (const auto &kernel : kernels)
-        if (!strcmp(kernel.name, name)) {
+        if (!strcmp(kernel.name, name) && kernel.takes(sizes)) {
             launch(kernel.run, arguments, blocks, threads);
             return 0;
         }

@@ -16,7 +16,7 @@ from dectool import kernels
 
 
 def compiled(folder: Path) -> Callable[..., None]:
-    """Return a function that runs a kernel by its name, on arrays and numbers."""
+    """Return a function that runs a kernel by its name, with NumPy values for arguments."""
     compiler = shutil.which("g++")
     if compiler is None:
         pytest.skip("needs a C++ compiler: g++")
@@ -24,17 +24,15 @@ def compiled(folder: Path) -> Callable[..., None]:
     headers = Path(kernels.__file__).parent
     source = Path(__file__).with_suffix(".cpp")
     options = ["-std=c++17", "-O1", "-shared", "-fPIC", "-ffp-contract=off", f"-I{headers}"]
+    options += ["-fsanitize=alignment", "-fsanitize-undefined-trap-on-error"]  # as a GPU would
     subprocess.run([compiler, *options, source, "-o", target], check=True)
     library = ctypes.CDLL(str(target))
 
     def launched(name: str, *given: Any, blocks: int, threads: int) -> None:
-        values = [
-            ctypes.c_uint64(one.ctypes.data)
-            if isinstance(one, np.ndarray)
-            else (ctypes.c_uint64(one) if isinstance(one, int) else one)
-            for one in given
-        ]
-        pointers = (ctypes.c_void_p * len(values))(*(ctypes.addressof(one) for one in values))
-        assert library.run(name.encode(), pointers, blocks, threads) == 0, f"there is no {name}"
+        values = [np.array(one) for one in given]
+        pointers = (ctypes.c_void_p * len(values))(*(one.ctypes.data for one in values))
+        sizes = (ctypes.c_size_t * (len(values) + 1))(*(one.nbytes for one in values))
+        missing = library.run(name.encode(), pointers, sizes, blocks, threads)
+        assert not missing, f"there is no {name} with arguments of {list(sizes)[:-1]} bytes"
 
     return launched

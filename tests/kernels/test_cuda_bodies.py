@@ -1,108 +1,130 @@
-"""The bodies of the CUDA kernels, run on the processor, with the bytes of their NumPy twins."""
+"""The CUDA kernels as a device launches them, with the bytes of their NumPy twins.
+
+Here their bodies run on the processor; ``tests/gpu`` runs the same tests on a GPU.
+"""
 
 from __future__ import annotations
 
-import ctypes
-from collections.abc import Callable
-from typing import Any
+import sys
+from types import ModuleType
 
-import ml_dtypes
 import numpy as np
 import pytest
 
 from dectool import kernels
+from dectool.backends.devices._device import Convert, Decode, Encode, Sum
+from dectool.backends.devices._launches import room_to_encode
+from dectool.compression import Cast, MinMax8, ScaledSign, TopK
+from dectool.kernels._casts import narrow, widen
 
 SPECIAL = [0.0, -0.0, np.inf, -np.inf, np.nan, 1e-40, -3e38, 65504.0, 65520.0, 2.0**-25]
-Launch = Callable[..., None]
+FLOATS = ["float64", "float32", "float16", "bfloat16"]
+EDGE = 64
 
 
-def numbers(size: int, dtype: Any, seed: int = 0) -> np.ndarray[Any, Any]:
-    x = (
-        np.random.default_rng(seed).normal(size=size)
-        * 10.0 ** np.arange(-3, 5)[np.arange(size) % 8]
-    )
-    return x.astype(dtype)
+@np.errstate(over="ignore")
+def numbers(size, dtype, seed=0, first=()):
+    x = np.random.default_rng(seed).normal(size=size) * 10.0 ** (np.arange(size) % 8 - 3)
+    x[: len(first)] = first[:size]
+    return x if dtype == "float64" else narrow(x.astype(np.float32), dtype)
 
 
-@pytest.mark.parametrize("dtype", ["float64", "float32", "float16", "bfloat16"])
-@pytest.mark.parametrize(("size", "threads"), [(1, 32), (1000, 64), (5003, 256)])
-def test_weighted_sums(launch: Launch, dtype: str, size: int, threads: int) -> None:
-    kind = ml_dtypes.bfloat16 if dtype == "bfloat16" else dtype
-    terms = [numbers(size, kind, seed) for seed in range(5)]
-    with np.errstate(over="ignore"):
-        terms[1][: len(SPECIAL)] = np.array(SPECIAL, kind)[:size]
-    bits = [t.view(np.uint16) if dtype == "bfloat16" else t for t in terms]
+def check(cuda, kernel, inputs, expected, dtype=None, before=None):
+    """Run a kernel on arrays that are aligned, and an element further; nothing else may change."""
+    stream = cuda.program("array")
+    first = np.full(expected.nbytes, 7, np.uint8).view(expected.dtype) if before is None else before
+    for shift in (0, 1):
+        kept, places = [], []
+        for x in (first, *inputs):
+            start = EDGE + shift * x.itemsize
+            host = np.pad(x.view(np.uint8), (start, EDGE), constant_values=9)
+            kept.append((host, cuda.empty(host.shape, "uint8", "array"), start))
+            cuda.copy(cuda.memory(kept[-1][1]), cuda.memory(host), stream)
+            places.append(cuda.memory(kept[-1][1]).part(start, x.nbytes))
+        cuda.launch(kernel, places[0], places[1:], stream)
+        for host, there, start in kept:
+            cuda.copy(cuda.memory(host), cuda.memory(there), stream)
+            cuda.synchronize(cuda.record(stream))
+            assert {*host[:start], *host[-EDGE:]} == {9}
+        host, _, start = kept[0]
+        found = host[start:-EDGE].view(expected.dtype)
+        if dtype and isinstance(sys.modules["cupy"], ModuleType):  # a GPU has one NaN for all
+            both = np.isnan(widen(found, dtype)) & np.isnan(widen(expected, dtype))
+            found[both] = expected[both]
+        assert found.tobytes() == expected.tobytes()
+
+
+def check_codes(cuda, compressor, x):
+    """Compress and decompress; return the codes and their numbers."""
+    payload, dtype = compressor.compress(x), x.dtype.name
+    codes, values = payload.data[0], compressor.decompress(payload)
+    codes = codes.view(np.uint16) if isinstance(compressor, Cast) else codes
+    room = np.full(room_to_encode(x.size) // 8, -1, np.int64)
+    check(cuda, Encode(compressor, x.size, dtype), [x, room], codes)
+    check(cuda, Decode(compressor, x.size, dtype), [codes], values, dtype)
+    return codes, values
+
+
+@pytest.mark.parametrize("dtype", FLOATS)
+@pytest.mark.parametrize("size", [1, 1000, 5003])
+def test_weighted_sums(cuda, dtype, size, monkeypatch):
+    monkeypatch.setattr("dectool.backends.devices._launches.MOST_BLOCKS", 3)
+    terms = [numbers(size, dtype, seed, SPECIAL if seed == 1 else ()) for seed in range(5)]
     weights = [0.2, 1 / 3, -0.7, 1e-3, 0.5]
-    table = np.array([b.ctypes.data for b in bits], np.uint64)
-    table = np.concatenate([table, np.array(weights).view(np.uint64)])
-    out = np.empty_like(bits[0])
-    launch(f"dectool_cuda_sum_{dtype}", table, len(bits), out, size, blocks=3, threads=threads)
     with np.errstate(all="ignore"):
-        expected = kernels.weighted_sum(weights, bits, dtype)
-    assert out.tobytes() == expected.tobytes()
+        expected = kernels.weighted_sum(weights, terms, dtype)
+    check(cuda, Sum(weights, dtype), terms, expected, dtype)
+
+
+@pytest.mark.parametrize("dtype", FLOATS)
+def test_products_quotients_and_plain_sums(cuda, dtype):
+    x, y = (numbers(1001, dtype, seed, SPECIAL) for seed in range(2))
+    with np.errstate(all="ignore"):
+        check(cuda, Sum([0.3], dtype, -0.0), [x], kernels.scale(x, 0.3, dtype), dtype)
+        check(cuda, Sum([1.0], dtype, -0.0, 3), [x], kernels.divide(x, 3, dtype), dtype)
+        total = kernels.combine("sum", x, y, dtype)
+        check(cuda, Sum([1.0, 1.0], dtype, -0.0), [x, y], total, dtype)
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize(
-    ("size", "block", "threads"), [(1, 1, 1), (1000, 256, 64), (777, 777, 128)]
+    ("size", "block"), [(1, 1), (1000, 256), (777, 777), (100, 7), (40_001, None), (70_000, 33_001)]
 )
-def test_minmax_codes(launch: Launch, dtype: str, size: int, block: int, threads: int) -> None:
+def test_minmax_codes(cuda, dtype, size, block):
     x = numbers(size, dtype)
-    if size > 256:
+    if size > 256 and block:
         x[300] = np.nan  # a chunk that is not finite
-    expected = kernels.minmax8_encode(x[None], block, dtype)[0]
-    chunks = -(-size // block)
-    sent = np.full_like(expected, 7)
-    name = f"dectool_cuda_minmax_encode_{dtype}"
-    launch(name, x, sent, size, block, blocks=chunks, threads=threads)
-    assert sent.tobytes() == expected.tobytes()
-    decoded, total = np.empty_like(x), x.copy()
-    weight = getattr(ctypes, "c_float" if dtype == "float32" else "c_double")(0.3)
-    name = f"dectool_cuda_minmax_decode_{dtype}"
-    launch(name, sent, decoded, size, block, 0, weight, blocks=chunks, threads=threads)
-    launch(name, sent, total, size, block, 1, weight, blocks=chunks, threads=threads)
-    values = kernels.minmax8_decode(expected[None], size, block, dtype)[0]
-    assert decoded.tobytes() == values.tobytes()
-    assert total.tobytes() == (x + x.dtype.type(0.3) * values).tobytes()
+    codes, values = check_codes(cuda, MinMax8(block), x)
+    total = x + x.dtype.type(0.3) * values
+    check(cuda, Decode(MinMax8(block), size, dtype, 0.3), [codes], total, dtype, before=x)
 
 
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
-@pytest.mark.parametrize("size", [1, 32, 33, 1000])
-def test_packed_signs(launch: Launch, dtype: str, size: int) -> None:
-    x = numbers(size, dtype)
-    out = np.full(-(-size // 32), 0xFFFFFFFF, np.uint32)
-    launch(f"dectool_cuda_pack_signs_{dtype}", x, out, size, blocks=2, threads=64)
-    whole = np.zeros(32 * len(out), bool)
-    whole[:size] = x < 0
-    assert out.tobytes() == np.packbits(whole, bitorder="little").tobytes()
+@pytest.mark.parametrize("compressor", [MinMax8(), ScaledSign(), TopK(3)], ids=str)
+@pytest.mark.parametrize("x", [[2.5] * 5, [-1e-42, -3e-42, -7e-43], [3.4e38, -3.4e38], SPECIAL])
+def test_extreme_numbers(cuda, compressor, x):
+    check_codes(cuda, compressor, np.array(x, np.float32))
+
+
+@pytest.mark.parametrize("size", [1, 32, 33, 1000, 65_536 + 70])
+def test_scaled_signs(cuda, size):
+    check_codes(cuda, ScaledSign(), numbers(size, "float32"))
 
 
 @pytest.mark.parametrize("half", ["float16", "bfloat16"])
-def test_casts(launch: Launch, half: str) -> None:
-    x = np.concatenate([np.array(SPECIAL, np.float32), numbers(1000, np.float32)])
-    narrowed, widened = np.empty(len(x), np.uint16), np.empty_like(x)
-    launch(f"dectool_narrow_{half}", x, narrowed, len(x), blocks=2, threads=32)
-    expected = getattr(kernels, f"float32_to_{half}")(x)
-    assert narrowed.tobytes() == expected.tobytes()
-    launch(f"dectool_widen_{half}", narrowed, widened, len(x), blocks=2, threads=32)
-    assert widened.tobytes() == getattr(kernels, f"{half}_to_float32")(expected).tobytes()
+def test_casts(cuda, half):
+    x = numbers(1010, "float32", first=SPECIAL)
+    codes, values = check_codes(cuda, Cast(half), x)
+    check(cuda, Convert("float32", half), [x], codes)
+    check(cuda, Convert(half, "float32"), [codes], values)
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize(("size", "k"), [(1, 1), (100, 7), (9000, 90), (9000, 8999), (5000, 5000)])
-def test_largest_magnitudes(launch: Launch, dtype: str, size: int, k: int) -> None:
-    x = np.round(numbers(size, dtype), 1)  # with many ties
-    shifts = (20, 10, 0) if dtype == "float32" else (52, 42, 32, 21, 10, 0)
-    tile = 4096
-    state = np.array([0, 2 ** (8 * x.itemsize - 1) - 1, 0, 0], np.uint64)
-    counts, tiles = np.zeros(2048, np.uint32), np.zeros(2 * -(-size // tile), np.uint64)
-    places = np.full(k, -1, np.int64)
-    for shift in shifts:
-        name = f"dectool_cuda_histogram_{dtype}"
-        launch(name, x, size, shift, state, counts, blocks=3, threads=64)
-        launch(f"dectool_cuda_pick_{dtype}", k, shift, state, counts, blocks=1, threads=1)
-    blocks = len(tiles) // 2
-    launch(f"dectool_cuda_count_{dtype}", x, size, state, tiles, blocks=blocks, threads=64)
-    launch(f"dectool_cuda_offsets_{dtype}", blocks, state, tiles, blocks=1, threads=1)
-    launch(f"dectool_cuda_places_{dtype}", x, size, state, tiles, places, blocks=blocks, threads=32)
-    assert places.tolist() == kernels.largest_places(x[None], k)[0].tolist()
+def test_largest_magnitudes(cuda, dtype, size, k):
+    check_codes(cuda, TopK(k), np.round(numbers(size, dtype), 1))  # with many ties
+
+
+def test_ties_across_more_tiles_than_threads(cuda, monkeypatch):
+    monkeypatch.setattr("dectool.backends.devices._launches.THREADS", 4)
+    x = np.random.default_rng(0).integers(-3, 4, 66_000).astype(np.float32)
+    check_codes(cuda, TopK(0.4), x)

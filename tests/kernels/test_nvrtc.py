@@ -9,10 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dectool import kernels
-
-HEADERS = Path(kernels.__file__).parent
-OPTIONS = ["--fmad=false", "--std=c++17", f"--include-path={HEADERS}"]
+from dectool.backends.devices._nvrtc import OPTIONS
 
 
 @pytest.fixture(scope="module")
@@ -61,6 +58,7 @@ def test_products_are_rounded_on_their_own(nvrtc: ctypes.CDLL) -> None:
     """In what NVRTC makes of the formulas; division has its own fused steps, inside the driver."""
     ptx, log = compiled(nvrtc, '#include "compression.h"\n', "compute_75")
     assert ptx, log
+    assert ".ftz" not in ptx
     assert not re.findall(r"\bfma\.rn\.f\d\d.*", ptx)
 
 

@@ -10,7 +10,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dectool._cores import core_numbers
-from dectool.backends.devices import Staging, claim_gpu, has_device, own_device
+from dectool.backends.devices import Session, claim_gpu, has_device, own_device
 from dectool.backends.mpi.job._pack import pack_value
 from dectool.backends.mpi.job._report import waiting
 from dectool.backends.mpi.memory._rendezvous import Rendezvous, open_rendezvous
@@ -58,6 +58,7 @@ class Share(NamedTuple):
     bytes: int
     unreceived: Sequence[tuple[int, int, Any]]
     records: Sequence[Record]
+    transports: dict[int, str]
 
 
 class Terms(NamedTuple):
@@ -100,8 +101,8 @@ def execute(
     _running = True
     node, found, rendezvous, cores, devices = _ranks_on_node(world)
     claim_gpu(node.index(world.rank), os.environ)
-    device = own_device()
-    arrays = install(Staging(device))
+    session = Session(own_device(node.index(world.rank)), everywhere=devices)
+    arrays = install(session.arrays)
     engine = Engine(
         world,
         terms.stall_timeout,
@@ -111,8 +112,7 @@ def execute(
         SharedBuffers({rank: number for number, rank in enumerate(node)}, cores),
         rendezvous,
     )
-    if devices:
-        engine.device = device
+    engine.devices = session
     if len(node) < world.size and threads_may_call():
         engine.beside = Beside(engine.another(world.Dup()), engine)
     windows = engine.windows = WindowService(engine, world.Dup())
@@ -133,9 +133,13 @@ def execute(
         settled = True
     finally:
         _running = False
-        install(arrays)
-        device.close(settled=settled)
-        windows.close(settled=settled)
+        try:
+            session.disconnect()
+            windows.close(settled=settled)
+            if settled:
+                session.free()
+        finally:
+            install(arrays)
         if engine.beside is not None:
             engine.beside.close(settled=settled)
         engine.shared_buffers.close()
@@ -172,12 +176,13 @@ def _run(
             value = program(comm, *args)
     except StopRun:
         value = None
+    engine.devices.finish()
     spent = comm.now()
     engine.complete_background()
     if engine.windows is not None:
         engine.windows.drain()
     packed = pack_value(value, rank)
-    return Share(packed, spent, *engine.sent, (), records.kept)
+    return Share(packed, spent, *engine.sent, (), records.kept, engine.devices.transports)
 
 
 def _common_start(engine: Engine, node: Sequence[int]) -> float:
@@ -212,6 +217,11 @@ def _outcome(shares: Sequence[Share], settings: Settings) -> Outcome:
         trace=None,
         unreceived=[lost for share in shares for lost in share.unreceived],
         observer=observer,
+        transports={
+            (rank, other): transport
+            for rank, share in enumerate(shares)
+            for other, transport in sorted(share.transports.items())
+        },
     )
 
 

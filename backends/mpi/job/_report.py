@@ -13,7 +13,7 @@ from dectool.communicator import describe_channel, source_line
 if TYPE_CHECKING:
     from dectool.backends.mpi.messages._receipts import Receipt
 
-_ROOM = Path(__file__).resolve().parents[1]
+_ROOM = Path(__file__).resolve().parents[2]
 _MOST = 16
 
 

@@ -39,7 +39,7 @@ from dectool.communicator import Channel, Message
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from dectool.backends.devices import Device
+    from dectool.backends.devices import Session
     from dectool.backends.mpi.messages._beside import Beside
     from dectool.backends.mpi.messages._outgoing import Outgoing
     from dectool.backends.mpi.windows._service import WindowService
@@ -86,7 +86,8 @@ class Engine:
         self.rendezvous = rendezvous
         self.windows: WindowService | None = None
         self.beside: Beside | None = None
-        self.device: Device | None = None
+        self.devices: Session
+        self.meanwhile: list[Callable[[], Sequence[Receipt]]] = []
         self._status = MPI.Status()
         self._arrived: dict[Any, deque[Message]] = {}
         self._expected: dict[Any, deque[Receipt]] = {}
@@ -381,6 +382,8 @@ class Engine:
         for key in self.shared_buffers.read:
             if key in self._expected:
                 moved = self._take_from(key) or moved
+        for go_on in self.meanwhile:
+            go_on()
         for task in list(self._tasks):
             if task.ready:
                 self._resume(task)
@@ -436,7 +439,8 @@ class Engine:
         """Wait for the operations that the program left unfinished, while they can still finish."""
 
         def left() -> list[Receipt]:
-            return [] if self.beside is None else list(self.beside.left)
+            awaited = [receipt for go_on in self.meanwhile for receipt in go_on()]
+            return awaited if self.beside is None else [*awaited, *self.beside.left]
 
         def missing() -> list[Receipt]:
             waits = [receipt for task in self._tasks for receipt in task.waits]
@@ -471,7 +475,7 @@ class Engine:
         """Tell all ranks that this one sends nothing more."""
         self._finishing = True
         self.failed = self.failed or how != RETURNED
-        self._tasks = []
+        self._tasks, self.meanwhile = [], []
         for rank in range(self.comm.size):
             if rank != self.comm.rank:
                 self.send(np.array([how], np.uint8), rank, _wire.END)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, final
 
 import greenlet
 
@@ -49,25 +50,71 @@ class Receipt(Pending):
         return self.content is not MISSING
 
 
+class Derived(Receipt):
+    """A function of the contents of other receipts, called when its result is first read."""
+
+    __slots__ = ("_finish", "_parts", "_result")
+
+    def __init__(self, parts: Sequence[Receipt], finish: Callable[..., Any]) -> None:
+        self._result: Any
+        super().__init__(-1, (), Task(parts))
+        self._parts, self._finish = parts, finish
+
+    @property
+    def complete(self) -> bool:
+        """Whether all the others are."""
+        return all(part.complete for part in self._parts)
+
+    @property
+    def content(self) -> Any:
+        """The result."""
+        if self._result is MISSING:
+            self._result = self._finish(*(part.content for part in self._parts))
+        return self._result
+
+    @content.setter
+    def content(self, result: Any) -> None:
+        self._result = result
+
+
+@final
+class UnlessReturned(Derived):
+    """The same of one message, for which :data:`MISSING` stands if its source has returned."""
+
+    __slots__ = ()
+
+    @property
+    def complete(self) -> bool:
+        """Whether the message is here, or never will be."""
+        (part,) = self._parts
+        engine = part.engine
+        assert engine is not None
+        return part.complete or (engine.has_heard_all(part.source) and not engine.failed)
+
+
 class Task:
     """A background operation: its greenlet, and what it waits for.
 
     Attributes:
+        thread: The thread of the greenlet; hooks of tensors on a GPU run on another.
         waits: The receipts that are missing.
         until: Does as much as it can, and tells whether the operation can go on; ``None``: it can
             when the receipts are complete.
     """
 
-    __slots__ = ("greenlet", "until", "waits")
+    __slots__ = ("greenlet", "thread", "until", "waits")
 
     def __init__(self, waits: Sequence[Receipt] = ()) -> None:
         self.greenlet: greenlet.greenlet
+        self.thread = threading.get_ident()
         self.waits = waits
         self.until: Callable[[], bool] | None = None
 
     @property
     def ready(self) -> bool:
         """Whether the operation can go on."""
+        if self.thread != threading.get_ident():
+            return False
         if self.until is not None:
             return self.until()
         return all(receipt.complete for receipt in self.waits)

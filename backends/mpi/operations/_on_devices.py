@@ -1,131 +1,263 @@
-"""Averages of arrays that stay on the devices of their ranks."""
+"""Messages whose buffers are on the devices of their ranks.
+
+Each is announced by MPI, on the channel of its operation; with NCCL, whose sends block, the
+receiver also tells what it awaits. So a mistake is an error that names both ranks, and not a wait
+that never ends. A host waits for these notes alone: by NCCL the data follow on a stream, for which
+the program's stream waits. Staged messages are ordinary ones.
+"""
 
 from __future__ import annotations
 
-import socket
-from collections.abc import Mapping, Sequence
+import pickle
+from collections import Counter
+from collections.abc import Callable, Hashable, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool.backends.devices import DirectAverages, announcement
-from dectool.backends.mpi.messages._objects import post_object, receive_objects
-from dectool.communicator import Message, NeighborPlan, Pending
-from dectool.communicator.arrays._devices import OnDevice
-from dectool.communicator.arrays._packing import Layout
-from dectool.communicator.operations import Started
+from dectool.backends.devices import Links
+from dectool.backends.devices._device import HANDLE
+from dectool.backends.devices._links import IPC, NCCL, STAGED
+from dectool.backends.mpi.messages._objects import post_object
+from dectool.backends.mpi.messages._receipts import MISSING, Derived, Receipt, UnlessReturned
+from dectool.communicator import Channel, Message, Pending, describe_channel
+from dectool.communicator.arrays._arrays import Leaf
+from dectool.communicator.arrays._devices import ON_DEVICE, all_of_host
+from dectool.communicator.arrays._digest import digest
+from dectool.communicator.arrays._packing import Layout, own, same_layout
+from dectool.errors import ContractError
 
 if TYPE_CHECKING:
     from dectool.backends.mpi.operations._operations import MPIOperations
 
+_Addressed = Sequence[tuple[int, Any]]
+"""Ranks, each with a message."""
+
 
 @final
 class ProcessRanks:
-    """The processes of a communicator, as devices need them to connect.
+    """The processes of a communicator, as :class:`dectool.backends.devices._device.Ranks`."""
 
-    Args:
-        ops: Operations of the communicator.
+    def __init__(self, ops: MPIOperations) -> None:
+        self._engine, self._world = ops.engine, ops.world
+        self._channel = (*ops.context, "devices")
+        self.rank, self.size = ops.rank, ops.size
+        self.node = min(ops.engine.shared_buffers.near)
+
+    def tell(self, content: Any, dest: int, topic: Hashable) -> None:
+        post_object(self._engine, content, self._world(dest), (*self._channel, topic))
+
+    def listen(self, source: int, topic: Hashable) -> Receipt:
+        return self._engine.expect(self._world(source), (*self._channel, topic))
+
+    def hear(self, receipts: Sequence[Any]) -> list[Any]:
+        return [pickle.loads(message.buffers[0]) for message in self._engine.wait(receipts)]
+
+    def look(self) -> None:
+        self._engine.ready(())
+
+    def meanwhile(self, go_on: Callable[[], Sequence[Any]]) -> None:
+        self._engine.meanwhile.append(go_on)
+
+
+@final
+class DeviceMessages:
+    """Sends and receives buffers of devices; all ranks of a communicator make one together.
+
+    Attributes:
+        links: The transports.
     """
 
     def __init__(self, ops: MPIOperations) -> None:
         self._ops = ops
-        self._channel = (*ops.context, "devices")
-        self.rank = int(ops.rank)
-        self.size = ops.size
-        self.host = socket.gethostname()
+        self._session = ops.engine.devices
+        self.links = Links(self._session, ProcessRanks(ops))
+        for rank, transport in self.links.transports.items():
+            self._session.transports.setdefault(ops.world(rank), transport)
+        self._awaiting = (*ops.context, "devices", "a send by NCCL")
+        self._transfers: Counter[tuple[int, int]] = Counter()
+        self._unchecked: list[Receipt] | None = None
 
-    def gather(self, value: Any) -> list[Any]:
-        """Return the values of all ranks."""
-        ops = self._ops
-        others = [rank for rank in range(self.size) if rank != self.rank]
-        for rank in others:
-            post_object(ops.engine, value, ops.world(rank), self._channel)
-        found = receive_objects(ops.engine, [ops.world(rank) for rank in others], self._channel)
-        return [*found[: self.rank], value, *found[self.rank :]]
+    def exchange(self, sends: _Addressed, likes: _Addressed, channel: Channel) -> list[Pending]:
+        """Send messages; return a receipt for one from each source, like a given one."""
+        ops, how = self._ops, self.links.transports
 
-    def trade(self, told: Mapping[int, Any], sources: Sequence[int]) -> list[Any]:
-        """Send an object to each of some ranks; return those of others."""
-        ops = self._ops
-        for rank, content in told.items():
-            post_object(ops.engine, content, ops.world(rank), self._channel)
-        return receive_objects(ops.engine, [ops.world(rank) for rank in sources], self._channel)
+        def by(transport: str, messages: _Addressed) -> _Addressed:
+            return [one for one in messages if how.get(one[0], STAGED) == transport]
 
-    def exchange(self, outgoing: Sequence[Any], incoming: Sequence[Any]) -> None:
-        """Send and receive arrays, given as pairs with the other rank."""
-        ops = self._ops
-        for data, rank in outgoing:
-            message = Message((np.array(data),), None)
-            ops.engine.post(message, ops.world(rank), self._channel, counted=False)
-        pending = [ops.engine.expect(ops.world(rank), self._channel) for _, rank in incoming]
-        for (data, _), message in zip(incoming, ops.engine.wait(pending), strict=True):
-            received = message.buffers[0].reshape(-1).view(np.uint8)
-            into = data.reshape(-1).view(np.uint8)
-            into[: received.size] = received[: into.size]
+        receipts = stage(ops, by(STAGED, sends), by(STAGED, likes), channel)
+        receipts |= self._by_ipc(by(IPC, sends), by(IPC, likes), channel)
+        receipts |= self._by_nccl(by(NCCL, sends), by(NCCL, likes), channel)
+        return [receipts[source] for source, _ in likes]
+
+    def start(self, work: Callable[[Any, Any], Any], buffers: Sequence[Any]) -> Pending:
+        """Give all rounds of a collective to the stream of NCCL at once; return its receipt.
+
+        The announcements are looked at when the program waits, before it gets the result.
+        """
+        twin, _ = self._ops.twin()
+        twin.kept["devices"] = self
+        copies, streams = own(buffers), self._session.arrays.streams
+        announcements: list[Receipt] = []
+        self._unchecked = announcements
+        try:
+            with streams.beside(buffers[0].library, self.links.stream) as branch:
+                result = work(twin, copies)
+        finally:
+            self._unchecked = None
+
+        def finish(*checked: Any) -> Any:
+            branch.join()
+            return result
+
+        return Derived(announcements, finish)
+
+    def _by_ipc(self, sends: _Addressed, likes: _Addressed, channel: Channel) -> dict[int, Receipt]:
+        mailbox = self.links.mailbox
+        for message, dests in _by_message(sends).items():
+            handle = mailbox.write(message.buffers, dests)
+            for dest in dests:
+                self._announce(message, dest, channel, handle)
+
+        def receipt(source: int, like: Any) -> Receipt:
+            return self._announced(
+                source, like, channel, lambda handle: mailbox.read(source, handle, like.buffers)
+            )
+
+        return {source: receipt(source, like) for source, like in likes}
+
+    def _by_nccl(
+        self, sends: _Addressed, likes: _Addressed, channel: Channel
+    ) -> dict[int, Receipt]:
+        if not (sends or likes):
+            return {}
+        ops, me = self._ops, self._ops.rank
+        for dest, message in sends:
+            self._announce(message, dest, channel, self._next(me, dest))
+        edges = {(me, dest): self._awaited(dest, message, channel) for dest, message in sends}
+        edges |= {(source, me): self._await(source, like, channel) for source, like in likes}
+        for edge, check in edges.items():
+            if self._transfers[edge] == 1:  # NCCL would wait too, without a limit or a report
+                self._session.arrays.streams.refuse_capture(
+                    (sends or likes)[0][1].buffers[0].library
+                )
+                ops.wait([check])
+        rooms = {source: [buffer.empty() for buffer in like.buffers] for source, like in likes}
+        sent = [(dest, message.buffers) for dest, message in sends]
+        branch = self.links.transfer(sent, list(rooms.items()))
+        checks = list(edges.values())
+        if self._unchecked is not None:
+            self._unchecked += checks
+            checks = []
+        # After all checks: the program's stream must not wait for a group that cannot end.
+        joined = Derived(checks, lambda *checked: branch.join())
+        if not likes:
+            ops.wait([joined])
+
+        def receipt(source: int, like: Message) -> Receipt:
+            return Derived([joined], lambda _: Message(rooms[source], like.layout, like.sequence))
+
+        return {source: receipt(source, like) for source, like in likes}
+
+    def _await(self, source: int, like: Message, channel: Channel) -> Receipt:
+        """Tell a rank what is awaited next; return a receipt that raises unless it sends that."""
+        ops, expected = self._ops, self._next(source, self._ops.rank)
+        self._tell(like, source, self._awaiting, _named(channel))
+
+        def check(number: bytes) -> Sequence[Any]:
+            if number != expected:
+                raise _out_of_order(ops.rank, source, channel)
+            return ()
+
+        return self._announced(source, like, channel, check)
+
+    def _awaited(self, dest: int, message: Message, channel: Channel) -> Receipt:
+        """Return a receipt that raises unless a rank awaits this message next."""
+        ops, marked = self._ops, _marked(message.layout)
+
+        def check(told: Any) -> None:
+            if told is MISSING:
+                raise ContractError(
+                    f"what rank {ops.rank} sent to rank {dest} in {describe_channel(channel)} was "
+                    "never received; each destination must name its source"
+                )
+            if told.buffers[0].tobytes() != _named(channel):
+                raise _out_of_order(ops.rank, dest, channel)
+            same_layout(marked, told.layout, f"rank {ops.rank} and rank {dest}")
+
+        return UnlessReturned([ops.engine.expect(ops.world(dest), self._awaiting)], check)
+
+    def _next(self, source: int, dest: int) -> bytes:
+        """Return the number of the next transfer by NCCL, as it is announced."""
+        self._transfers[source, dest] += 1
+        return self._transfers[source, dest].to_bytes(HANDLE)
+
+    def _announce(self, message: Message, dest: int, channel: Channel, note: bytes) -> None:
+        self._tell(message, dest, channel, note)
+        self._ops.engine.messages += 1
+        self._ops.engine.bytes += message.nbytes
+
+    def _tell(self, about: Message, dest: int, channel: Channel, note: bytes) -> None:
+        told = Message((np.frombuffer(note, np.uint8),), _marked(about.layout), about.sequence)
+        self._ops.engine.post(told, self._ops.world(dest), channel, counted=False)
+
+    def _announced(
+        self, source: int, like: Message, channel: Channel, take: Callable[[bytes], Sequence[Any]]
+    ) -> Receipt:
+        """Return the receipt of a message, whose buffers ``take`` finds by what is announced."""
+        ops, layout, sequence, marked = self._ops, like.layout, like.sequence, _marked(like.layout)
+
+        def finish(told: Any) -> Message:
+            same_layout(marked, told.layout, f"rank {ops.rank} and rank {source}")
+            ops.check(Message((), None, sequence), told, source)
+            return Message(take(told.buffers[0].tobytes()), layout, sequence)
+
+        return Derived([ops.engine.expect(ops.world(source), channel)], finish)
 
 
-def average_on_devices(
-    ops: MPIOperations, x: OnDevice, layout: Layout, plan: NeighborPlan
-) -> OnDevice | None:
-    """Return the average of arrays that all neighbors have on devices.
+def stage(
+    ops: MPIOperations, sends: _Addressed, likes: _Addressed, channel: Channel
+) -> dict[int, Receipt]:
+    """Send messages through the memory of the host; return the receipts of others by source."""
+    for message, dests in _by_message(sends).items():
+        fetched = Message(all_of_host(message.buffers), message.layout, message.sequence)
+        for dest in dests:
+            ops.post(fetched, dest, channel)
 
-    Each rank first tells its neighbors what it is about to send.
+    def receipt(source: int, like: Any) -> Receipt:
+        def place(got: Any) -> Any:
+            if got.layout.signature != like.layout.signature:
+                return got  # the operation tells
+            buffers = [mine.here(b) for mine, b in zip(like.buffers, got.buffers, strict=True)]
+            return Message(buffers, got.layout, got.sequence)
 
-    Returns:
-        The average; ``None`` on all ranks if their devices cannot send to each other.
+        return Derived([ops.engine.expect(ops.world(source), channel)], place)
 
-    Raises:
-        ContractError: A neighbor passes another array, or one of the host.
-    """
-    told, pending = _told(ops, layout, plan)
-    direct = _averages(ops)  # before this rank waits for one that connects first
-    _check(ops, told, plan, ops.wait(pending))
-    if not direct.connected:
-        return None
-    _count(ops, x, plan)
-    return direct.average(x, plan)
-
-
-def start_on_devices(
-    ops: MPIOperations, x: OnDevice, layout: Layout, plan: NeighborPlan
-) -> Started | None:
-    """Start an :func:`average_on_devices`; ``None`` if data do not move by themselves."""
-    direct = _averages(ops)
-    if not direct.goes_on:
-        return None
-    told, pending = _told(ops, layout, plan)
-    _count(ops, x, plan)
-    finish = direct.start(x, plan)
-
-    def finished(received: Sequence[Any]) -> Any:
-        _check(ops, told, plan, received)
-        return (finish(),)
-
-    return pending, finished
+    return {source: receipt(source, like) for source, like in likes}
 
 
-def _averages(ops: MPIOperations) -> DirectAverages:
-    """Return what averages among the ranks of a communicator; the first call connects them all."""
-    known: DirectAverages | None = ops.kept.get("devices")
-    if known is None:
-        assert ops.engine.device is not None
-        known = ops.kept["devices"] = DirectAverages(ops.engine.device, ProcessRanks(ops))
-    return known
+def _named(channel: Channel) -> bytes:
+    return digest(channel).ljust(HANDLE)
 
 
-def _told(ops: MPIOperations, layout: Layout, plan: NeighborPlan) -> tuple[Message, list[Pending]]:
-    """Tell the neighbors what comes; return that, and the receipts of what they tell."""
-    channel, number = ops.numbered("neighbor_allreduce")
-    told = announcement(layout, number)
-    for dest in plan.destinations:
-        ops.engine.post(told, ops.world(dest), channel, counted=False)
-    return told, [ops.expect(source, channel) for source in plan.sources]
+def _out_of_order(rank: int, other: int, channel: Channel) -> ContractError:
+    return ContractError(
+        f"rank {rank} has started {describe_channel(channel)} on arrays of a GPU where rank "
+        f"{other} has started another operation, and NCCL matches data by their order alone; start "
+        "the same operations in the same order on all ranks"
+    )
 
 
-def _check(ops: MPIOperations, told: Message, plan: NeighborPlan, received: Sequence[Any]) -> None:
-    for source, other in zip(plan.sources, received, strict=True):
-        ops.check(told, other, source)
+def _by_message(sends: _Addressed) -> dict[Any, list[int]]:
+    dests: dict[Any, list[int]] = {}
+    for dest, message in sends:
+        dests.setdefault(message, []).append(dest)
+    return dests
 
 
-def _count(ops: MPIOperations, x: OnDevice, plan: NeighborPlan) -> None:
-    ops.engine.messages += len(plan.destinations)
-    ops.engine.bytes += len(plan.destinations) * x.nbytes
+@lru_cache(maxsize=1024)
+def _marked(layout: Layout) -> Layout:
+    """Return the layout by which a message of another is announced."""
+    code = (f"{layout}{ON_DEVICE}", (ON_DEVICE, layout.signature))
+    return Layout((Leaf("numpy", "uint8", (HANDLE,)),), None, code)

@@ -1,13 +1,13 @@
 """The communicator's operations and clock on one process of an MPI job.
 
-Everything is inherited from the base class, which sends messages, except for two groups: blocking
-neighbor averages, and blocking collectives of ranks on one node.
+Everything is inherited from the base class, which sends messages, except for blocking neighbor
+averages, blocking collectives of ranks on one node, and messages between devices.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Self, cast, final
 
@@ -22,14 +22,15 @@ from dectool.backends.mpi.operations._arriving import SMALLEST, ArrivingAverage
 from dectool.backends.mpi.operations._collectives import NearCollectives, near_collectives
 from dectool.backends.mpi.operations._in_place import Exchange, exchange_of
 from dectool.backends.mpi.operations._large_collectives import LargeCollective
-from dectool.backends.mpi.operations._on_devices import average_on_devices, start_on_devices
+from dectool.backends.mpi.operations._on_devices import DeviceMessages, stage
 from dectool.backends.mpi.windows._store import MPIStore
 from dectool.communicator import ByMessages, Channel, Clock, Message, NeighborPlan, Pending
-from dectool.communicator.arrays._devices import OnDevice
-from dectool.communicator.arrays._packing import Buffer, Layout, pack_on_device
+from dectool.communicator.arrays._devices import all_of_host, are_on_device, device_arrays
+from dectool.communicator.arrays._packing import Buffer, Layout, pack
 from dectool.communicator.operations import Started
+from dectool.communicator.operations._by_messages import PAIR
 from dectool.communicator.operations._collectives import steps
-from dectool.communicator.operations._rounds import Rounds
+from dectool.communicator.operations._rounds import Round, Rounds
 from dectool.communicator.windows._cells import Opening, Store
 from dectool.kernels import empty, empty_like
 
@@ -148,13 +149,83 @@ class MPIOperations(ByMessages):
         """Tell whether a receipt is complete."""
         return cast(Receipt, pending).complete
 
-    # -- averages from device to device, in shared memory, or as they arrive ---------------------
+    # -- buffers on devices ----------------------------------------------------------------------
 
-    def pack_to_average(self, x: Any) -> tuple[tuple[Any, ...], Layout]:
-        """Return buffers and layout; an array of a device stays there if all ranks have one."""
-        engine = self.engine
-        kept = None if engine.device is None or engine.in_background else pack_on_device(x)
-        return self.pack(x) if kept is None else kept
+    def pack_resident(
+        self, x: Any, dtypes: Collection[str], rows: int = 0
+    ) -> tuple[tuple[Buffer, ...], Layout]:
+        """Return buffers and layout; arrays of these dtypes stay on their device."""
+        return pack(x, rows, dtypes)
+
+    @property
+    def _devices(self) -> DeviceMessages:
+        """The messages between devices; the first use connects those of all ranks."""
+        if "devices" not in self.kept:
+            self.kept["devices"] = DeviceMessages(self)
+        return self.kept["devices"]  # type: ignore[no-any-return]
+
+    def devices_overlap(self) -> bool:
+        """Tell whether there are other ranks, and NCCL connects all."""
+        return self.size > 1 and self._devices.links.by_themselves
+
+    def exchange(
+        self,
+        sends: Sequence[tuple[int, Message]],
+        likes: Sequence[tuple[int, Message]],
+        channel: Channel,
+        mine: Message,
+    ) -> list[Pending]:
+        """Send and receive; buffers of devices by the transport of each pair of ranks."""
+        if not are_on_device(mine.buffers):
+            return super().exchange(sends, likes, channel, mine)
+        if channel[-1] == PAIR:  # the other ranks do not call this, so they would not connect
+            return list(stage(self, sends, likes, channel).values())
+        return self._devices.exchange(sends, likes, channel)
+
+    def start_collective(
+        self, work: Callable[[Self, Sequence[Buffer]], Any], buffers: Sequence[Buffer]
+    ) -> Pending:
+        """Start a collective: on the stream of NCCL if that connects all, else on the host."""
+        if not are_on_device(buffers):
+            return super().start_collective(work, buffers)
+        if self._devices.links.by_themselves:
+            return self._devices.start(work, buffers)
+        fetched = all_of_host(buffers)
+        return self.background(lambda ops: work(ops, fetched))
+
+    def round(
+        self, data: Sequence[Any], steps: Sequence[Round], layout: Layout | None, channel: Channel
+    ) -> list[Any]:
+        """Take part in a round of a collective; a device sends its segments without a copy."""
+        if not are_on_device(data):
+            return super().round(data, steps, layout, channel)
+
+        def of(rank: Any, spans: Sequence[Any]) -> list[tuple[int, Message]]:
+            parts: Any = [d[int(a) : int(b)] for d, (a, b) in zip(data, spans, strict=True)]
+            return [(int(rank), Message(parts, layout))] if rank >= 0 else []
+
+        sends = of(steps[0].dest, [step.send for step in steps])
+        likes = of(steps[0].source, [step.receive for step in steps])
+        return self.wait(self._devices.exchange(sends, likes, channel))
+
+    def _average_on_devices(
+        self, buffers: Sequence[Any], layout: Layout, plan: NeighborPlan, out: Any
+    ) -> Sequence[Any]:
+        """Average without a copy of this rank's value, and into ``out`` if that is there too."""
+        if not plan.weights:
+            return self.complete(self.start_average(buffers, layout, plan))
+        channel, number = self.numbered("neighbor_allreduce")
+        mine = Message(buffers, layout, number)
+        received = self.wait(self.to_neighbors(mine, plan, channel))
+        if out is None or not are_on_device(out):
+            return self.reduce(mine, received, plan)
+        for source, other in zip(plan.sources, received, strict=True):
+            self.check(mine, other, source)
+        if plan.place is not None:
+            received.insert(plan.place, mine)
+        return [device_arrays().sum(out[0], plan.weights, [one.buffers[0] for one in received])]
+
+    # -- averages in shared memory, or as they arrive --------------------------------------------
 
     def average(
         self,
@@ -164,13 +235,8 @@ class MPIOperations(ByMessages):
         out: Sequence[Buffer] | None = None,
     ) -> Sequence[Buffer]:
         """Return the weighted sums over the in-neighbors; in ``out`` if they share memory."""
-        kept: Any = buffers[0]
-        if isinstance(kept, OnDevice):
-            if not (plan.factors or plan.pair) and plan.sources:
-                mean: Any = average_on_devices(self, kept, layout, plan)
-                if mean is not None:
-                    return (mean,)
-            buffers = (kept.host(),)
+        if are_on_device(buffers):
+            return self._average_on_devices(buffers, layout, plan, out)
         if plan.factors or plan.pair:
             return super().average(buffers, layout, plan)
         channel, number = self.numbered("neighbor_allreduce")
@@ -194,14 +260,7 @@ class MPIOperations(ByMessages):
     def start_average(
         self, buffers: Sequence[Buffer], layout: Layout, plan: NeighborPlan
     ) -> Started:
-        """Start an average; of arrays that stay on devices, without waiting for them."""
-        kept: Any = buffers[0]
-        if isinstance(kept, OnDevice):
-            if not (plan.factors or plan.pair) and plan.sources:
-                started = start_on_devices(self, kept, layout, plan)
-                if started is not None:
-                    return started
-            buffers = (kept.host(),)
+        """Start an average."""
         if not (plan.factors or plan.pair) and self._arrives_in_pieces(buffers, plan):
             if self.engine.beside is not None:
                 self.engine.beside.look()
@@ -291,6 +350,12 @@ class MPIOperations(ByMessages):
             near = self.kept["near"] = near_collectives(self)
             return near
 
+    def _meeting(self, buffers: Sequence[Any]) -> tuple[Sequence[Any], NearCollectives | None]:
+        """Return the buffers of a collective, and :attr:`_near` unless they stay on devices."""
+        if not are_on_device(buffers):
+            return buffers, self._near
+        return (buffers, None) if self._devices.links.direct else (all_of_host(buffers), self._near)
+
     def run_rounds(
         self,
         rounds: Rounds,
@@ -302,7 +367,7 @@ class MPIOperations(ByMessages):
         cuts: Sequence[Any] | None = None,
     ) -> Sequence[Buffer]:
         """Carry out a collective, in shared memory if all ranks can."""
-        near = self._near
+        buffers, near = self._meeting(buffers)
         # An `allgather` gets here only after its attempt in shared memory.
         if near is not None and operation != "allgather":
             done = near.run_rounds(rounds, buffers, dtypes, op, operation, layout, cuts)
@@ -317,13 +382,13 @@ class MPIOperations(ByMessages):
 
     def allgather(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
         """Return for each buffer an array with one row for each rank."""
-        near = self._near
+        buffers, near = self._meeting(buffers)
         done = None if near is None else near.allgather(buffers, layout)
         return super().allgather(buffers, layout) if done is None else done
 
     def alltoall(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
         """Send row i to rank i; return the rows that all ranks have sent to this one."""
-        near = self._near
+        buffers, near = self._meeting(buffers)
         done = None if near is None else near.alltoall(buffers, layout)
         return super().alltoall(buffers, layout) if done is None else done
 
@@ -331,7 +396,7 @@ class MPIOperations(ByMessages):
         self, buffers: Sequence[Buffer], layout: Layout, op: str
     ) -> Sequence[Buffer]:
         """Return the reduction of the rows that all ranks have for this one."""
-        near = self._near
+        buffers, near = self._meeting(buffers)
         done = None if near is None else near.reduce_scatter(buffers, layout, op)
         return super().reduce_scatter(buffers, layout, op) if done is None else done
 

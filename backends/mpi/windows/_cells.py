@@ -16,12 +16,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Protocol, final
 
 import numpy as np
 
 from dectool.backends.mpi.messages._wire import as_bytes
+from dectool.backends.mpi.windows._on_devices import DeviceValues
 from dectool.communicator.arrays._packing import Buffer
 from dectool.communicator.windows._cells import Cell
 
@@ -109,18 +110,27 @@ class SharedCell(Cell):
         line: Its lock and counters.
         buffers: Views of its data.
         wait: Called with the line while another rank holds it; returns once this one does.
+        device: Where the buffers are, if not on the host.
     """
 
     def __init__(
-        self, line: Line, buffers: tuple[Buffer, ...], wait: Callable[[Line], None]
+        self,
+        line: Line,
+        buffers: tuple[Buffer, ...],
+        wait: Callable[[Line], None],
+        device: DeviceValues | None = None,
     ) -> None:
+        self._device = device
         self._line = line
         self._wait = wait
         self.buffers = buffers
 
-    @contextmanager
-    def exclusive(self) -> Iterator[None]:
+    def exclusive(self) -> AbstractContextManager[None]:
         """Lock the cell during the block."""
+        return self._locked() if self._device is None else self._device.holding(self._locked())
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
         line = self._line
         if not line.take(PATIENCE):
             self._wait(line)
@@ -131,6 +141,9 @@ class SharedCell(Cell):
 
     def fill(self, into: np.ndarray[Any, Any], source: np.ndarray[Any, Any]) -> None:
         """Copy an array into a buffer, a large one in the way that is faster for readers."""
+        if self._device is not None:
+            into[...] = source
+            return
         alike = into.shape == source.shape and into.dtype == source.dtype
         if alike and into.nbytes >= LARGE:
             self._line.write(as_bytes(into), as_bytes(source))
@@ -195,6 +208,7 @@ class Part:
         me: This rank in the world.
         like: Buffers with the shapes and dtypes of the window's value.
         wait: Called with a cell's line while another rank holds it.
+        device: Where the values are, if not in ``memory``.
 
     Attributes:
         mutex: The mutex that :meth:`Window.lock` locks.
@@ -203,7 +217,12 @@ class Part:
     """
 
     def __init__(
-        self, memory: Any, me: int, like: Sequence[Buffer], wait: Callable[[Line], None]
+        self,
+        memory: Any,
+        me: int,
+        like: Sequence[Buffer],
+        wait: Callable[[Line], None],
+        device: DeviceValues | None = None,
     ) -> None:
         self._memory = memory
         self._make = make_line
@@ -212,10 +231,14 @@ class Part:
         count = int(np.ndarray(1, np.int64, memory, ALIGNED)[0])
         sources = np.ndarray(count + 1, np.int64, memory, ALIGNED)[1:].tolist()
         start, size = ALIGNED + _aligned(8 * (count + 1)), _cell_size(like)
-        cells = []
+        cells: list[Cell] = []
         for offset in range(start, start + (count + 1) * size, size):
             line = self._line(offset, me, threading.Lock())
-            cells.append(SharedCell(line, _views(memory, offset + ALIGNED, like), wait))
+            if device is None:
+                buffers = _views(memory, offset + ALIGNED, like)
+            else:
+                buffers = device.buffers(memory, len(cells))
+            cells.append(SharedCell(line, buffers, wait, device))
         self.own = cells[0]
         self.slots: dict[int, Cell] = dict(zip(sources, cells[1:], strict=True))
 

@@ -32,6 +32,7 @@ from dectool.backends.mpi.messages._receipts import Receipt
 from dectool.backends.mpi.windows._cells import PATIENCE, Line, Part
 from dectool.backends.mpi.windows._messages import NOTHING, Answer, Freed, Order, Post
 from dectool.communicator import Channel, Message
+from dectool.communicator.arrays._devices import all_of_host
 from dectool.communicator.windows._cells import Snapshot, Store, apply, look
 
 if TYPE_CHECKING:
@@ -203,7 +204,8 @@ class WindowService:
             self._answer(rank, done)
         elif order.kind == "read":
             content = look(store.own)
-            self._answer(rank, done._replace(time=content.time), Message(content.buffers, None))
+            value = Message(all_of_host(content.buffers), None)
+            self._answer(rank, done._replace(time=content.time), value)
         elif order.kind == "lock":
             served.waiting.append((rank, order.ticket))
         else:

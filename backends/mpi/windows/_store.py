@@ -25,8 +25,10 @@ from dectool.backends.mpi.windows._cells import (
     write_sources,
 )
 from dectool.backends.mpi.windows._messages import NOTHING, Freed, Order
+from dectool.backends.mpi.windows._on_devices import DeviceValues
 from dectool.backends.mpi.windows._service import WindowService
 from dectool.communicator import Channel, Message, Pending
+from dectool.communicator.arrays._devices import all_of_host, are_on_device
 from dectool.communicator.arrays._packing import own
 from dectool.communicator.windows._cells import (
     Opening,
@@ -42,8 +44,9 @@ from dectool.errors import WindowError
 if TYPE_CHECKING:
     from dectool.backends.mpi.operations._operations import MPIOperations
 
-_INVITATION = struct.Struct("<3q16sq")
-"""Place of the memory (process 0 if neighbors cannot map it), and the number of the window."""
+_INVITATION = struct.Struct("<3q16sq?")
+"""Place of the memory (process 0 if neighbors cannot map it), the number of the window, and
+whether its values are on a device."""
 
 _NOWHERE = Place(0, 0, 0, b"")
 
@@ -64,8 +67,15 @@ class MPIStore(Store):
         self._service = service
         self._channel: Channel = (*ops.context, "window", opening.name)
         self._like = opening.buffers
-        self._shared = _memory(part_size(opening.buffers, len(opening.sources)), ops)
+        size = part_size(opening.buffers, len(opening.sources))
+        self._device: DeviceValues | None = None
+        if are_on_device(opening.buffers):
+            self._device = DeviceValues(ops.engine.devices, opening.buffers, ops.rank, ops.size)
+            size += self._device.tail
+        self._shared = _memory(size, ops)
         memory, self._place = _map(self._shared)
+        if self._device is not None:
+            self._device.allocate(memory, len(opening.sources) + 1)
         self._number = service.number()
         write_sources(memory, opening.sources)
         self._part = self._part_in(memory)
@@ -88,23 +98,25 @@ class MPIStore(Store):
         # Without a reference from the cells to the store, both are freed at once.
         service, channel = self._service, self._channel
         me = self._engine.comm.rank
-        return Part(memory, me, self._like, lambda line: service.wait_for(line, channel))
+        return Part(
+            memory, me, self._like, lambda line: service.wait_for(line, channel), self._device
+        )
 
     @property
     def invitation(self) -> bytes:
         """The packed place of the memory, and the number of the window."""
-        return _INVITATION.pack(*self._place, self._number)
+        return _INVITATION.pack(*self._place, self._number, self._device is not None)
 
     def connect(self, invitations: dict[int, bytes]) -> None:
         """Map the memory of neighbors that allow it; note the window's number at the others."""
-        node = self._engine.shared_buffers.node
+        node, device = self._engine.shared_buffers.node, self._device
         for rank, invitation in invitations.items():
-            *place, number = _INVITATION.unpack(invitation)
+            *place, number, on_device = _INVITATION.unpack(invitation)
             memory = None
             world = self._ops.world(rank)
-            if world in node and make_line is not None:
+            if world in node and make_line is not None and on_device == (device is not None):
                 memory = _attached(Place(*place))
-            if memory is None:
+            if memory is None or (device is not None and not device.reach(rank, memory)):
                 self._far[rank] = number
             else:
                 self._near[rank] = self._part_in(memory)
@@ -127,7 +139,7 @@ class MPIStore(Store):
         pending: list[Pending] = []
         mine = message.buffers is self.own.buffers
         if self._far and any(dest in self._far for dest, _ in shares):
-            kept = look(self.own).buffers if mine else own(message.buffers)
+            kept = all_of_host(look(self.own).buffers if mine else own(message.buffers))
             for dest, remote in shares:
                 if dest in self._far:
                     order = Order("write", self._far[dest], 0, self._ops.rank, remote)
@@ -204,7 +216,9 @@ class MPIStore(Store):
         """Release the memory; neighbors that have mapped it may still write to it."""
         self._service.leave(self._number)
         self._near.clear()
-        self._shared = None
+        if self._device is not None:
+            self._device.close(_map(self._shared)[0], self._shared)
+        self._shared = self._device = None
 
 
 def _memory(size: int, ops: MPIOperations) -> SharedMemory | mmap.mmap | None:

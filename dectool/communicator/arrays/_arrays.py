@@ -14,10 +14,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dectool.communicator.arrays._devices import (
+    MOVED,
     ON_DEVICE,
     OnDevice,
-    installed,
+    device_arrays,
     lives_on_device,
+    of_host,
     on_device,
 )
 from dectool.errors import ArgumentTypeError, ContractError, UnsupportedOperation
@@ -25,7 +27,6 @@ from dectool.errors import ArgumentTypeError, ContractError, UnsupportedOperatio
 BFLOAT16 = "bfloat16"
 
 _NUMPY_KINDS = frozenset("fciub")
-_TORCH_DTYPES = frozenset({BFLOAT16, "bool", *(np.dtype(code).name for code in "bhilqBHILQefdFD")})
 _HOST = {f"torch{ON_DEVICE}": "torch", f"array{ON_DEVICE}": "numpy"}
 _AXES = {1: "one axis of rows", 2: "the axis of ranks and one of rows"}
 
@@ -63,7 +64,7 @@ class Phantom:
 
 
 Buffer = np.ndarray[Any, Any] | Phantom
-"""A flat array, or its stand-in without data."""
+"""A flat array, or its stand-in without data; where a caller asks for it, an ``OnDevice`` too."""
 
 
 class Leaf(NamedTuple):
@@ -94,10 +95,16 @@ def is_array(x: object) -> bool:
 
 
 def open_array(x: Any, lead: int = 0) -> tuple[Buffer, Leaf]:
+    """Return what :func:`open_resident` does, with the buffer on the host."""
+    buffer, leaf = open_resident(x, lead)
+    return of_host(buffer), leaf
+
+
+def open_resident(x: Any, lead: int = 0) -> tuple[Any, Leaf]:
     """Return the buffer of ``x``, flat behind ``lead`` leading axes, and its description.
 
     The buffer is a view of ``x`` if that is contiguous, aligned and in native byte order, else a
-    copy.
+    copy. That of an array on a device stays there.
 
     Raises:
         ArgumentTypeError: ``x`` is not an array, or has a dtype that cannot be sent.
@@ -110,7 +117,9 @@ def open_array(x: Any, lead: int = 0) -> tuple[Buffer, Leaf]:
         )
     if isinstance(x, np.ndarray):
         buffer, leaf = _open_numpy(x, "numpy", lead)
-        return _fetched(buffer, leaf, lead) if lives_on_device(x) else (buffer, leaf)
+        if lives_on_device(x):  # the checking device
+            return _open_on_device(view_array(buffer, leaf, x.shape[:lead]), lead)
+        return buffer, leaf
     if isinstance(x, np.generic):
         return _open_numpy(np.asarray(x), "generic", 0)
     if isinstance(x, (bool, int, float, complex)):
@@ -120,7 +129,7 @@ def open_array(x: Any, lead: int = 0) -> tuple[Buffer, Leaf]:
         return _open_torch(torch, x, lead)
     if hasattr(x, "__cuda_array_interface__"):
         if lives_on_device(x):
-            return _fetched(x, Leaf("array", str(x.dtype), tuple(x.shape[lead:])), lead)
+            return _open_on_device(x, lead)
         raise UnsupportedOperation(
             f"{type(x).__name__} lives on a GPU; the simulated backends take NumPy arrays and "
             "PyTorch tensors on device 'cpu' or 'meta'"
@@ -134,14 +143,9 @@ def open_array(x: Any, lead: int = 0) -> tuple[Buffer, Leaf]:
     )
 
 
-def _fetched(x: Any, leaf: Leaf, lead: int) -> tuple[Buffer, Leaf]:
-    """Return the values of an array on a device, and its description as such."""
-    arrays = installed()
-    assert arrays is not None
-    library = "torch" if leaf.origin == "torch" else "array"
-    kind = np.dtype(np.uint16 if leaf.dtype == BFLOAT16 else leaf.dtype)
-    values = arrays.fetch(arrays.flat(x, lead), kind, library)
-    return values, leaf._replace(origin=library + ON_DEVICE)
+def _open_on_device(x: Any, lead: int) -> tuple[Any, Leaf]:
+    buffer = device_arrays().opened(x, lead)
+    return buffer, Leaf(buffer.library + ON_DEVICE, buffer.dtype, tuple(x.shape[lead:]))
 
 
 def _open_numpy(x: np.ndarray[Any, Any], origin: str, lead: int) -> tuple[Buffer, Leaf]:
@@ -192,8 +196,8 @@ def _open_torch(torch: Any, x: Any, lead: int) -> tuple[Buffer, Leaf]:
         )
     if x.layout != torch.strided or x.is_quantized:
         raise ArgumentTypeError(f"cannot send a {x.layout} tensor; make it dense first")
-    if there and name in _TORCH_DTYPES:
-        return _fetched(x, Leaf("torch", name, shape[lead:]), lead)
+    if there and name in MOVED:
+        return _open_on_device(x, lead)
     count = int(np.prod(shape[lead:], dtype=np.int64))
     flat = x.detach().resolve_conj().resolve_neg().reshape((*shape[:lead], count)).contiguous()
     try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from typing import Any, ClassVar, final
+from typing import Any, ClassVar, cast, final
 
 import numpy as np
 
@@ -14,10 +14,15 @@ from dectool.communicator.arrays._arrays import (
     Leaf,
     Phantom,
     columns,
-    open_array,
+    open_resident,
     view_array,
 )
-from dectool.communicator.arrays._devices import OnDevice, lives_on_device, on_device
+from dectool.communicator.arrays._devices import (
+    OnDevice,
+    is_on_device,
+    of_host,
+    on_device,
+)
 from dectool.communicator.arrays._layout import BUCKET, Layout, itemsize
 from dectool.errors import ContractError
 
@@ -72,7 +77,7 @@ class Bucket:
         A PyTorch tensor if all arrays are tensors, else a NumPy array.
         """
         if isinstance(self._buffer, OnDevice):
-            return self._buffer.flat
+            return self._as_tensor() if self._buffer.library == "torch" else self._buffer.flat
         origins = {leaf.origin for leaf in self._layout.leaves}
         origin = origins.pop() if len(origins) == 1 and origins <= {"torch", "meta"} else "numpy"
         if origin == "torch":
@@ -140,7 +145,7 @@ class Bucket:
         if isinstance(self._buffer, Phantom):
             return
         if values is not self._buffer:  # else the result was made in place
-            self._buffer[...] = values
+            self._buffer[...] = values if is_on_device(self._buffer) else of_host(values)
         if self._tensor is not None:
             sys.modules["torch"].autograd.graph.increment_version(self._tensor)
 
@@ -165,14 +170,7 @@ class Bucket:
         Raises:
             ContractError: ``flat`` has another length or dtype than :attr:`flat`.
         """
-        leaf: Any
-        if lives_on_device(flat):
-            dtype = str(flat.dtype).removeprefix("torch.")
-            library = "torch" if hasattr(flat, "data_ptr") else "array"
-            buffer: Any = OnDevice(flat, dtype, library)
-            leaf = Leaf(library, dtype, ())
-        else:
-            buffer, leaf = open_array(flat, max(0, len(flat.shape) - 1))
+        buffer, leaf = open_resident(flat, max(0, len(flat.shape) - 1))
         if (buffer.shape[-1:], leaf.dtype) != (self._buffer.shape[-1:], self.dtype):
             raise ContractError(
                 f"got {leaf.dtype}{list(buffer.shape)} for the {self.dtype}"
@@ -228,7 +226,7 @@ def bucket_of(buffer: Buffer, layout: Layout) -> Bucket:
     wide = layout_of(layout.leaves, align)
     from_, to = layout.groups[0], wide.groups[0]
     spread = zeros((*buffer.shape[:-1], to.elements), to.dtype, align, buffer)
-    if isinstance(buffer, np.ndarray) and isinstance(spread, np.ndarray):
+    if not isinstance(buffer, Phantom) and not isinstance(spread, Phantom):
         for count, here, there in zip(to.counts, from_.starts, to.starts, strict=True):
             spread[..., there : there + count] = buffer[..., here : here + count]
     return Bucket(_settled(spread, wide), wide)
@@ -255,6 +253,8 @@ def zeros(shape: tuple[int, ...], dtype: str, align: int, like: Buffer | None) -
     """
     if isinstance(like, Phantom):
         return Phantom(shape, like.itemsize)
+    if is_on_device(like):
+        return cast("Buffer", like.zeros(shape))
     kind = np.dtype(np.uint16 if dtype == BFLOAT16 else dtype) if like is None else like.dtype
     nbytes = int(np.prod(shape, dtype=np.int64)) * kind.itemsize
     align = max(align, 64)

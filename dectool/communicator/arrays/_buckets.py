@@ -21,6 +21,7 @@ from dectool.communicator.arrays._bucket_size import (
     checked_limit,
     pipeline,
 )
+from dectool.communicator.arrays._devices import of_host
 from dectool.communicator.arrays._layout import Group, itemsize, lay_out
 from dectool.communicator.arrays._spec import open_spec
 from dectool.errors import ArgumentError, ContractError
@@ -427,6 +428,8 @@ def _filled(
     align: int,
 ) -> Bucket:
     members = [found[index] for index in indices]
+    if len({leaf.origin for _, leaf, _ in members}) > 1:
+        members = [(of_host(values), leaf, lead) for values, leaf, lead in members]
     like, _, lead = members[0]
     meta = members[0][1].origin == "meta"
     sample = Phantom((), itemsize(group.dtype)) if meta and like is None else like
@@ -434,6 +437,6 @@ def _filled(
     if isinstance(buffer, np.ndarray):
         buffer = where_all_live(buffer, group.dtype, [leaf for _, leaf, _ in members])
     for (values, _, _), start, count in zip(members, group.starts, group.counts, strict=True):
-        if isinstance(values, np.ndarray):
+        if values is not None and not isinstance(values, Phantom):
             columns(buffer, start, start + count)[...] = values  # type: ignore[index]
     return Bucket(buffer, layout_of([leaf for _, leaf, _ in members], align), tuple(indices))

@@ -1,59 +1,103 @@
-"""Arrays in the memory of a device.
+"""Buffers in the memory of a device.
 
-Operations work on buffers of the host. A backend whose ranks may have devices installs what moves
-arrays between the two. A bucket stays on its device, so that a model can live in it.
+An :class:`OnDevice` can be sliced, copied and written like an array of NumPy, so the code of an
+operation is the same for both. A backend whose ranks may have devices installs what does the work.
 """
 
 from __future__ import annotations
 
 import abc
 import math
-from typing import Any, final
+from collections.abc import Callable, Sequence
+from typing import Any, TypeGuard, final
 
 import numpy as np
+
+from dectool.errors import UnsupportedOperation
 
 ON_DEVICE = " on a device"
 """End of the origin of such arrays; before it stands their library, "torch" or "array"."""
 
+SUMMED = frozenset({"float64", "float32", "float16", "bfloat16", "complex128", "complex64"})
+"""Dtypes that devices can sum."""
+
+MOVED = SUMMED | {"bool", *(np.dtype(code).name for code in "bhiqBHIQ")}
+"""Dtypes that devices can send."""
+
+_Array = np.ndarray[Any, Any]
+
+
+def stored_as(dtype: str) -> np.dtype[Any]:
+    """Return the dtype of NumPy that holds the bits of a logical one."""
+    return np.dtype(np.uint16 if dtype == "bfloat16" else dtype)
+
 
 class DeviceArrays(abc.ABC):
-    """Moves flat arrays between a device and the host."""
+    """Works on buffers of a device, in order with the program's work; the host does not wait."""
 
     @abc.abstractmethod
     def takes(self, x: Any) -> bool:
         """Tell whether an array lives on the device."""
 
     @abc.abstractmethod
-    def flat(self, x: Any, lead: int) -> Any:
-        """Return an array as contiguous and flat behind ``lead`` leading axes."""
+    def opened(self, x: Any, lead: int) -> OnDevice:
+        """Return an array as flat behind ``lead`` leading axes; a copy if it has gaps."""
 
     @abc.abstractmethod
-    def fetch(self, flat: Any, dtype: np.dtype[Any], library: str) -> np.ndarray[Any, Any]:
-        """Return the values of a flat array; blocks until the program's work on it is done."""
+    def empty(self, shape: tuple[int, ...], dtype: str, library: str) -> OnDevice:
+        """Return an uninitialized buffer."""
 
     @abc.abstractmethod
-    def place(self, values: np.ndarray[Any, Any], dtype: str, library: str) -> Any:
-        """Return an array of the device; work that the program gives it later sees the values."""
+    def address(self, x: OnDevice) -> int:
+        """Return where a buffer begins."""
 
     @abc.abstractmethod
-    def compress(
-        self, flat: Any, size: int, block: int, dtype: str, library: str
-    ) -> np.ndarray[Any, Any]:
-        """Return the ``size`` bytes of min-max codes of a flat array."""
+    def is_capturing(self, library: str) -> bool:
+        """Tell whether the program's work goes into a CUDA graph."""
 
     @abc.abstractmethod
-    def decompress(
-        self, codes: np.ndarray[Any, Any], count: int, block: int, dtype: str, library: str
-    ) -> Any:
-        """Return the flat array that min-max codes stand for."""
+    def fetch(self, x: OnDevice) -> _Array:
+        """Return the values on the host; this alone blocks until the work before it is done."""
 
     @abc.abstractmethod
-    def empty(self, shape: tuple[int, ...], dtype: str, library: str) -> Any:
-        """Return an uninitialized array of the device."""
+    def start_fetch(self, x: OnDevice) -> Callable[[], _Array | None]:
+        """Return a function that gives the values on the host, or ``None`` until they are there."""
 
     @abc.abstractmethod
-    def address(self, flat: Any) -> int:
-        """Return where a contiguous array begins."""
+    def copy(self, into: OnDevice, values: OnDevice | _Array) -> None:
+        """Copy as many bytes as ``into`` has, from the device or the host."""
+
+    @abc.abstractmethod
+    def clear(self, x: OnDevice) -> None:
+        """Set a buffer to zero."""
+
+    @abc.abstractmethod
+    def sum(
+        self,
+        out: OnDevice,
+        weights: Sequence[float],
+        terms: Sequence[Any],
+        zero: float = 0.0,
+        divisor: int = 1,
+    ) -> OnDevice:
+        """Write (zero + Σ weight · term) / divisor to ``out``, which may be a term; return it.
+
+        The bits are those of :func:`dectool.kernels.weighted_sum`. Terms may be on the host.
+        """
+
+    @abc.abstractmethod
+    def convert(self, out: OnDevice, x: OnDevice) -> None:
+        """Convert float32 to half precision, or back."""
+
+    @abc.abstractmethod
+    def encode(self, compressor: Any, x: OnDevice) -> OnDevice:
+        """Return the payload's bytes of a vector of one of the compressor's ``device_dtypes``."""
+
+    @abc.abstractmethod
+    def decode(
+        self, compressor: Any, codes: OnDevice, out: OnDevice, weight: float | None = None
+    ) -> OnDevice:
+        """Write the numbers of a payload to ``out``, or add ``weight`` times them; return it."""
 
 
 _installed: DeviceArrays | None = None
@@ -66,9 +110,18 @@ def install(arrays: DeviceArrays | None) -> DeviceArrays | None:
     return before
 
 
-def installed(origin: str = ON_DEVICE) -> DeviceArrays | None:
-    """Return what moves arrays of an origin; ``None`` for those of the host."""
-    return _installed if origin.endswith(ON_DEVICE) else None
+def device_arrays() -> DeviceArrays:
+    """Return what works on the buffers of this rank's device.
+
+    Raises:
+        UnsupportedOperation: No run on processes is under way.
+    """
+    if _installed is None:
+        raise UnsupportedOperation(
+            "buckets and payloads on a GPU work within a run with backend='mpi'; after it, use "
+            "their arrays: buckets.views"
+        )
+    return _installed
 
 
 def lives_on_device(x: Any) -> bool:
@@ -78,20 +131,20 @@ def lives_on_device(x: Any) -> bool:
 
 @final
 class OnDevice:
-    """A flat buffer on a device: the memory of a bucket.
+    """A buffer on a device, whose rows have no gaps.
 
     Args:
         flat: The array, with its leading axes.
         dtype: Name of its dtype, such as "float32" or "bfloat16".
-        package: Whose array it is: "torch" or "array".
+        library: Whose stream and pool it belongs to: "torch" or "array".
     """
 
-    __slots__ = ("dtype", "flat", "package")
+    __slots__ = ("dtype", "flat", "library")
 
-    def __init__(self, flat: Any, dtype: str, package: str) -> None:
+    def __init__(self, flat: Any, dtype: str, library: str) -> None:
         self.flat = flat
         self.dtype = dtype
-        self.package = package
+        self.library = library
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -101,70 +154,114 @@ class OnDevice:
     @property
     def size(self) -> int:
         """Number of elements."""
-        return math.prod(self.shape)
+        return math.prod(self.flat.shape)
 
     @property
     def itemsize(self) -> int:
         """Bytes per element."""
-        return 2 if self.dtype == "bfloat16" else np.dtype(self.dtype).itemsize
+        return int(self.flat.itemsize)
 
     @property
     def nbytes(self) -> int:
         """Size [byte]."""
         return self.size * self.itemsize
 
-    def host(self) -> np.ndarray[Any, Any]:
-        """Return the values as a buffer of the host."""
-        assert _installed is not None
-        kind = np.dtype(np.uint16 if self.dtype == "bfloat16" else self.dtype)
-        lead = len(self.shape) - 1
-        return _installed.fetch(_installed.flat(self.flat, lead), kind, self.package)
-
-    def compressed(self, size: int, block: int) -> np.ndarray[Any, Any]:
-        """Return ``size`` bytes of min-max codes, in chunks of ``block`` numbers."""
-        assert _installed is not None
-        flat = _installed.flat(self.flat, len(self.shape) - 1)
-        return _installed.compress(flat, size, block, self.dtype, self.package)
-
-    def empty(self) -> OnDevice:
-        """Return an uninitialized buffer like this."""
-        assert _installed is not None
-        return OnDevice(
-            _installed.empty(self.shape, self.dtype, self.package), self.dtype, self.package
-        )
-
-    def copy(self) -> OnDevice:
-        """Return a buffer with the same values and memory of its own."""
-        values = self.flat.clone() if self.package == "torch" else self.flat.copy()
-        return OnDevice(values, self.dtype, self.package)
+    def reshape(self, *shape: int) -> OnDevice:
+        """Return the same memory in another shape."""
+        return OnDevice(self.flat.reshape(shape), self.dtype, self.library)
 
     def __getitem__(self, place: Any) -> OnDevice:
-        return OnDevice(self.flat[place], self.dtype, self.package)
+        return OnDevice(self.flat[place], self.dtype, self.library)
 
     def __setitem__(self, place: Any, values: Any) -> None:
-        if isinstance(values, np.ndarray):
-            assert _installed is not None
-            values = _installed.place(values, self.dtype, self.package)
-        elif isinstance(values, OnDevice):
-            values = values.flat
-        self.flat[place] = values
+        """Write a buffer of the same shape, of the device or the host, or the number 0."""
+        into, zero = self if place is ... else self[place], isinstance(values, int)
+        if len(into.shape) > 1:
+            for row in range(into.shape[0]):
+                into[row] = values if zero else values[row]
+        elif zero:
+            device_arrays().clear(into)
+        else:
+            assert values.nbytes == into.nbytes
+            device_arrays().copy(into, values)
 
     def holds(self, address: int) -> bool:
         """Tell whether the memory at an address belongs to the buffer."""
-        assert _installed is not None
-        first = _installed.address(self.flat)
-        return first <= address < first + self.nbytes
+        return 0 <= address - device_arrays().address(self) < self.nbytes
+
+    # -- new buffers -------------------------------------------------------------------------------
+
+    def empty(self, shape: tuple[int, ...] | None = None, dtype: str | None = None) -> OnDevice:
+        """Return an uninitialized buffer like this, or of another shape or dtype."""
+        return device_arrays().empty(shape or self.shape, dtype or self.dtype, self.library)
+
+    def zeros(self, shape: tuple[int, ...] | None = None) -> OnDevice:
+        """Return zeros like this buffer, or of another shape."""
+        made = self.empty(shape)
+        device_arrays().clear(made)
+        return made
+
+    def copy(self) -> OnDevice:
+        """Return a buffer with the same values and memory of its own."""
+        made = self.empty()
+        made[...] = self
+        return made
+
+    def here(self, values: Any) -> OnDevice:
+        """Return a buffer of this dtype on the device: itself, or a copy if it is on the host."""
+        if type(values) is OnDevice:
+            return values
+        made = self.empty(values.shape)
+        device_arrays().copy(made, values)
+        return made
+
+    def host(self) -> _Array:
+        """Return the values as a buffer of the host."""
+        arrays = device_arrays()
+        return arrays.fetch(self if math.prod(self.shape[:-1]) == 1 else self.copy())
+
+    # -- arithmetic; -0.0 is the number whose addition changes no bit ------------------------------
+
+    def astype(self, dtype: str) -> OnDevice:
+        """Return half precision as float32, or the reverse."""
+        made = self.empty(dtype=dtype)
+        device_arrays().convert(made, self)
+        return made
+
+    def scaled(self, weight: float, divisor: int = 1, out: OnDevice | None = None) -> OnDevice:
+        """Return the values times ``weight``, divided by ``divisor``."""
+        into = self.empty() if out is None else out
+        return device_arrays().sum(into, (weight,), (self,), -0.0, divisor)
+
+    def add(self, other: Any, weight: float = 1.0) -> None:
+        """Add ``weight`` times a buffer, in place."""
+        device_arrays().sum(self, (1.0, weight), (self, other), -0.0)
 
 
-def on_device(values: np.ndarray[Any, Any], dtype: str, origin: str) -> Any:
+def is_on_device(buffer: object) -> TypeGuard[OnDevice]:
+    """Tell whether a buffer is on a device."""
+    return type(buffer) is OnDevice
+
+
+def are_on_device(buffers: Sequence[object]) -> TypeGuard[Sequence[OnDevice]]:
+    """Tell whether the buffers of a message are on a device, where all are if one is."""
+    return bool(buffers) and type(buffers[0]) is OnDevice
+
+
+def on_device(values: _Array, dtype: str, origin: str) -> Any:
     """Return a buffer where arrays of an origin live: on a device, or the values themselves."""
-    arrays = installed(origin)
-    if arrays is None:
+    if _installed is None or not origin.endswith(ON_DEVICE):
         return values
-    library = origin.removesuffix(ON_DEVICE)
-    return OnDevice(arrays.place(values, dtype, library), dtype, library)
+    made = _installed.empty(values.shape, dtype, origin.removesuffix(ON_DEVICE))
+    _installed.copy(made, values)
+    return made
 
 
 def of_host(buffer: Any) -> Any:
     """Return a buffer as one of the host."""
-    return buffer.host() if isinstance(buffer, OnDevice) else buffer
+    return buffer.host() if type(buffer) is OnDevice else buffer
+
+
+def all_of_host(buffers: Sequence[Any]) -> tuple[Any, ...]:
+    """Return buffers as those of the host."""
+    return tuple(map(of_host, buffers))

@@ -259,6 +259,6 @@ def same_layout(mine: Layout, other: Layout | None, who: str) -> None:
         if str(mine).endswith(ON_DEVICE) != str(other).endswith(ON_DEVICE):
             text += (
                 ". Arrays on devices go from one to the other where all ranks have one: then all "
-                "neighbors must pass such arrays to neighbor_allreduce"
+                "ranks must pass such arrays, or all arrays of the host"
             )
         raise ContractError(text)

@@ -5,7 +5,7 @@ A single array is a layout with one leaf, and is not copied.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -18,10 +18,15 @@ from dectool.communicator.arrays._arrays import (
     close_array,
     columns,
     is_array,
-    open_array,
+    open_resident,
 )
 from dectool.communicator.arrays._bucket import Bucket, bucket_of, dense_layout
-from dectool.communicator.arrays._devices import ON_DEVICE, OnDevice, lives_on_device, of_host
+from dectool.communicator.arrays._devices import (
+    OnDevice,
+    device_arrays,
+    is_on_device,
+    of_host,
+)
 from dectool.communicator.arrays._layout import Layout as Layout, same_layout as same_layout
 from dectool.kernels import weighted_sum
 
@@ -37,14 +42,13 @@ def _single(leaf: Leaf) -> Layout:
     return layout
 
 
-ON_DEVICES = ("float64", "float32", "float16", "bfloat16", "complex128", "complex64")
-"""Dtypes that devices can sum."""
-
 _FAST: dict[tuple[np.dtype[Any], tuple[int, ...], int], Layout] = {}
 """Cache of the layouts of plain arrays, by dtype, shape and leading axes."""
 
 
-def pack(x: Any, lead: int = 0) -> tuple[tuple[Buffer, ...], Layout]:
+def pack(
+    x: Any, lead: int = 0, resident: Collection[str] = ()
+) -> tuple[tuple[Buffer, ...], Layout]:
     """Flatten ``x`` into one buffer per dtype.
 
     The arrays of a container are copied. A single array is not if it is contiguous and aligned, and
@@ -53,6 +57,8 @@ def pack(x: Any, lead: int = 0) -> tuple[tuple[Buffer, ...], Layout]:
     Args:
         x: An array, a bucket, or nested lists, tuples and dicts of arrays.
         lead: Leading axes to keep: 0, or 1 for the rank axis of the stacked backend.
+        resident: Dtypes that stay on a device, if all arrays are there, of one library and of such
+            dtypes. Otherwise all buffers are on the host.
 
     Returns:
         The buffers, each of shape (*lead axes, elements), and the layout.
@@ -67,52 +73,33 @@ def pack(x: Any, lead: int = 0) -> tuple[tuple[Buffer, ...], Layout]:
         if known is not None and x.flags.carray:
             flat = x if len(shape) == lead + 1 else x.reshape((*shape[:lead], -1))
             return (flat,), known
-        buffer, leaf = open_array(x, lead)
+        buffer, leaf = open_resident(x, lead)
         layout = _single(leaf)
         if x.size and layout.numpy_shape is not None and x.dtype.isnative and len(_FAST) < 4096:
             _FAST[x.dtype, shape, lead] = layout
-        return (buffer,), layout
+        return (_settled(buffer, resident),), layout
     if is_array(x):
-        buffer, leaf = open_array(x, lead)
-        return (buffer,), _single(leaf)
+        buffer, leaf = open_resident(x, lead)
+        return (_settled(buffer, resident),), _single(leaf)
     if isinstance(x, Bucket):
-        return (of_host(x.opened(lead)),), x.layout
+        buffer = x.opened(lead)
+        if is_on_device(buffer):
+            buffer = _settled(device_arrays().opened(buffer.flat, lead), resident)
+        return (buffer,), x.layout
     leaves: list[tuple[Buffer, Leaf]] = []
-    structure = _tree.flatten(x, leaves, lead)
+    structure = _tree.flatten(x, leaves, lead, open_resident)
     layout = Layout(tuple(leaf for _, leaf in leaves), structure)
-    return tuple(_join([leaves[i][0] for i in group.members]) for group in layout.groups), layout
+    parts = [part for part, _ in leaves]
+    if len({leaf.origin for leaf in layout.leaves}) > 1:
+        parts = [of_host(part) for part in parts]
+    if resident and not all(dtype in resident for dtype in layout.dtypes):
+        resident = ()
+    joined = (_join([parts[i] for i in group.members]) for group in layout.groups)
+    return tuple(_settled(one, resident) for one in joined), layout
 
 
-def vector_on_device(x: Any, lead: int | None) -> tuple[Any, Leaf] | None:
-    """Return a vector of single or double precision on a device, and its description; or ``None``.
-
-    Args:
-        x: The array.
-        lead: Number of leading axes that count vectors; ``None`` for all but the last.
-    """
-    if (0 if lead is None and len(getattr(x, "shape", ())) == 1 else lead) != 0:
-        return None
-    found = None if isinstance(x, Bucket) else pack_on_device(x)
-    if found is None or found[1].dtypes[0] not in ("float32", "float64") or not found[0][0].size:
-        return None
-    return found[0][0], found[1].leaves[0]
-
-
-def pack_on_device(x: Any) -> tuple[tuple[Any, ...], Layout] | None:
-    """Return an array or bucket of numbers that lives on a device, where it is; else ``None``."""
-    if isinstance(x, Bucket):
-        buffer = None if x.lead else x.opened(0)
-        return ((buffer,), x.layout) if isinstance(buffer, OnDevice) else None
-    if not is_array(x) or not lives_on_device(x):
-        return None
-    library = "torch" if hasattr(x, "data_ptr") else "array"
-    if library == "array" and not x.dtype.isnative:
-        x = x.astype(x.dtype.newbyteorder("="))
-    dtype = str(x.dtype).removeprefix("torch.")
-    if dtype not in ON_DEVICES:
-        return None
-    layout = _single(Leaf(library + ON_DEVICE, dtype, tuple(x.shape)))
-    return (OnDevice(x.reshape(-1), dtype, library),), layout
+def _settled(buffer: Any, resident: Collection[str]) -> Any:
+    return buffer.host() if type(buffer) is OnDevice and buffer.dtype not in resident else buffer
 
 
 def dense(buffers: Sequence[Buffer], layout: Layout) -> tuple[tuple[Buffer, ...], Layout]:
@@ -127,12 +114,19 @@ def dense(buffers: Sequence[Buffer], layout: Layout) -> tuple[tuple[Buffer, ...]
     return (_join(pieces),), dense_layout(layout)
 
 
-def _join(buffers: Sequence[Buffer]) -> Buffer:
+def _join(buffers: Sequence[Buffer]) -> Any:
     if len(buffers) == 1:
         return buffers[0]
     first = buffers[0]
     if isinstance(first, Phantom):
         return Phantom((*first.shape[:-1], sum(b.shape[-1] for b in buffers)), first.itemsize)
+    if is_on_device(first):
+        whole: Any = first.empty((*first.shape[:-1], sum(b.shape[-1] for b in buffers)))
+        start = 0
+        for buffer in buffers:
+            whole[..., start : start + buffer.shape[-1]] = buffer
+            start += buffer.shape[-1]
+        return whole
     return np.concatenate([b for b in buffers if not isinstance(b, Phantom)], axis=-1)
 
 
@@ -189,21 +183,31 @@ def own(buffers: Sequence[Buffer]) -> tuple[Buffer, ...]:
     return tuple(b if isinstance(b, Phantom) else b.copy() for b in buffers)
 
 
-def average(weights: Sequence[float], rows: Sequence[Buffer], dtype: str) -> Buffer:
+def average(weights: Sequence[float], rows: Sequence[Any], dtype: str) -> Any:
     """Return the weighted sum of buffers of one shape; see :func:`dectool.kernels.weighted_sum`."""
     first = rows[0]
-    if isinstance(first, Phantom):
+    kind = type(first)
+    if kind is Phantom:
         return first
-    return weighted_sum(weights, rows, dtype)  # type: ignore[arg-type]
+    if kind is OnDevice:
+        return device_arrays().sum(first.empty(), weights, rows)
+    return weighted_sum(weights, rows, dtype)
 
 
 def stack(rows: Sequence[Buffer], like: Buffer) -> Buffer:
     """Stack buffers to shape (rows, elements); ``like`` gives the dtype if there are none."""
     if isinstance(like, Phantom):
         return Phantom((len(rows), *like.shape), like.itemsize)
-    if not rows:
-        return np.empty((0, *like.shape), like.dtype)
-    return np.stack([row for row in rows if not isinstance(row, Phantom)])
+    stacked = room(like, (len(rows), *like.shape))
+    for index, one in enumerate(rows):
+        stacked[index] = one
+    return stacked
+
+
+def room(like: Any, shape: tuple[int, ...]) -> np.ndarray[Any, Any]:
+    """Return an uninitialized buffer with the dtype of another that has data, where that lives."""
+    made: Any = like.empty(shape) if type(like) is OnDevice else np.empty(shape, like.dtype)
+    return made  # type: ignore[no-any-return]
 
 
 def segment(buffer: Buffer, start: int, stop: int) -> Buffer:
@@ -222,7 +226,9 @@ def empty_row(buffer: Buffer) -> Buffer:
     """Return a row of zeros of a buffer of shape (rows, elements)."""
     if isinstance(buffer, Phantom):
         return row(buffer, 0)
-    return np.zeros(buffer.shape[1:], buffer.dtype)
+    zeros = room(buffer, buffer.shape[1:])
+    zeros[...] = 0
+    return zeros
 
 
 def row_bytes(buffers: Sequence[Buffer]) -> int:
@@ -234,4 +240,5 @@ def row_bytes(buffers: Sequence[Buffer]) -> int:
 
 def join(pieces: Sequence[Buffer]) -> Buffer:
     """Concatenate flat buffers."""
-    return _join(pieces)
+    joined: Buffer = _join(pieces)
+    return joined

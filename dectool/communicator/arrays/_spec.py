@@ -7,7 +7,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool.communicator.arrays._arrays import BFLOAT16, Buffer, Leaf, open_array
+from dectool.communicator.arrays._arrays import BFLOAT16, Buffer, Leaf, open_resident
 from dectool.communicator.arrays._devices import ON_DEVICE
 from dectool.errors import ArgumentError, ContractError
 
@@ -58,7 +58,7 @@ def open_spec(x: Any, lead: int) -> tuple[Buffer | None, Leaf, tuple[int, ...]]:
         if len(x.shape) < lead:
             raise ContractError(f"{x} has fewer than the {lead} axes that must be in front")
         return None, Leaf(x.origin, x.dtype, tuple(x.shape[lead:])), tuple(x.shape[:lead])
-    buffer, leaf = open_array(x, lead)
+    buffer, leaf = open_resident(x, lead)
     if leaf.origin in ("generic", "scalar"):
         leaf = leaf._replace(origin="numpy")
     return buffer, leaf, buffer.shape[:-1]

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom
+from dectool.communicator.arrays._devices import is_on_device
 from dectool.communicator.arrays._layout import Layout, is_meta
 from dectool.kernels._casts import is_half, narrow, widen
 
@@ -82,13 +83,13 @@ def wide_vectors(layout: Layout) -> Layout:
     return Layout(tuple(leaves), layout.structure)
 
 
-def _wide(buffer: Buffer, dtype: str) -> Buffer:
+def _wide(buffer: Buffer, dtype: str) -> Any:
     if isinstance(buffer, Phantom):
         return Phantom(buffer.shape, 4)
-    return widen(buffer, dtype)
+    return buffer.astype(_SINGLE) if is_on_device(buffer) else widen(buffer, dtype)
 
 
-def _narrow(buffer: Buffer, dtype: str) -> Buffer:
+def _narrow(buffer: Buffer, dtype: str) -> Any:
     if isinstance(buffer, Phantom):
         return Phantom(buffer.shape, 1 if dtype.startswith("float8") else 2)
-    return narrow(buffer, dtype)
+    return buffer.astype(dtype) if is_on_device(buffer) else narrow(buffer, dtype)

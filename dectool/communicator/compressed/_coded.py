@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool.communicator.arrays._arrays import Leaf, columns
+from dectool.communicator.arrays._devices import is_on_device
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, join, unpack
 
 if TYPE_CHECKING:
@@ -64,15 +65,15 @@ class Coded:
         """The bytes of each vector of a single rank."""
         return tuple(
             Phantom((payload.nbytes,), 1)
-            if isinstance(payload.data, Phantom)
-            else payload.data[0, : payload.nbytes]
+            if isinstance(payload.stored, Phantom)
+            else payload.stored[0, : payload.nbytes]
             for payload in self.payloads
         )
 
     @property
     def wire_layout(self) -> Layout:
         """Layout of the bytes; equal between ranks if compressor and arrays are."""
-        meta = isinstance(self.payloads[0].data, Phantom) if self.payloads else False
+        meta = isinstance(self.payloads[0].stored, Phantom) if self.payloads else False
         sizes = tuple(payload.nbytes for payload in self.payloads)
         key = (self.compressor.name, self.layout.signature, sizes, meta)
         layout = _LAYOUTS.get(key)
@@ -109,7 +110,10 @@ class Coded:
         for mine, data in zip(self.payloads, wire, strict=True):
             rows = Phantom((1, data.size), 1) if isinstance(data, Phantom) else data[None]
             payload = Payload(self.compressor, rows, mine.leaf)
-            self.compressor.check(payload)
+            if not is_on_device(rows):
+                self.compressor.check(payload)
+            if is_on_device(mine.stored):
+                payload.stored = mine.stored.here(rows)
             payloads.append(payload)
         other = Coded(self.compressor, self.layout, payloads, ())
         return other.decompressed(reference if self.compressor.needs_reference else None)

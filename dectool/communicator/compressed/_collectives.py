@@ -46,7 +46,8 @@ def allreduce(
     ops.clock.spend("compress", row_bytes(buffers))
     received = _trade(ops, parts, "scatter", number)
     mine = parts[ops.rank]
-    terms = [mine.received(wire, mine.decompressed()) for wire in received]
+    near = mine.decompressed() if compressor.needs_reference else ()
+    terms = [mine.received(wire, near) for wire in received]
     block_bytes = row_bytes(terms[0])
     ops.clock.spend("decompress", (ops.size - 1) * block_bytes)
     reduced = reduced_block(terms, mine.layout, op, ops.size)
@@ -76,13 +77,12 @@ def _trade(
     """
     channel = (*ops.context, f"allreduce(compressed, {phase})", number)
     others = [rank for rank in range(ops.size) if rank != ops.rank]
-    for dest in others:
-        coded = outgoing[dest]
-        ops.post(Message(coded.wire, coded.wire_layout), dest, channel)
-    messages = ops.wait([ops.expect(source, channel) for source in others])
+    sends = [(j, Message(outgoing[j].wire, outgoing[j].wire_layout)) for j in others]
+    parts = [outgoing[ops.rank] if incoming is None else incoming[j] for j in others]
+    likes = [(j, Message(p.wire, p.wire_layout)) for j, p in zip(others, parts, strict=True)]
     received = [outgoing[ops.rank].wire] * ops.size
-    for source, message in zip(others, messages, strict=True):
-        like = outgoing[ops.rank] if incoming is None else incoming[source]
+    messages = ops.wait(ops.exchange(sends, likes, channel, Message(received[0], None)))
+    for source, like, message in zip(others, parts, messages, strict=True):
         same_layout(like.wire_layout, message.layout, f"rank {ops.rank} and rank {source}")
         received[source] = message.buffers
     return received
@@ -143,4 +143,5 @@ def reduced_block(
 def _columns(buffer: Buffer, start: int, stop: int) -> Buffer:
     if isinstance(buffer, Phantom):
         return Phantom((*buffer.shape[:-1], stop - start), buffer.itemsize)
-    return np.ascontiguousarray(buffer[..., start:stop])
+    part = buffer[..., start:stop]
+    return np.ascontiguousarray(part) if len(part.shape) > 1 else part

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dectool.communicator.arrays._devices import is_on_device
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, dense, row_bytes
 from dectool.communicator.compressed._coded import Coded, is_payload, vectors
 from dectool.errors import ArgumentError, ArgumentTypeError, ContractError
@@ -47,12 +48,17 @@ def compress(
                 "pass one of them"
             )
         return (x if isinstance(x, Coded) else coded_payload(x, ops.lead, operation)), None
-    buffers, layout = dense(*ops.pack(x))
+    buffers, layout = dense(*ops.pack_resident(x, resident_with(compressor)))
     layout.require_averageable(operation)
     rng = ops.clock.rng(purpose, number)
     coded = encode(buffers, layout, compressor, rng, ops.lead, operation)
     ops.clock.spend("compress", row_bytes(buffers))
     return coded, buffers
+
+
+def resident_with(compressor: Any) -> Collection[str]:
+    """Return the dtypes that a device compresses itself; none for what is no compressor."""
+    return getattr(compressor, "device_dtypes", ())
 
 
 def template(buffers: Sequence[Buffer], layout: Layout, compressor: Any, operation: str) -> Coded:
@@ -73,7 +79,9 @@ def template(buffers: Sequence[Buffer], layout: Layout, compressor: Any, operati
     for buffer, leaf in vectors(buffers, layout, compressor):
         size = compressor.payload_bytes(leaf)
         meta = isinstance(buffer, Phantom)
-        data = Phantom((1, size), 1) if meta else np.zeros((1, size), np.uint8)
+        data: Any = Phantom((1, size), 1) if meta else np.zeros((1, size), np.uint8)
+        if is_on_device(buffer):
+            data = buffer.empty((1, size), "uint8")
         payloads.append(Payload(compressor, data, leaf))
     return Coded(compressor, layout, payloads, ())
 

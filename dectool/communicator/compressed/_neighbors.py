@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from dectool.communicator.arrays._devices import OnDevice, device_arrays
 from dectool.communicator.arrays._packing import (
     Buffer,
     Layout,
@@ -17,7 +18,7 @@ from dectool.communicator.compressed._encode import encode_nothing, encode_rows
 
 if TYPE_CHECKING:
     from dectool.communicator.compressed._coded import Coded
-    from dectool.communicator.operations import ByMessages, NeighborPlan, Started
+    from dectool.communicator.operations import ByMessages, NeighborPlan, Pending, Started
 
 
 def start_gather(
@@ -36,10 +37,7 @@ def start_gather(
         operation: Name of the operation.
         own: This rank's buffers, as reference for compressors that send a difference.
     """
-    channel, number = ops.next(operation, plan)
-    message = Message(coded.wire, coded.wire_layout, number)
-    for dest in plan.destinations:
-        ops.post(message, dest, channel)
+    message, pending = _swap(ops, coded, plan, operation)
     likes = coded.decompressed() if own is None else own
 
     def finish(received: Sequence[Message]) -> Sequence[Buffer]:
@@ -49,7 +47,37 @@ def start_gather(
         ops.clock.spend("decompress", len(values) * row_bytes(likes))
         return [stack([value[k] for value in values], like) for k, like in enumerate(likes)]
 
-    return [ops.expect(source, channel) for source in plan.sources], finish
+    return pending, finish
+
+
+def start_fused_average(
+    ops: ByMessages, coded: Coded, plan: NeighborPlan, own: Sequence[OnDevice]
+) -> Started:
+    """Average on a device, where each payload is added while it is decompressed."""
+    message, pending = _swap(ops, coded, plan, "neighbor_allreduce")
+
+    def finish(received: Sequence[Any]) -> Sequence[Any]:
+        for source, other in zip(plan.sources, received, strict=True):
+            ops.check(message, other, source)
+        totals, others = [buffer.zeros() for buffer in own], iter(received)
+        for place, weight in enumerate(plan.weights):
+            if place == plan.place:
+                for total, buffer in zip(totals, own, strict=True):
+                    total.add(buffer, weight)
+            else:
+                for total, codes in zip(totals, next(others).buffers, strict=True):
+                    device_arrays().decode(coded.compressor, codes, total, weight)
+        return totals
+
+    return pending, finish
+
+
+def _swap(
+    ops: ByMessages, coded: Coded, plan: NeighborPlan, operation: str
+) -> tuple[Message, list[Pending]]:
+    channel, number = ops.next(operation, plan)
+    message = Message(coded.wire, coded.wire_layout, number)
+    return message, ops.to_neighbors(message, plan, channel)
 
 
 def start_scatter(

@@ -15,8 +15,8 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
-import numpy as np
-
+from dectool.communicator.arrays._arithmetic import scale
+from dectool.communicator.arrays._devices import are_on_device
 from dectool.communicator.arrays._packing import (
     Buffer,
     Layout,
@@ -26,6 +26,7 @@ from dectool.communicator.arrays._packing import (
     empty_row,
     own,
     pack,
+    room,
     row,
     same_layout,
     segment,
@@ -52,7 +53,6 @@ from dectool.communicator.operations._plans import (
     plan_of,
 )
 from dectool.errors import ContractError
-from dectool.kernels import scale
 
 if TYPE_CHECKING:
     from dectool.communicator.compressed._coded import Coded
@@ -203,6 +203,28 @@ class ByMessages(Operations):
                 "its source"
             )
 
+    def exchange(
+        self,
+        sends: Sequence[tuple[int, Message]],
+        likes: Sequence[tuple[int, Message]],
+        channel: Channel,
+        mine: Message,
+    ) -> list[Pending]:
+        """Send a message to each of some ranks; return the receipts of one from each of others.
+
+        Args:
+            sends: Destinations and their messages.
+            likes: Sources, each with a message of the sizes that it sends. Devices need these, as
+                they begin to send and to receive together.
+            channel: Channel of all.
+            mine: A message whose buffers are where those of all ranks are; by it a rank without
+                neighbors knows that devices are to be connected.
+        """
+        del mine
+        for dest, message in sends:
+            self.post(message, dest, channel)
+        return [self.expect(source, channel) for source, _ in likes]
+
     # -- plans -----------------------------------------------------------------------------------
 
     def pack(self, x: Any, rows: int = 0) -> tuple[tuple[Buffer, ...], Layout]:
@@ -297,10 +319,16 @@ class ByMessages(Operations):
         """Send this rank's value to all destinations; return the message and the receipts."""
         channel, number = self.next(operation, plan)
         message = Message(own(buffers), layout, number)
+        return message, self.to_neighbors(message, plan, channel)
+
+    def to_neighbors(self, message: Message, plan: NeighborPlan, channel: Channel) -> list[Pending]:
+        """Send a message to all destinations, times their factors; return the receipts."""
         factors = plan.factors or (None,) * len(plan.destinations)
-        for dest, factor in zip(plan.destinations, factors, strict=True):
-            self.post(message if factor is None else _scaled(message, factor), dest, channel)
-        return message, [self.expect(source, channel) for source in plan.sources]
+        sends = [
+            (dest, message if factor is None else _scaled(message, factor))
+            for dest, factor in zip(plan.destinations, factors, strict=True)
+        ]
+        return self.exchange(sends, [(j, message) for j in plan.sources], channel, message)
 
     def reduce(
         self, message: Message, received: Sequence[Any], plan: NeighborPlan
@@ -344,11 +372,12 @@ class ByMessages(Operations):
         """Send each out-neighbor its own row; return one row per in-neighbor."""
         self.check_rows(buffers, len(plan.destinations), "out-neighbors")
         channel, number = self.numbered("neighbor_alltoall")
-        for position, dest in enumerate(plan.destinations):
-            rows = tuple(row(buffer, position) for buffer in buffers)
-            self.post(Message(own(rows), layout, number), dest, channel)
-        pending = [self.expect(source, channel) for source in plan.sources]
+        sends = [
+            (dest, Message(own([row(buffer, position) for buffer in buffers]), layout, number))
+            for position, dest in enumerate(plan.destinations)
+        ]
         like = Message(tuple(empty_row(buffer) for buffer in buffers), layout, number)
+        pending = self.exchange(sends, [(source, like) for source in plan.sources], channel, like)
         # No policy but "error": only the sender knows its row.
         return pending, lambda received: self._rows(like, received, plan, "error")
 
@@ -417,6 +446,8 @@ class ByMessages(Operations):
     ) -> Started:
         """Average the neighbors' decompressed payloads."""
         mine = coded.decompressed() if own is None else own
+        if are_on_device(mine):
+            return coded_neighbors.start_fused_average(self, coded, plan, mine)
         pending, finish = self.start_coded_gather(coded, plan, "neighbor_allreduce", mine)
         return pending, lambda received: self.mix(finish(received), coded.layout, plan, mine)
 
@@ -442,21 +473,31 @@ class ByMessages(Operations):
         channel = (*self.context, operation, self.count(operation))
         data = own(buffers)
         for steps in _collectives.steps(rounds, self.rank, self.size, buffers, cuts):
-            dest, source = int(steps[0].dest), int(steps[0].source)
-            if dest >= 0:
-                parts = tuple(
-                    segment(d, int(step.send[0]), int(step.send[1]))
-                    for d, step in zip(data, steps, strict=True)
-                )
-                self.post(Message(own(parts), layout), dest, channel)
-            if source >= 0:
-                (message,) = self.wait([self.expect(source, channel)])
+            source = int(steps[0].source)
+            for message in self.round(data, steps, layout, channel):
                 if layout is not None and message.layout is not layout:
                     who = f"rank {self.rank} and rank {source} in {operation}"
                     same_layout(layout, message.layout, who)
                 for d, step, got, dtype in zip(data, steps, message.buffers, dtypes, strict=True):
                     _collectives.place(d, step, got, dtype, op, source < self.rank)
         return data
+
+    def round(
+        self,
+        data: Sequence[Buffer],
+        steps: Sequence[_rounds.Round],
+        layout: Layout | None,
+        channel: Channel,
+    ) -> list[Any]:
+        """Send the segments of a round; return the message that is received in it, if any."""
+        dest, source = int(steps[0].dest), int(steps[0].source)
+        if dest >= 0:
+            parts = [
+                segment(d, int(step.send[0]), int(step.send[1]))
+                for d, step in zip(data, steps, strict=True)
+            ]
+            self.post(Message(own(parts), layout), dest, channel)
+        return self.wait([self.expect(source, channel)]) if source >= 0 else []
 
     def allgather(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
         """Return one row per rank, with its value."""
@@ -467,7 +508,7 @@ class ByMessages(Operations):
         """Return a buffer for the values of all ranks, with this rank's filled in."""
         if isinstance(buffer, Phantom):
             return Phantom((buffer.size * self.size,), buffer.itemsize)
-        whole = np.empty(buffer.size * self.size, buffer.dtype)
+        whole = room(buffer, (buffer.size * self.size,))
         whole[self.rank * buffer.size : (self.rank + 1) * buffer.size] = buffer
         return whole
 
@@ -496,9 +537,8 @@ class ByMessages(Operations):
         channel = (*self.context, operation, self.count(operation))
         received = [Message(tuple(row(b, self.rank) for b in buffers), layout)] * self.size
         for dest, source in _rounds.pairwise(self.rank, self.size):
-            rows = tuple(row(buffer, dest) for buffer in buffers)
-            self.post(Message(own(rows), layout), dest, channel)
-            (message,) = self.wait([self.expect(source, channel)])
+            mine = Message(own([row(buffer, dest) for buffer in buffers]), layout)
+            (message,) = self.wait(self.exchange([(dest, mine)], [(source, mine)], channel, mine))
             same_layout(layout, message.layout, f"rank {self.rank} and rank {source}")
             received[source] = message
         return received
@@ -554,8 +594,10 @@ FOR_SPEED = frozenset(
         "allgather",
         "alltoall",
         "average",
+        "exchange",
         "numbered",
         "reduce_scatter",
+        "round",
         "run_rounds",
         "start_average",
         "trade",

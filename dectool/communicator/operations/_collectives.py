@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache, partial, reduce
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
 from dectool._text import nearest
+from dectool.communicator.arrays._arithmetic import divide
+from dectool.communicator.arrays._devices import SUMMED, device_arrays, is_on_device
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, own
 from dectool.communicator.arrays._wide import narrowed, sum_dtypes, widened
 from dectool.communicator.operations import _rounds
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.kernels import combine, divide
+from dectool.kernels import combine
 
 if TYPE_CHECKING:
     from dectool.communicator.operations._operations import Operations
@@ -120,7 +122,9 @@ def place(
     if isinstance(data, Phantom) or isinstance(got, Phantom):
         return
     start, stop = int(step.receive[0]), int(step.receive[1])
-    if step.reduces and op is not None:
+    if step.reduces and is_on_device(data):
+        data[start:stop].add(got)  # other reductions are made on the host
+    elif step.reduces and op is not None:
         left, right = (got, data[start:stop]) if first else (data[start:stop], got)
         data[start:stop] = combine(op, left, right, dtype)
     else:
@@ -140,6 +144,10 @@ def reduced_rows(rows: Sequence[Buffer], op: str, dtype: str) -> Buffer:
         op: "mean", "sum", "max", "min" or "prod".
         dtype: Logical dtype of the buffers, and of the result.
     """
+    first = rows[0]
+    if is_on_device(first):
+        ones, divisor = (1.0,) * len(rows), len(rows) if op == "mean" else 1
+        return cast("Buffer", device_arrays().sum(first.empty(), ones, rows, -0.0, divisor))
     dtypes = (dtype,) * len(rows)
     kinds = sum_dtypes(dtypes, op)
     terms = rows if kinds == dtypes else widened(rows, dtypes)
@@ -166,6 +174,11 @@ def _combined(op: str, left: Buffer, right: Buffer, dtype: str) -> Buffer:
     if isinstance(left, Phantom) or isinstance(right, Phantom):
         return left
     return combine(op, left, right, dtype)
+
+
+def resident_in(op: str) -> Collection[str]:
+    """Return the dtypes that a device can reduce by ``op``."""
+    return SUMMED if op in ("mean", "sum") else ()
 
 
 def check_algorithm(algorithm: str) -> None:

@@ -54,12 +54,13 @@ def average_nodes(
 
     others = [rank for rank in range(group) if rank != me]
     channel = (*node.context, "hierarchical", node.count("hierarchical"))
-    for dest in others:
-        node.post(Message(own(shard(dest)), layout), dest, (*channel, "scatter"))
-    parts = node.wait([node.expect(source, (*channel, "scatter")) for source in others])
+    mine = Message(shard(me), layout)
+    shards = [(rank, Message(own(shard(rank)), layout)) for rank in others]
+    likes = [(rank, mine) for rank in others]
+    parts = node.wait(node.exchange(shards, likes, (*channel, "scatter"), mine))
     for source, part in zip(others, parts, strict=True):
         same_layout(layout, part.layout, f"local ranks {me} and {source}")
-    parts.insert(me, Message(shard(me), layout))
+    parts.insert(me, mine)
     mean = reduced_parts(parts, (1.0 / group,) * group, layout)
     across = peers.plan(topology)
     if coding is None:
@@ -70,9 +71,8 @@ def average_nodes(
         block = wide_vectors(share_layout(layout, spans, coding[0].per_tensor))
         mixed = mixed_across(ops, across, mean, block, coding)
     mixed = narrowed(mixed, layout.dtypes)
-    for dest in others:
-        node.post(Message(own(mixed), layout), dest, (*channel, "gather"))
-    parts = node.wait([node.expect(source, (*channel, "gather")) for source in others])
+    sends = [(rank, Message(own(mixed), layout)) for rank in others]
+    parts = node.wait(node.exchange(sends, shards, (*channel, "gather"), mine))
     parts.insert(me, Message(mixed, layout))
     return [join([part.buffers[i] for part in parts]) for i in range(len(buffers))]
 

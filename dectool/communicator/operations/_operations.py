@@ -13,10 +13,11 @@ A buffer has the shape (*lead, elements): ``lead`` is empty if an object represe
 from __future__ import annotations
 
 import abc
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from dectool.communicator._random import generator
+from dectool.communicator.arrays._packing import own
 from dectool.communicator.operations import _collectives
 from dectool.errors import UnsupportedOperation
 
@@ -137,9 +138,16 @@ class Operations(abc.ABC):
     def rank(self) -> Any:
         """This rank, or the array of all."""
 
-    def pack_to_average(self, x: Any) -> tuple[tuple[Buffer, ...], Layout]:
-        """Return the buffers of ``x`` for :meth:`average`, and their layout."""
-        return self.pack(x)
+    def pack_resident(
+        self, x: Any, dtypes: Collection[str], rows: int = 0
+    ) -> tuple[tuple[Buffer, ...], Layout]:
+        """Do :meth:`pack`; on a backend with devices, arrays of these dtypes stay there."""
+        del dtypes
+        return self.pack(x, rows)
+
+    def devices_overlap(self) -> bool:
+        """Tell whether arrays of devices move without their hosts; all ranks ask together first."""
+        return False
 
     @property
     def one_by_one(self) -> bool:
@@ -186,6 +194,13 @@ class Operations(abc.ABC):
     @abc.abstractmethod
     def background(self, work: Callable[[Self], Any]) -> Pending:
         """Run a blocking operation beside the program, on a copy with a clock of its own."""
+
+    def start_collective(
+        self, work: Callable[[Self, Sequence[Buffer]], Any], buffers: Sequence[Buffer]
+    ) -> Pending:
+        """Run a blocking collective on copies of some buffers in the :meth:`background`."""
+        copies = own(buffers)
+        return self.background(lambda ops: work(ops, copies))
 
     def complete(self, started: Started) -> Sequence[Buffer]:
         """Wait for a started operation and return its result."""

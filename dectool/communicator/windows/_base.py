@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from dectool.communicator.arrays._devices import SUMMED, are_on_device
 from dectool.communicator.arrays._packing import Buffer
 from dectool.communicator.operations import Missing, Pending
 from dectool.communicator.operations._plans import checked_weight, checked_weights, plan_of
@@ -74,7 +75,8 @@ class WindowBase:
             )
 
     def _buffers(self, x: Any) -> tuple[Buffer, ...]:
-        buffers, layout = self._ops.pack(x)
+        resident = SUMMED if are_on_device(self._store.own.buffers) else ()
+        buffers, layout = self._ops.pack_resident(x, resident)
         if layout.signature != self._store.layout.signature:
             raise ContractError(
                 f"window {self.name!r} was made of {self._store.layout}, but x is {layout}; pass "

@@ -19,9 +19,16 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from dectool.communicator.arrays._packing import Buffer, Layout, Message, Phantom, own as copied
+from dectool.communicator.arrays._arithmetic import add_scaled, scale
+from dectool.communicator.arrays._devices import is_on_device
+from dectool.communicator.arrays._packing import (
+    Buffer,
+    Layout,
+    Message,
+    Phantom,
+    own as copied,
+)
 from dectool.communicator.operations import Missing, Pending
-from dectool.kernels import add_scaled, scale
 
 Kind = Literal["put", "accumulate", "add"]
 """Write a slot, add to a slot, or add to the target's own value."""
@@ -266,7 +273,11 @@ class Opening(NamedTuple):
         """Return the initial value of a slot."""
         if not self.zero:
             return copied(self.buffers)
-        return tuple(b if isinstance(b, Phantom) else np.zeros_like(b) for b in self.buffers)
+        zeros: list[Any] = [
+            b.zeros() if is_on_device(b) else b if isinstance(b, Phantom) else np.zeros_like(b)
+            for b in self.buffers
+        ]
+        return tuple(zeros)
 
     @property
     def first_weight(self) -> float:
@@ -284,4 +295,4 @@ def emptied(cell: Cell) -> None:
 
 def whole(x: Any) -> tuple[Buffer, ...]:
     """Return contiguous buffers, as cells need them."""
-    return tuple(b if isinstance(b, Phantom) else np.ascontiguousarray(b) for b in x)
+    return tuple(np.ascontiguousarray(b) if isinstance(b, np.ndarray) else b for b in x)

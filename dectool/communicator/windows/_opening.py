@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool.communicator.arrays._arrays import Leaf
+from dectool.communicator.arrays._devices import SUMMED
 from dectool.communicator.arrays._digest import digest
 from dectool.communicator.arrays._packing import Buffer, Layout, Message, own
-from dectool.communicator.compressed._encode import checked_compressor, encode
+from dectool.communicator.compressed._encode import checked_compressor, encode, resident_with
 from dectool.communicator.operations import Operations
 from dectool.communicator.windows._cells import Opening, Store, whole
 from dectool.communicator.windows._window import Window
@@ -40,7 +41,8 @@ def open_window(
         raise ArgumentError(
             f"window {name!r}: push_sum=True with {what} would not conserve mass; leave it out"
         )
-    buffers, layout = ops.pack(x)
+    resident = SUMMED if compressor is None else resident_with(compressor)
+    buffers, layout = ops.pack_resident(x, resident)
     layout.require_averageable(f"window {name!r}")
     opening = Opening(
         name=name,
@@ -80,7 +82,7 @@ def decoder(
             "slot has none that both ranks know; use another compressor"
         )
     like = encode(buffers, layout, checked, ops.clock.rng("compression", 0), (), "window")
-    return lambda message: like.received(message.buffers, like.decompressed())
+    return lambda message: like.received(message.buffers, ())
 
 
 def greet(ops: Operations, store: Store, opening: Opening, options: tuple[Any, ...]) -> None:

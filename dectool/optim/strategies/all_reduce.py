@@ -57,6 +57,11 @@ class AllReduce(Strategy):
                     "out, or use compressor='cast:bfloat16'"
                 )
 
+    @property
+    def capturable(self) -> bool:
+        """True without error feedback, which the host computes."""
+        return self.compressor is None or self.bucket_bytes is not None
+
     def init(self, r: Replica) -> State:
         """Begin without errors."""
         if self.bucket_bytes is not None:

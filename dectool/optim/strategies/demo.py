@@ -77,7 +77,7 @@ class DeMo(Strategy):
         heard = r.comm.allgather(sent)
         if not r.trained[0].is_meta:
             for one, m, own in zip(blocks, momenta, sent, strict=True):
-                m.sub_(one.mean([own]))
+                m.sub_(one.mean([own]).to(m.device))
             for one, flat, p, rows in zip(blocks, direction.views, r.trained, heard, strict=True):
                 shaped(flat, p).copy_(_sign(one.mean(list(zip(*rows, strict=True)))))
         r.x = x - lr * (direction + r.option("weight_decay") * x)
@@ -109,8 +109,8 @@ class _Blocks:
             places = torch.empty(many, dtype=torch.int16, device="meta")
             return places, torch.empty(many, device="meta")
         blocks = m.reshape(self._grid[0], self._high, self._grid[1], self._wide).transpose(1, 2)
-        left, right = _cosines(self._high), _cosines(self._wide)
-        found = (left @ blocks.double() @ right.T).reshape(many[0], -1).to(_kind(m)).numpy()
+        left, right = (_cosines(side).to(m.device) for side in (self._high, self._wide))
+        found = (left @ blocks.double() @ right.T).reshape(many[0], -1).to(_kind(m)).cpu().numpy()
         largest = largest_places(found, self._keep)
         return largest.astype(np.uint16), np.take_along_axis(found, largest, axis=1)
 

@@ -111,7 +111,7 @@ def mean_of_signs(comm: Any, z: torch.Tensor, error: Any) -> tuple[Any, Any, Any
         comm.alltoall(torch.empty(n, width + 8, dtype=torch.uint8, device="meta"))
         comm.allgather(torch.empty(width + 8, dtype=torch.uint8, device="meta"))
         return z, z, error
-    numbers = z.double().numpy()
+    numbers = z.cpu().double().numpy()
     scale = np.abs(numbers).mean()
     bits = np.zeros((n, 8 * width), bool)
     bits.reshape(-1)[:count] = numbers < 0

@@ -67,7 +67,10 @@ class PowerSGD(Strategy):
         plain = [i for i, p in enumerate(r.trained) if not self._fits(p)]
         M = [own[i].reshape(len(own[i]), -1) for i in small]
         sums = r.comm.allreduce(
-            [*(m @ q for m, q in zip(M, s.right, strict=True)), *(own[i] for i in plain)]
+            [
+                *(m @ q.to(m.device) for m, q in zip(M, s.right, strict=True)),
+                *(own[i] for i in plain),
+            ]
         )
         P = [_orthonormal(p) for p in sums[: len(M)]]
         Q = r.comm.allreduce([m.T @ p for m, p in zip(M, P, strict=True)]) if M else []
@@ -113,4 +116,4 @@ def _orthonormal(p: torch.Tensor) -> torch.Tensor:
     if p.is_meta:
         return p
     numbers = p if p.dtype.itemsize > 2 else p.float()
-    return torch.from_numpy(orthonormal(numbers.numpy())).to(p)
+    return torch.from_numpy(orthonormal(numbers.cpu().numpy())).to(p)

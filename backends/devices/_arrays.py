@@ -1,0 +1,159 @@
+"""Copies, sums and codes of buffers on a device, each as work on the current stream."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, final
+
+import numpy as np
+
+from dectool.backends.devices._device import (
+    MOST_TERMS,
+    Convert,
+    Decode,
+    Device,
+    Encode,
+    Kernel,
+    Memory,
+    Sum,
+)
+from dectool.backends.devices._streams import Streams
+from dectool.communicator.arrays._devices import DeviceArrays, OnDevice, stored_as
+from dectool.kernels._casts import is_half
+
+if TYPE_CHECKING:
+    from dectool.compression import Compressor
+
+_Array = np.ndarray[Any, Any]
+
+
+@final
+class Arrays(DeviceArrays):
+    """The buffers of a rank's device; :class:`DeviceArrays` describes the methods.
+
+    Attributes:
+        device: The device.
+        streams: Its streams.
+        libraries: The libraries of which the program has passed arrays.
+        fetched: Bytes that have been copied to the host.
+    """
+
+    def __init__(self, device: Device) -> None:
+        self.device = device
+        self.streams = Streams(device)
+        self.libraries: set[str] = set()
+        self.fetched = 0
+
+    def takes(self, x: Any) -> bool:
+        return self.device.owns(x)
+
+    def opened(self, x: Any, lead: int) -> OnDevice:
+        shape = (*x.shape[:lead], math.prod(x.shape[lead:]))
+        library = "torch" if hasattr(x, "data_ptr") else "array"
+        flat = self.device.contiguous(x).reshape(shape)
+        self.libraries.add(library)
+        return OnDevice(flat, str(flat.dtype).removeprefix("torch."), library)
+
+    def empty(self, shape: tuple[int, ...], dtype: str, library: str) -> OnDevice:
+        flat = self.device.empty(shape, dtype, library)
+        self.streams.allocated()
+        return OnDevice(flat, dtype, library)
+
+    def address(self, x: OnDevice) -> int:
+        return self.memory(x).address
+
+    def memory(self, x: OnDevice) -> Memory:
+        """Return where a buffer without gaps lies."""
+        return self.device.memory(x.flat)
+
+    def is_capturing(self, library: str) -> bool:
+        return self.streams.is_capturing(library)
+
+    # -- copies ------------------------------------------------------------------------------------
+
+    def fetch(self, x: OnDevice) -> _Array:
+        with self.streams.beside(x.library):
+            values = self._fetching(x)
+            self.streams.synchronize(x.library)
+        return values
+
+    def start_fetch(self, x: OnDevice) -> Callable[[], _Array | None]:
+        with self.streams.beside(x.library) as branch:
+            values = self._fetching(x)
+            branch.pinned.append(values)
+        branch.join()
+        return lambda: values if self.device.is_done(branch.end) else None
+
+    def _fetching(self, x: OnDevice) -> _Array:
+        self.streams.refuse_capture(x.library)
+        host = self.device.pinned(x.nbytes)
+        self.device.copy(self.device.memory(host), self.memory(x), self._stream(x))
+        self.fetched += x.nbytes
+        return host.view(stored_as(x.dtype)).reshape(x.shape)
+
+    def copy(self, into: OnDevice, values: OnDevice | _Array) -> None:
+        if isinstance(values, OnDevice):
+            self.device.copy(self.memory(into), self.memory(values), self._stream(into, values))
+            return
+        self.streams.refuse_capture(into.library)
+        host = self.device.pinned(into.nbytes)
+        host[:] = np.ascontiguousarray(values).reshape(-1).view(np.uint8)
+        with self.streams.beside(into.library) as branch:
+            branch.pinned.append(host)
+            self.device.copy(self.memory(into), self.device.memory(host), self._stream(into))
+        branch.join()
+
+    def clear(self, x: OnDevice) -> None:
+        self.device.clear(self.memory(x), self._stream(x))
+
+    # -- kernels -----------------------------------------------------------------------------------
+
+    def sum(
+        self,
+        out: OnDevice,
+        weights: Sequence[float],
+        terms: Sequence[Any],
+        zero: float = 0.0,
+        divisor: int = 1,
+    ) -> OnDevice:
+        terms = [out.here(term) for term in terms]
+        if len(terms) > MOST_TERMS and is_half(out.dtype):  # partial sums must not be rounded
+            wide = [term.astype("float32") for term in terms]
+            self.convert(out, self.sum(wide[0], weights, wide, zero, divisor))
+            return out
+        while len(terms) > MOST_TERMS:
+            first = self.sum(out.empty(), weights[:MOST_TERMS], terms[:MOST_TERMS], zero)
+            weights, terms = [1.0, *weights[MOST_TERMS:]], [first, *terms[MOST_TERMS:]]
+        self._launch(Sum(weights, out.dtype, zero, divisor), out, *terms)
+        return out
+
+    def convert(self, out: OnDevice, x: OnDevice) -> None:
+        self._launch(Convert(x.dtype, out.dtype), out, x)
+
+    def encode(self, compressor: Compressor, x: OnDevice) -> OnDevice:
+        from dectool.backends.devices._launches import room_to_encode
+
+        codes = x.empty((compressor.wire_bytes(x.size, x.dtype),), "uint8")
+        room = x.empty((room_to_encode(x.size),), "uint8")
+        self._launch(Encode(compressor, x.size, x.dtype), codes, x, room)
+        return codes
+
+    def decode(
+        self, compressor: Compressor, codes: OnDevice, out: OnDevice, weight: float | None = None
+    ) -> OnDevice:
+        from dectool.compression import MinMax8
+
+        if weight is None or isinstance(compressor, MinMax8):
+            self._launch(Decode(compressor, out.size, out.dtype, weight), out, codes)
+        else:
+            out.add(self.decode(compressor, codes, out.empty()), weight)
+        return out
+
+    def _launch(self, kernel: Kernel, out: OnDevice, *inputs: OnDevice) -> None:
+        if out.size:
+            given = [self.memory(x) for x in inputs]
+            self.device.launch(kernel, self.memory(out), given, self._stream(out, *inputs))
+
+    def _stream(self, *used: OnDevice) -> Any:
+        return self.streams.current(used[0].library, *used)

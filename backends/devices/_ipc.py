@@ -1,0 +1,169 @@
+"""Memory of a device that ranks of a node share (CUDA IPC), and messages in it.
+
+NCCL refuses to connect ranks that share a GPU. There a rank copies what it sends into shared
+memory, and the others compute with it where it lies. Hosts wait for that copy.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, final
+
+from dectool.backends.devices._arrays import Arrays
+from dectool.backends.devices._device import Memory, Ranks
+from dectool.communicator.arrays._devices import OnDevice, stored_as
+from dectool.errors import BackendError
+
+_ALIGNED = 256
+
+
+def room_for(buffers: Sequence[OnDevice]) -> int:
+    """Return the shared memory that buffers take [byte]."""
+    return sum(max(1, -(-buffer.nbytes // _ALIGNED)) * _ALIGNED for buffer in buffers)
+
+
+@final
+class Sharing:
+    """The memory that a rank shares or has reached, until the end of the run at the latest.
+
+    Args:
+        arrays: The buffers of its device.
+    """
+
+    def __init__(self, arrays: Arrays) -> None:
+        self._device = arrays.device
+        self._own: dict[bytes, Memory] = {}
+        self._reached: dict[bytes, Memory | None] = {}
+        self._retired: dict[bytes, Callable[[], bool]] = {}
+
+    def share(self, nbytes: int) -> bytes:
+        """Return the handle of new memory."""
+        for handle, unused in list(self._retired.items()):
+            if unused():
+                del self._retired[handle]
+                self._device.release(self._own.pop(handle), own=True)
+        memory, handle = self._device.share(nbytes)
+        self._own[handle] = memory
+        return handle
+
+    def reach(self, handle: bytes) -> Memory | None:
+        """Return the memory of this rank or of another; ``None`` if it is out of reach."""
+        if handle in self._own:
+            return self._own[handle]
+        if handle not in self._reached:
+            self._reached[handle] = self._device.reach(handle)
+        return self._reached[handle]
+
+    def buffers(
+        self, handle: bytes, like: Sequence[OnDevice], start: int = 0, owner: object = None
+    ) -> tuple[OnDevice, ...]:
+        """Return buffers like others, in shared memory from byte ``start`` on.
+
+        Raises:
+            BackendError: The memory is out of reach.
+        """
+        memory = self.reach(handle)
+        if memory is None:
+            raise BackendError(
+                "CUDA does not let ranks on one GPU share memory, as between containers; set "
+                "DECTOOL_TRANSPORT=staged"
+            )
+        found = []
+        for one in like:
+            flat = self._device.view(memory.part(start, one.nbytes), stored_as(one.dtype), owner)
+            found.append(OnDevice(flat, one.dtype, one.library))
+            start += room_for([one])
+        return tuple(found)
+
+    def retire(self, handle: bytes, unused: Callable[[], bool]) -> None:
+        """Free own memory some time after a function tells that all others have left it."""
+        self._retired[handle] = unused
+
+    def leave(self, handle: bytes) -> None:
+        """Give up the memory of another rank."""
+        memory = self._reached.pop(handle, None)
+        if memory is not None:
+            self._device.release(memory, own=False)
+
+    def leave_all(self) -> None:
+        """Give up all memory of other ranks."""
+        for handle in list(self._reached):
+            self.leave(handle)
+
+    def free_all(self) -> None:
+        """Free all own memory, which all others must have left."""
+        while self._own:
+            self._device.release(self._own.popitem()[1], own=True)
+
+
+@dataclass
+class _Slot:
+    """Memory for a message, and for each reader the receipt that tells when it has read."""
+
+    handle: bytes
+    nbytes: int
+    readers: list[Any]
+
+
+class _Loan:
+    """Lives as long as any view of a message in the memory of another rank."""
+
+
+@final
+class Mailbox:
+    """Messages between the ranks of a communicator that share a device.
+
+    Args:
+        arrays: The buffers of this rank's device.
+        sharing: Its shared memory.
+        ranks: The processes.
+    """
+
+    def __init__(self, arrays: Arrays, sharing: Sharing, ranks: Ranks) -> None:
+        self._arrays, self._sharing, self._ranks = arrays, sharing, ranks
+        self._slots: list[_Slot] = []
+        self._read: deque[tuple[int, bytes, Any]] = deque()
+
+    def write(self, buffers: Sequence[OnDevice], readers: Sequence[int]) -> bytes:
+        """Copy buffers for other ranks; return the handle by which they :meth:`read` them."""
+        streams, library = self._arrays.streams, buffers[0].library
+        streams.refuse_capture(library)
+        slot = self._free(room_for(buffers))
+        slot.readers = [self._ranks.listen(rank, slot.handle) for rank in readers]
+        with streams.beside(library):
+            room = self._sharing.buffers(slot.handle, buffers)
+            for into, buffer in zip(room, buffers, strict=True):
+                into[...] = buffer
+            streams.synchronize(library)
+        self._give_back()
+        return slot.handle
+
+    def read(self, source: int, handle: bytes, like: Sequence[OnDevice]) -> tuple[OnDevice, ...]:
+        """Return the buffers of another rank, which leaves them alone until they are dropped."""
+        self._arrays.streams.refuse_capture(like[0].library)
+        self._give_back()
+        loan, stream = _Loan(), self._arrays.streams.current(like[0].library)
+        weakref.finalize(loan, self._read.append, (source, handle, stream))
+        return self._sharing.buffers(handle, like, owner=loan)
+
+    def _give_back(self) -> None:
+        device = self._arrays.device
+        while self._read:
+            source, handle, stream = self._read.popleft()
+            device.synchronize(device.record(stream))
+            self._ranks.tell(None, source, handle)
+
+    def _free(self, nbytes: int) -> _Slot:
+        """Return a slot that nobody reads; sizes have four leading bits, so that few differ."""
+        unit = 1 << max(16, nbytes.bit_length() - 4)
+        nbytes = -(-nbytes // unit) * unit
+        self._ranks.look()
+        for slot in self._slots:
+            fits = nbytes <= slot.nbytes <= 4 * nbytes
+            if fits and all(reader.complete for reader in slot.readers):
+                return slot
+        self._slots.append(_Slot(self._sharing.share(nbytes), nbytes, []))
+        return self._slots[-1]

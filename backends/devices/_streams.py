@@ -1,0 +1,153 @@
+"""On which stream work happens, what it waits for, and how long its memory is kept.
+
+Work goes to the program's stream, where nothing has to be ordered or kept: pools reuse memory in
+the order of that stream. Within :meth:`Streams.beside` it goes to another one.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict, deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, final
+
+from dectool.backends.devices._device import Device
+from dectool.errors import UnsupportedOperation
+
+
+@final
+class Branch:
+    """Work on a stream beside the program's, which begins after what the program has given so far.
+
+    Attributes:
+        stream: That stream.
+        behind: Whether it has to wait for the program's stream before its next work.
+        kept: Arrays of the device that the work uses.
+        pinned: Arrays of the host that it uses.
+        end: The event after all of it, once all has been given.
+    """
+
+    def __init__(self, device: Device, library: str, stream: Any) -> None:
+        self._device, self._library = device, library
+        self._program = device.program(library)
+        self.stream = stream
+        self.behind = True
+        self.kept: list[Any] = []
+        self.pinned: list[Any] = []
+        self.end: Any = None
+
+    def catch_up(self) -> None:
+        """Wait for the program's stream, if that is due."""
+        if self.behind:
+            self._device.wait(self.stream, self._device.record(self._program))
+            self.behind = False
+
+    def join(self) -> None:
+        """Let the program's later work begin after the branch, if that has ended."""
+        if self.end is None:
+            return
+        # The memory goes back to the pool of the first stream, which the program may have left.
+        now = self._device.program(self._library)
+        for stream in (now,) if now == self._program else (now, self._program):
+            self._device.wait(stream, self.end)
+        self.kept.clear()
+
+
+_branch: ContextVar[Branch | None] = ContextVar("branch", default=None)
+
+
+@final
+class Streams:
+    """The streams of a rank.
+
+    Args:
+        device: Its device.
+    """
+
+    def __init__(self, device: Device) -> None:
+        self._device = device
+        self._thread = threading.local()
+        self._lock = threading.Lock()
+        self._running: dict[int, deque[Branch]] = defaultdict(deque)
+
+    @property
+    def copies(self) -> Any:
+        """This thread's stream for work that waits for no other rank."""
+        if not hasattr(self._thread, "copies"):
+            self._thread.copies = self._device.stream()
+        return self._thread.copies
+
+    @property
+    def is_beside(self) -> bool:
+        """Whether work goes to a branch."""
+        return _branch.get() is not None
+
+    def current(self, library: str, *used: Any) -> Any:
+        """Return the stream for the next work, which uses some arrays."""
+        branch = _branch.get()
+        if branch is None:
+            return self._device.program(library)
+        branch.catch_up()
+        branch.kept += used
+        return branch.stream
+
+    def allocated(self) -> None:
+        """Note that memory has come from a pool, where the program's stream may still use it."""
+        branch = _branch.get()
+        if branch is not None:
+            branch.behind = True
+
+    @contextmanager
+    def beside(self, library: str, stream: Any = None) -> Iterator[Branch]:
+        """Give the block's work to a stream; default: the current branch, or :attr:`copies`."""
+        outer = _branch.get()
+        if outer is not None and (stream is None or stream is outer.stream):
+            yield outer
+            return
+        if not self.is_capturing(library):
+            self._forget_finished()
+        branch = Branch(self._device, library, self.copies if stream is None else stream)
+        token = _branch.set(branch)
+        try:
+            branch.catch_up()
+            yield branch
+        finally:
+            _branch.reset(token)
+            branch.end = self._device.record(branch.stream)
+            with self._lock:
+                self._running[id(branch.stream)].append(branch)
+
+    def synchronize(self, library: str) -> None:
+        """Block the host until the work on the current stream is done."""
+        self.refuse_capture(library)
+        self._device.synchronize(self._device.record(self.current(library)))
+        branch = _branch.get()
+        if branch is not None:
+            branch.kept.clear()
+
+    def is_capturing(self, library: str) -> bool:
+        """Tell whether the program's work goes into a CUDA graph."""
+        return self._device.is_capturing(self._device.program(library))
+
+    def refuse_capture(self, library: str) -> None:
+        """Raise if a graph is captured, whose replays would leave out what the host does now.
+
+        Raises:
+            UnsupportedOperation: One is.
+        """
+        if self.is_capturing(library):
+            raise UnsupportedOperation(
+                "a CUDA graph cannot hold this operation, since the host takes part in it; capture "
+                "only what goes by NCCL, after it has run once outside of the graph"
+            )
+
+    def _forget_finished(self) -> None:
+        with self._lock:
+            for branches in self._running.values():
+                while branches:
+                    first = branches[0]
+                    if (first.kept or first.pinned) and not self._device.is_done(first.end):
+                        break
+                    branches.popleft().kept.clear()

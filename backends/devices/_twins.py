@@ -1,0 +1,43 @@
+"""The kernels of a device, by those of the host."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from dectool import kernels
+from dectool.backends.devices._device import Bytes, Convert, Decode, Encode, Kernel, Sum
+from dectool.communicator.arrays._arrays import Leaf
+from dectool.communicator.arrays._devices import stored_as
+from dectool.compression import Payload
+from dectool.kernels._casts import narrow, widen
+
+
+@np.errstate(all="ignore")
+def run(kernel: Kernel, out: Bytes, *inputs: Bytes) -> None:
+    """Write to ``out`` what a kernel makes of the bytes of its inputs."""
+    result: Any
+    match kernel:
+        case Sum():
+            result = _sum(kernel, inputs)
+        case Convert(source, target):
+            result = narrow(widen(inputs[0].view(stored_as(source)), source), target)
+        case Encode(compressor, size, dtype):
+            row = inputs[0].view(dtype)[None]
+            result = compressor.compress_buffer(row, Leaf("numpy", dtype, (size,)), (), None).data
+        case Decode(compressor, size, dtype, weight):
+            payload = Payload(compressor, inputs[0][None], Leaf("numpy", dtype, (size,)))
+            result = compressor.decompress_buffer(payload)
+            if weight is not None:
+                kernels.add_scaled(out.view(dtype), result[0], weight, dtype)
+                return
+    out[:] = result.reshape(-1).view(np.uint8)
+
+
+def _sum(kernel: Sum, terms: Sequence[Bytes]) -> Any:
+    total: Any = kernel.zero
+    for weight, term in zip(kernel.weights, terms, strict=True):
+        total = total + float(weight) * widen(term.view(stored_as(kernel.dtype)), kernel.dtype)
+    return narrow(total / kernel.divisor, kernel.dtype)

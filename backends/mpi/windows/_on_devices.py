@@ -1,0 +1,85 @@
+"""Windows whose values are on a device.
+
+Locks and counters stay in the memory of the host. Neighbors on the node reach the values by CUDA
+IPC, and whoever holds a cell waits for its work on it before it lets go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, final
+
+import numpy as np
+
+from dectool.backends.devices import Session
+from dectool.backends.devices._device import HANDLE
+from dectool.backends.devices._ipc import room_for
+from dectool.communicator.arrays._devices import OnDevice
+
+
+@final
+class DeviceValues:
+    """The values of a window on this rank's device and on those of its neighbors.
+
+    The host's memory of a part ends with the handle of its values, and a byte for each rank that
+    tells whether it has left them.
+
+    Args:
+        session: The device of this rank.
+        like: Buffers with the shapes and dtypes of the window's value.
+        rank: This rank.
+        size: Number of ranks.
+
+    Attributes:
+        tail: Size of that end [byte].
+    """
+
+    def __init__(self, session: Session, like: Sequence[OnDevice], rank: int, size: int) -> None:
+        self._sharing, self._streams = session.sharing, session.arrays.streams
+        self._like, self._rank, self._direct = like, rank, session.direct
+        self.tail = HANDLE + size
+        self._neighbors: dict[int, Any] = {}
+
+    def allocate(self, memory: Any, cells: int) -> None:
+        """Make room for the cells of this rank's part."""
+        handle = self._sharing.share(cells * room_for(self._like))
+        self._end(memory)[:HANDLE] = np.frombuffer(handle, np.uint8)
+
+    def reach(self, rank: int, memory: Any) -> bool:
+        """Map the values of a neighbor's part; tell whether that is possible."""
+        self._neighbors[rank] = memory
+        return self._direct and self._sharing.reach(self._handle(memory)) is not None
+
+    def buffers(self, memory: Any, cell: int) -> tuple[Any, ...]:
+        """Return the buffers of a cell of a part."""
+        return self._sharing.buffers(self._handle(memory), self._like, cell * room_for(self._like))
+
+    @contextmanager
+    def holding(self, lock: AbstractContextManager[None]) -> Iterator[None]:
+        """Hold the lock of a cell until the work of the block is done."""
+        streams, library = self._streams, self._like[0].library
+        if not streams.is_beside:
+            streams.synchronize(library)  # or neighbors would wait for this rank's backward pass
+        with lock, streams.beside(library, streams.copies):
+            yield
+            streams.synchronize(library)
+
+    def close(self, memory: Any, owner: object) -> None:
+        """Leave the neighbors' values; this rank's go, with ``owner``, once they have left too."""
+        for other in self._neighbors.values():
+            self._sharing.leave(self._handle(other))
+            self._end(other)[HANDLE + self._rank] = 1
+        left, ranks = self._end(memory)[HANDLE:], list(self._neighbors)
+
+        def unused(kept: object = owner) -> bool:
+            return bool(left[ranks].all())
+
+        self._sharing.retire(self._handle(memory), unused)
+        self._neighbors.clear()
+
+    def _end(self, memory: Any) -> np.ndarray[Any, Any]:
+        return np.frombuffer(memory, np.uint8)[-self.tail :]
+
+    def _handle(self, memory: Any) -> bytes:
+        return self._end(memory)[:HANDLE].tobytes()

@@ -1,0 +1,33 @@
+"""Tables of what ``make gpu`` has measured, in place of the comment ``<!-- gpu results -->``."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+RESULTS = Path(__file__).parents[2] / "benchmarks" / "results"
+
+
+def tables(folder: Path) -> str:
+    """Return Markdown with a table for each file of results."""
+    lines = []
+    for path in sorted(folder.glob("*.json")):
+        found = json.loads(path.read_text(encoding="utf-8"))
+        lines += ["", *found["notes"], "", "| case; rival | ours | rival | ratio | budget |"]
+        lines.append("|---|---|---|---|---|")
+        row = "| {case} | {ours:.4g} | {rival:.4g} | {ratio:.2f} | {budget}: {0} |"
+        lines += [row.format("held" if one["ok"] else "missed", **one) for one in found["rows"]]
+    return "\n".join(lines)
+
+
+def fill(app: Any, name: str, source: list[str]) -> None:
+    """Put the tables into a page."""
+    if name == "gpus":
+        source[0] = source[0].replace("<!-- gpu results -->", tables(RESULTS))
+
+
+def setup(app: Any) -> dict[str, Any]:
+    """Register the extension."""
+    app.connect("source-read", fill)
+    return {"parallel_read_safe": True}

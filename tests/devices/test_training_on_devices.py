@@ -1,0 +1,227 @@
+"""Models on a device of PyTorch that is as strict as a GPU, with the bits of the simulator."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.checkpoint import checkpoint
+
+import dectool
+from dectool import algorithms, optim, topology
+from dectool.errors import UnsupportedOperation
+from dectool.optim._by_algorithm import LINEAR
+from tests.devices.programs import drawing, train, trainer, values
+from tests.optim.test_checkpoint import ASYNCHRONOUS, EVERY_STEP, IN_ROUNDS, OWN_STEPS
+
+BUCKETS = optim.AllReduce(bucket_bytes=100)
+WITHOUT_THE_HOST = [
+    optim.AllReduce(),
+    BUCKETS,
+    optim.AllReduce(bucket_bytes=100, compressor="cast:bfloat16"),
+    optim.ATC(),
+    optim.AWC(),
+    optim.AWC("minmax8"),
+]
+LEAD = algorithms.LEAD(lr=1.0, compressor="qsgd:4")
+
+
+def check_bits(devices, program, *args, **how):
+    real = devices.run(program, args=("gpu", *args), timeout=30, **how)
+    expected = dectool.run(program, args=("cpu", *args), **how)
+    assert np.array(real.values).tobytes() == np.array(expected.values).tobytes()
+    assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
+
+
+@pytest.mark.parametrize("n", [1, 2, 3, 4])
+@pytest.mark.parametrize("strategy", [BUCKETS, optim.AWC("minmax8"), optim.DiLoCo(3)], ids=repr)
+def test_one_to_four_ranks(devices, strategy, n):
+    check_bits(devices, train, strategy, n=n)
+
+
+@pytest.mark.parametrize("devices", ["ipc", "mixed", "staged"], indirect=True)
+def test_other_transports(devices):
+    for strategy in (BUCKETS, optim.AWC(), optim.AWC("minmax8")):
+        check_bits(devices, train, strategy, 4, n=4)
+
+
+def resumed(comm, where, strategy, kind, folder):
+    model, optimizer, _, step = trainer(comm, where, strategy, kind)
+    for k in range(22 if kind == "AdamW" else 15):
+        step()
+        if k == 7:
+            optim.save(folder, optimizer)
+            optim.load(folder, optimizer)
+    own = values(model)
+    with optimizer.averaged():
+        return own, values(model)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "kind"),
+    [*((one, "SGD") for one in (*EVERY_STEP, *IN_ROUNDS, LEAD)), *OWN_STEPS],
+    ids=lambda one: getattr(one, "name", one),
+)
+def test_every_strategy_with_a_checkpoint(devices, strategy, kind, tmp_path):
+    check_bits(devices, resumed, strategy, kind, str(tmp_path), n=4, ranks_per_node=2)
+
+
+@pytest.mark.parametrize("algorithm", LINEAR)
+def test_algorithms_whose_vectors_stay_there(devices, algorithm):
+    check_bits(devices, train, algorithm(lr=1.0), 4, n=2)
+
+
+@pytest.mark.parametrize("strategy", ASYNCHRONOUS, ids=lambda one: one.name)
+def test_asynchronous_strategies_descend(devices, strategy):
+    def program(comm):
+        model, _, x, step = trainer(comm, "gpu", strategy)
+        x.copy_(comm.broadcast(x))
+        before = model(x).square().mean().item()
+        for _ in range(14):
+            step()
+            comm.barrier()
+        return model(x).square().mean().item() / before
+
+    assert max(devices.run(program, n=3).values) < 1
+
+
+@pytest.mark.parametrize("compressor", ["minmax8", "minmax8:1000", "cast:bfloat16"])
+def test_a_model_of_several_pieces(devices, compressor):
+    def program(comm, where):
+        x = torch.nn.Parameter(drawing(comm, where)(300_001))
+        sgd = torch.optim.SGD([x], lr=0.1)
+        optimizer = optim.DistributedOptimizer(sgd, comm, optim.ATC(compressor), broadcast=False)
+        x.sum().backward()
+        optimizer.step()
+        return x.detach().cpu().numpy()
+
+    check_bits(devices, program, n=2)
+
+
+@pytest.mark.parametrize("strategy", [optim.DiLoCo(3), optim.GradientTracking(), LEAD], ids=repr)
+def test_a_checkpoint_goes_on_with_a_gpu_and_without(devices, strategy, tmp_path):
+    def program(comm, where, first):
+        model, optimizer, _, step = trainer(comm, where, strategy)
+        if not first:
+            optim.load(tmp_path, optimizer)
+        step()
+        step()
+        optim.save(tmp_path, optimizer)
+        return values(model)
+
+    expected = dectool.run(train, n=2, args=("cpu", strategy, 4)).values
+    for order in (1, -1):
+        for k, (run, where) in enumerate([(devices.run, "gpu"), (dectool.run, "cpu")][::order]):
+            found = run(program, n=2, args=(where, k == 0)).values
+        assert np.array_equal(found, expected)
+
+
+def test_a_checkpoint_has_the_generator_of_the_gpu(devices, tmp_path):
+    def program(comm):
+        optimizer = trainer(comm, "gpu", optim.ATC())[1]
+        before = torch.gpu.get_rng_state()
+        optim.save(tmp_path, optimizer)
+        torch.manual_seed(77)
+        optim.load(tmp_path, optimizer)
+        return torch.equal(before, torch.gpu.get_rng_state())
+
+    assert devices.run(program, n=1).values == [True]
+
+
+@pytest.mark.parametrize("strategy", [*WITHOUT_THE_HOST, optim.DiLoCo(1)], ids=repr)
+def test_the_host_never_waits_for_the_device(devices, strategy):
+    def program(comm):
+        from tests.devices import fake_gpu
+
+        model, optimizer, x, step = trainer(comm, "gpu", strategy)
+        step()
+        fake_gpu.waits.clear()
+        fake_gpu.device.waits, before = 0, comm.bytes_sent
+        model(x).sum().backward()
+        in_hooks = comm.bytes_sent > before
+        optimizer.clip_grad_norm_(1.0)
+        optimizer.step()
+        return in_hooks, fake_gpu.waits, fake_gpu.device.waits
+
+    early = isinstance(strategy, optim.AWC) or bool(getattr(strategy, "bucket_bytes", 0))
+    assert devices.run(program, n=3).values == [(early, [], 0)] * 3
+
+
+@pytest.mark.parametrize("strategy", [BUCKETS, optim.AWC()], ids=repr)
+def test_ranks_with_other_passes_than_their_neighbors(devices, strategy):
+    """Fewer steps, layers that are computed anew, a forward pass alone, and changing graphs."""
+
+    def program(comm, where):
+        model, optimizer, x, _ = trainer(comm, where, strategy)
+        with optimizer.join():
+            for _ in range(1 + comm.rank):
+                hidden = model[:2](x)
+                y = checkpoint(model[2], hidden, use_reentrant=True, preserve_rng_state=False)
+                y.square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        if comm.rank == 1:
+            model(x)
+        return values(model)
+
+    check_bits(devices, program, topology=topology.one_peer_exponential(4))
+
+
+@pytest.mark.parametrize("strategy", [BUCKETS, optim.AWC()], ids=repr)
+def test_a_change_of_what_has_left_is_refused(devices, strategy):
+    def program(comm):
+        model, optimizer, x, step = trainer(comm, "gpu", strategy)
+        step()
+        model(x).sum().backward()
+        model[2].weight.data.mul_(0.9)
+        model[2].weight.grad.mul_(0.9)
+        optimizer.step()
+
+    with pytest.raises(UnsupportedOperation, match="changed before"):
+        devices.run(program, n=2)
+
+
+def test_a_model_on_two_devices_is_refused(devices):
+    def program(comm):
+        x = drawing(comm, "gpu")(3)
+        sgd = torch.optim.SGD([torch.nn.Parameter(x), torch.nn.Parameter(x.cpu())], lr=0.1)
+        optim.DistributedOptimizer(sgd, comm, optim.ATC())
+
+    with pytest.raises(UnsupportedOperation, match="0 on 'gpu:0' and 1 on 'cpu'"):
+        devices.run(program, n=1)
+
+
+def replayed(comm, strategy):
+    """Take eight steps, the last five of them without the code of the program or of dectool."""
+    from tests.devices import fake_gpu
+
+    model, _, _, step = trainer(comm, "gpu", strategy)
+    step()
+    step()
+    fake_gpu.device.graph = graph = []
+    step()
+    fake_gpu.device.graph = None
+    for work in 5 * graph:
+        work()
+    return values(model)
+
+
+@pytest.mark.parametrize("strategy", WITHOUT_THE_HOST, ids=repr)
+def test_a_graph_repeats_a_step(devices, strategy):
+    real = devices.run(replayed, n=3, args=(strategy,))
+    assert np.array_equal(real.values, dectool.run(train, n=3, args=("cpu", strategy)).values)
+
+
+@pytest.mark.parametrize(
+    ("devices", "strategy", "words"),
+    [
+        ("nccl", optim.DiLoCo(5), "the steps of DiLoCo differ"),
+        ("nccl", optim.ATC("qsgd:4"), "the host takes part"),
+        ("ipc", optim.ATC(), "the host takes part"),
+        ("staged", optim.AllReduce(), "the host takes part"),
+    ],
+    indirect=["devices"],
+)
+def test_a_graph_that_would_leave_something_out_is_refused(devices, strategy, words):
+    with pytest.raises(UnsupportedOperation, match=words):
+        devices.run(replayed, n=2, args=(strategy,))
