@@ -1,7 +1,7 @@
 """A training step of two processes, against the same step alone, PyTorch's DDP and decent-dp.
 
 Each way to train has its own model, optimizer and gradients in the same two processes of one thread
-each. The ways take single steps in turn, in a changing order, so that disturbances affect all
+each. The ways take single steps in turn, in a random order, so that disturbances affect all
 alike. A step is forward, backward and optimizer, and lasts until the slower process is through.
 
 decent-dp averages models as :class:`dectool.optim.AWC` does, in hooks of the backward pass. It is
@@ -29,7 +29,7 @@ from benchmarks._table import Row, compare, installed, main
 from dectool import optim, topology
 
 PROCESSES = 2
-ROUNDS, WARM = 24, 2
+ROUNDS, WARM = 96, 2
 LONG_ENOUGH = 0.24
 """Least time of a step alone [s]; the batch size is chosen to reach it."""
 
@@ -146,11 +146,11 @@ def program(comm: Any, name: str, store: str) -> tuple[int, dict[str, list[float
     while (least := min(seconds("alone", *draw(batch)) for _ in range(WARM + 1))) < LONG_ENOUGH:
         batch = 1 + int(1.02 * batch * LONG_ENOUGH / least)
     x, y = draw(batch)
-    names = list(steps)
+    names, order = list(steps), np.random.default_rng(0)
     found: dict[str, list[float]] = {way: [] for way in names}
     for turn in range(-WARM, ROUNDS):
-        first = turn % len(names)
-        for way in names[first:] + names[:first]:
+        order.shuffle(names)
+        for way in names:
             spent = seconds(way, x, y)
             if turn >= 0:
                 found[way].append(spent)

@@ -2,13 +2,14 @@
 
 Hosts are network namespaces of this machine, with one process each. A perceptron of 10 million
 parameters trains with each strategy in turn, in the same processes; steps of rounds are averages
-over a whole round.
+over a whole round, and alternate with as many steps without communication.
 
     python -m benchmarks.training_hosts
 """
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Callable
 from statistics import median
@@ -50,7 +51,7 @@ def program(comm: Any, address: str, rounds: int) -> dict[str, float]:
     )
     ways: dict[str, tuple[Any, int, int]] = {
         f"alone, {BATCH}": (None, 1, BATCH),
-        f"alone, {LARGE}": (None, 1, LARGE),
+        f"alone, {LARGE}": (None, EVERY, LARGE),
         f"DDP, {BATCH}": ("DDP", 1, BATCH),
         f"DDP, {LARGE}": ("DDP", 1, LARGE),
         **WAYS,
@@ -59,15 +60,16 @@ def program(comm: Any, address: str, rounds: int) -> dict[str, float]:
     batches = {size: images(size) for size in (BATCH, LARGE)}
     found: dict[str, list[float]] = {name: [] for name in ways}
     for turn in range(-1, rounds):
-        for name, (_, every, size) in ways.items():
-            x, y = batches[size]
-            comm.barrier()
-            start = time.perf_counter()
-            for _ in range(every):
-                steps[name](x, y)
-            spent = comm.allreduce(np.array([time.perf_counter() - start]), "max")[0]
-            if turn >= 0:
-                found[name].append(spent / every)
+        spent = dict.fromkeys(ways, 0.0)
+        for step, (name, (_, every, size)) in itertools.product(range(EVERY), ways.items()):
+            if step < every:
+                comm.barrier()
+                start = time.perf_counter()
+                steps[name](*batches[size])
+                spent[name] += comm.allreduce(time.perf_counter() - start, "max") / every
+        if turn >= 0:
+            for name, seconds in spent.items():
+                found[name].append(seconds)
     torch.distributed.destroy_process_group()
     return {name: median(seconds) for name, seconds in found.items()}
 
