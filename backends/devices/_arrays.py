@@ -73,20 +73,20 @@ class Arrays(DeviceArrays):
     # -- copies ------------------------------------------------------------------------------------
 
     def fetch(self, x: OnDevice) -> _Array:
-        with self.streams.beside(x.library):
+        with self.streams.beside(x.package):
             values = self._fetching(x)
-            self.streams.synchronize(x.library)
+            self.streams.synchronize(x.package)
         return values
 
     def start_fetch(self, x: OnDevice) -> Callable[[], _Array | None]:
-        with self.streams.beside(x.library) as branch:
+        with self.streams.beside(x.package) as branch:
             values = self._fetching(x)
             branch.pinned.append(values)
         branch.join()
         return lambda: values if self.device.is_done(branch.end) else None
 
     def _fetching(self, x: OnDevice) -> _Array:
-        self.streams.refuse_capture(x.library)
+        self.streams.refuse_capture(x.package)
         host = self.device.pinned(x.nbytes)
         self.device.copy(self.device.memory(host), self.memory(x), self._stream(x))
         self.fetched += x.nbytes
@@ -96,10 +96,10 @@ class Arrays(DeviceArrays):
         if isinstance(values, OnDevice):
             self.device.copy(self.memory(into), self.memory(values), self._stream(into, values))
             return
-        self.streams.refuse_capture(into.library)
+        self.streams.refuse_capture(into.package)
         host = self.device.pinned(into.nbytes)
         host[:] = np.ascontiguousarray(values).reshape(-1).view(np.uint8)
-        with self.streams.beside(into.library) as branch:
+        with self.streams.beside(into.package) as branch:
             branch.pinned.append(host)
             self.device.copy(self.memory(into), self.device.memory(host), self._stream(into))
         branch.join()
@@ -156,4 +156,4 @@ class Arrays(DeviceArrays):
             self.device.launch(kernel, self.memory(out), given, self._stream(out, *inputs))
 
     def _stream(self, *used: OnDevice) -> Any:
-        return self.streams.current(used[0].library, *used)
+        return self.streams.current(used[0].package, *used)

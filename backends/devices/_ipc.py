@@ -74,7 +74,7 @@ class Sharing:
         found = []
         for one in like:
             flat = self._device.view(memory.part(start, one.nbytes), stored_as(one.dtype), owner)
-            found.append(OnDevice(flat, one.dtype, one.library))
+            found.append(OnDevice(flat, one.dtype, one.package))
             start += room_for([one])
         return tuple(found)
 
@@ -129,7 +129,7 @@ class Mailbox:
 
     def write(self, buffers: Sequence[OnDevice], readers: Sequence[int]) -> bytes:
         """Copy buffers for other ranks; return the handle by which they :meth:`read` them."""
-        streams, library = self._arrays.streams, buffers[0].library
+        streams, library = self._arrays.streams, buffers[0].package
         streams.refuse_capture(library)
         slot = self._free(room_for(buffers))
         slot.readers = [self._ranks.listen(rank, slot.handle) for rank in readers]
@@ -143,9 +143,9 @@ class Mailbox:
 
     def read(self, source: int, handle: bytes, like: Sequence[OnDevice]) -> tuple[OnDevice, ...]:
         """Return the buffers of another rank, which leaves them alone until they are dropped."""
-        self._arrays.streams.refuse_capture(like[0].library)
+        self._arrays.streams.refuse_capture(like[0].package)
         self._give_back()
-        loan, stream = _Loan(), self._arrays.streams.current(like[0].library)
+        loan, stream = _Loan(), self._arrays.streams.current(like[0].package)
         weakref.finalize(loan, self._read.append, (source, handle, stream))
         return self._sharing.buffers(handle, like, owner=loan)
 

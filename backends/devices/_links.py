@@ -106,7 +106,7 @@ class Links:
         arrays, connection = self._arrays, self._connection
         assert connection is not None
         used = [buffer for _, buffers in (*sends, *receives) for buffer in buffers]
-        library = used[0].library
+        library = used[0].package
         with arrays.streams.beside(library, self.stream) as branch:
             stream = arrays.streams.current(library, *used)
             with connection.group():

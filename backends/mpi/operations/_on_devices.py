@@ -102,7 +102,7 @@ class DeviceMessages:
         announcements: list[Receipt] = []
         self._unchecked = announcements
         try:
-            with streams.beside(buffers[0].library, self.links.stream) as branch:
+            with streams.beside(buffers[0].package, self.links.stream) as branch:
                 result = work(twin, copies)
         finally:
             self._unchecked = None
@@ -140,7 +140,7 @@ class DeviceMessages:
         for edge, check in edges.items():
             if self._transfers[edge] == 1:  # NCCL would wait too, without a limit or a report
                 self._session.arrays.streams.refuse_capture(
-                    (sends or likes)[0][1].buffers[0].library
+                    (sends or likes)[0][1].buffers[0].package
                 )
                 ops.wait([check])
         rooms = {source: [buffer.empty() for buffer in like.buffers] for source, like in likes}

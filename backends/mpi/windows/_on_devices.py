@@ -58,7 +58,7 @@ class DeviceValues:
     @contextmanager
     def holding(self, lock: AbstractContextManager[None]) -> Iterator[None]:
         """Hold the lock of a cell until the work of the block is done."""
-        streams, library = self._streams, self._like[0].library
+        streams, library = self._streams, self._like[0].package
         if not streams.is_beside:
             streams.synchronize(library)  # or neighbors would wait for this rank's backward pass
         with lock, streams.beside(library, streams.copies):

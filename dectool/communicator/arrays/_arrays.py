@@ -145,7 +145,7 @@ def open_resident(x: Any, lead: int = 0) -> tuple[Any, Leaf]:
 
 def _open_on_device(x: Any, lead: int) -> tuple[Any, Leaf]:
     buffer = device_arrays().opened(x, lead)
-    return buffer, Leaf(buffer.library + ON_DEVICE, buffer.dtype, tuple(x.shape[lead:]))
+    return buffer, Leaf(buffer.package + ON_DEVICE, buffer.dtype, tuple(x.shape[lead:]))
 
 
 def _open_numpy(x: np.ndarray[Any, Any], origin: str, lead: int) -> tuple[Buffer, Leaf]:

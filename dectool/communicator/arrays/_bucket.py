@@ -77,7 +77,7 @@ class Bucket:
         A PyTorch tensor if all arrays are tensors, else a NumPy array.
         """
         if isinstance(self._buffer, OnDevice):
-            return self._as_tensor() if self._buffer.library == "torch" else self._buffer.flat
+            return self._as_tensor() if self._buffer.package == "torch" else self._buffer.flat
         origins = {leaf.origin for leaf in self._layout.leaves}
         origin = origins.pop() if len(origins) == 1 and origins <= {"torch", "meta"} else "numpy"
         if origin == "torch":

@@ -136,15 +136,15 @@ class OnDevice:
     Args:
         flat: The array, with its leading axes.
         dtype: Name of its dtype, such as "float32" or "bfloat16".
-        library: Whose stream and pool it belongs to: "torch" or "array".
+        package: Whose stream and pool it belongs to: "torch" or "array".
     """
 
-    __slots__ = ("dtype", "flat", "library")
+    __slots__ = ("dtype", "flat", "package")
 
-    def __init__(self, flat: Any, dtype: str, library: str) -> None:
+    def __init__(self, flat: Any, dtype: str, package: str) -> None:
         self.flat = flat
         self.dtype = dtype
-        self.library = library
+        self.package = package
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -168,10 +168,10 @@ class OnDevice:
 
     def reshape(self, *shape: int) -> OnDevice:
         """Return the same memory in another shape."""
-        return OnDevice(self.flat.reshape(shape), self.dtype, self.library)
+        return OnDevice(self.flat.reshape(shape), self.dtype, self.package)
 
     def __getitem__(self, place: Any) -> OnDevice:
-        return OnDevice(self.flat[place], self.dtype, self.library)
+        return OnDevice(self.flat[place], self.dtype, self.package)
 
     def __setitem__(self, place: Any, values: Any) -> None:
         """Write a buffer of the same shape, of the device or the host, or the number 0."""
@@ -193,7 +193,7 @@ class OnDevice:
 
     def empty(self, shape: tuple[int, ...] | None = None, dtype: str | None = None) -> OnDevice:
         """Return an uninitialized buffer like this, or of another shape or dtype."""
-        return device_arrays().empty(shape or self.shape, dtype or self.dtype, self.library)
+        return device_arrays().empty(shape or self.shape, dtype or self.dtype, self.package)
 
     def zeros(self, shape: tuple[int, ...] | None = None) -> OnDevice:
         """Return zeros like this buffer, or of another shape."""
