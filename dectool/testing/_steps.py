@@ -139,6 +139,9 @@ def _fused(comm: Any, x: Any, rng: np.random.Generator) -> tuple[Any, Any]:
     buckets = comm.buckets(x, limit, order=order, align=int(rng.choice([1, 64])))
     if rng.random() < 0.3:
         return comm.allreduce(buckets, algorithm=str(rng.choice(ALGORITHMS))).views, None
+    if rng.random() < 0.4:
+        graph = random_topology(comm.size, int(rng.integers(1000)), loops=bool(rng.integers(2)))
+        return comm.neighbor_allreduce(buckets, graph, out=buckets).views, None
     return _in_form(comm, "neighbor_allreduce", rng, buckets).views, None
 
 

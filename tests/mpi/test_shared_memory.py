@@ -16,7 +16,7 @@ import pytest
 import dectool
 from dectool import topology
 from dectool.backends.mpi.memory._rendezvous import open_rendezvous
-from dectool.backends.mpi.memory._shared_buffers import DONE, SharedBuffers, native
+from dectool.backends.mpi.memory._shared_buffers import DONE, KINDS, SharedBuffers, native
 from dectool.backends.mpi.memory._shared_memory import MOST_RANKS
 from dectool.errors import ContractError
 from dectool.kernels import weighted_sum
@@ -325,24 +325,43 @@ def test_an_average_has_as_many_terms_as_there_are_neighbors(sources: int, size:
     rng = np.random.default_rng(sources)
     values = rng.normal(size=(sources + 1, size))
     weights = tuple(rng.normal(size=sources + 1).tolist())
-    layout, kinds = (7, 8, b"layout"), (0,)
+    out = np.empty(size)
+    exchanged(values[0], values[1:], weights, 0, out)
+    assert_same_bits(out, weighted_sum(weights, list(values), "float64"))
 
-    def shared_buffer() -> Any:
-        return mmap.mmap(-1, native.memory(1, values[0].nbytes + 64 + len(layout[2])))
+
+@pytest.mark.parametrize("dtype", ["float64", "float32", "float16", "bfloat16"])
+@pytest.mark.parametrize(
+    ("terms", "place"), [(terms, place) for terms in (1, 2, 3, 5) for place in range(-1, terms)]
+)
+def test_a_late_reader_gets_the_value_that_an_average_replaces(terms, place, dtype) -> None:
+    """With place -1 the rank gives itself no weight, so the sum does not need its value."""
+    rng = np.random.default_rng(terms)
+    values = rng.random((terms + 1, 600_001), np.float32).astype(dtype)
+    values = list(values.view(np.uint16) if dtype == "bfloat16" else values)
+    weights = tuple(rng.normal(size=terms).tolist())
+    x, others = values[place].copy(), [values[k] for k in range(terms) if k != place]
+    assert_same_bits(exchanged(x, others, weights, place, x, dtype), values[place])
+    assert_same_bits(x, weighted_sum(weights, values[:terms], dtype))
+
+
+def exchanged(x, others, weights, place, out, dtype="float64"):
+    """Average with sources that have written already; return what a reader finds afterwards."""
+    layout = (7, 8, b"layout")
+
+    def ends():
+        memory = mmap.mmap(-1, native.memory(1, x.nbytes + 64 + len(layout[2])))
+        return memory, native.SharedBuffer(memory, 1, -1), native.SharedBuffer(memory, 1, 0)
 
     lanes = []
-    for value in values[1:]:
-        memory = shared_buffer()
-        writer, reader = native.SharedBuffer(memory, 1, -1), native.SharedBuffer(memory, 1, 0)
+    for value in others:
+        _, writer, reader = ends()
         writer.post(writer.write(0, *layout, (value,)), 0)
         lanes.append(reader)
-    exchange = native.Exchange(
-        native.SharedBuffer(shared_buffer(), 1, -1), (), tuple(lanes), weights, 0, False
-    )  # this rank's own value comes first
-    out = np.empty(size)
-    state = exchange.start(0, *layout, kinds, (values[0],), (out,), 10**9)
-    assert state == DONE
-    assert_same_bits(out, weighted_sum(weights, list(values), "float64"))
+    memory, writer, reader = ends()
+    exchange = native.Exchange(writer, (0,), tuple(lanes), weights, place, False)
+    assert exchange.start(0, *layout, (KINDS[dtype],), (x,), (out,), 10**9) == DONE
+    return np.frombuffer(memory, x.dtype, x.size, reader.content(reader.next())[2])
 
 
 def test_ranks_beyond_the_room_go_by_message() -> None:

@@ -1,9 +1,13 @@
 """Training on real processes, with the bits of the simulator."""
 
+import time
+
+import numpy as np
 import pytest
+import torch
 
 import dectool
-from dectool import algorithms, optim
+from dectool import algorithms, optim, topology
 from tests.optim.networks import RING, N
 from tests.optim.quadratics import iterates
 from tests.optim.test_checkpoint import STOP, equal, train
@@ -35,3 +39,39 @@ def test_a_run_goes_on_bit_for_bit(cluster, tmp_path, strategy):
         for begin in (0, STOP)
     )
     assert equal(whole, resumed)
+
+
+def train_out_of_step(comm, strategy, compiled):
+    """Train 2 MiB with a late rank in each step; return a view that was made before the first."""
+    torch.set_num_threads(1)
+    torch.manual_seed(comm.rank)
+    model = torch.nn.Linear(1024, 512)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = optim.DistributedOptimizer(sgd, comm, strategy, model, broadcast=False)
+    view = model.weight.detach().T
+    forward = torch.compile(model, backend="aot_eager") if compiled else model
+    for step in range(7):
+        forward(torch.randn(1, 1024)).sum().backward()
+        if step % comm.size == comm.rank:
+            time.sleep(0.02)
+        optimizer.step()
+        optimizer.zero_grad()
+        assert torch.equal(view.T, model.weight)
+    return view.numpy()
+
+
+NEXT = np.roll(np.eye(3), 1, 0)
+WEIGHTS = {
+    "pair": np.full((2, 2), 0.5),
+    "directed": (np.eye(3) + NEXT) / 2,
+    "no self-weight": (NEXT + NEXT.T) / 2,
+}
+
+
+@pytest.mark.parametrize("graph", WEIGHTS)
+@pytest.mark.parametrize("how", [(optim.ATC(), False), (optim.AWC(), True)], ids=repr)
+def test_views_follow_a_large_model_whichever_rank_is_late(cluster, how, graph):
+    W = topology.from_matrix(WEIGHTS[graph])
+    sim = dectool.run(train_out_of_step, backend="sim", topology=W, args=how).values
+    mpi = cluster.run(train_out_of_step, n=W.size, topology=W, args=how).values
+    assert np.array_equal(sim, mpi)

@@ -213,8 +213,9 @@ static int advance(Exchange *exchange, int64_t patience)
             moved = !full;
         }
         size_t ready = ready_bytes(exchange);
-        if (exchange->place >= 0 && ready > exchange->written)
-            ready = exchange->written; /* what was just read is still in the cache */
+        /* The sum may replace the value, so it follows the writing, also without a self-weight. */
+        if (ready > exchange->written)
+            ready = exchange->written;
         if (ready < exchange->size)
             ready = ready / exchange->chunk * exchange->chunk;
         if (ready > exchange->summed) {
