@@ -166,7 +166,7 @@ _COMBINE: dict[str, Callable[..., _Array]] = {
 }
 
 
-def combine(op: str, left: _Array, right: _Array, dtype: str) -> _Array:
+def combine(op: str, left: _Array, right: _Array, dtype: str, out: _Array | None = None) -> _Array:
     """Return ``left`` and ``right`` reduced element by element; halves are added in float32.
 
     Args:
@@ -174,13 +174,17 @@ def combine(op: str, left: _Array, right: _Array, dtype: str) -> _Array:
         left: Array.
         right: Array of the same shape.
         dtype: Logical dtype of both.
+        out: Array that receives the result.
 
     Example:
         >>> combine("max", np.array([1, 5]), np.array([2, 3]), "int64")
         array([2, 5])
     """
     if dtype in _PLAIN:
-        return _COMBINE[op](left, right)
+        return _COMBINE[op](left, right, out=out)
+    if out is not None:
+        out[...] = combine(op, left, right, dtype)
+        return out
     if op == "prod" and dtype.startswith("complex"):
         return _complex_product(left, right)
     return narrow(_COMBINE[op](widen(left, dtype), widen(right, dtype)), dtype)

@@ -14,50 +14,61 @@ static const size_t dectool_itemsize[DECTOOL_KINDS] = {8, 4, 2, 2};
 /* Elements per block, whose running sums fit the first-level cache. */
 #define DECTOOL_BLOCK 2048
 
-/* Up to three terms, the most common case, are summed in registers. */
+/* So many terms, the most common case, are summed in registers. */
+#define DECTOOL_AT_ONCE 3
+
+/* A loop whose turns touch different elements, also where the result replaces a term. */
+#if defined(__clang__)
+#define DECTOOL_EACH _Pragma("clang loop vectorize(assume_safety)") for
+#elif defined(__GNUC__)
+#define DECTOOL_EACH _Pragma("GCC ivdep") for
+#else
+#define DECTOOL_EACH for
+#endif
+
 #define DECTOOL_PLAIN(NAME, TYPE)                                                                  \
-    static DECTOOL_WIDE void NAME(TYPE *restrict out, const void *const *terms,                    \
+    static DECTOOL_WIDE void NAME(TYPE *out, const void *const *terms,                             \
                                   const double *weights, size_t count, size_t start, size_t size)  \
     {                                                                                              \
-        const TYPE *restrict a = (const TYPE *)terms[0] + start;                                   \
-        const TYPE *restrict b = count > 1 ? (const TYPE *)terms[1] + start : a;                   \
-        const TYPE *restrict c = count > 2 ? (const TYPE *)terms[2] + start : a;                   \
+        const TYPE *a = (const TYPE *)terms[0] + start;                                            \
+        const TYPE *b = count > 1 ? (const TYPE *)terms[1] + start : a;                            \
+        const TYPE *c = count > 2 ? (const TYPE *)terms[2] + start : a;                            \
         const TYPE p = (TYPE)weights[0];                                                           \
         const TYPE q = count > 1 ? (TYPE)weights[1] : 0;                                           \
         const TYPE r = count > 2 ? (TYPE)weights[2] : 0;                                           \
         if (count == 1)                                                                            \
-            for (size_t i = 0; i < size; i++)                                                      \
+            DECTOOL_EACH (size_t i = 0; i < size; i++)                                             \
                 out[i] = a[i] * p + (TYPE)0;                                                       \
         else if (count == 2)                                                                       \
-            for (size_t i = 0; i < size; i++)                                                      \
+            DECTOOL_EACH (size_t i = 0; i < size; i++)                                             \
                 out[i] = (a[i] * p + (TYPE)0) + b[i] * q;                                          \
         else                                                                                       \
-            for (size_t i = 0; i < size; i++)                                                      \
+            DECTOOL_EACH (size_t i = 0; i < size; i++)                                             \
                 out[i] = ((a[i] * p + (TYPE)0) + b[i] * q) + c[i] * r;                             \
-        for (size_t k = 3; k < count; k++) {                                                       \
-            const TYPE *restrict term = (const TYPE *)terms[k] + start;                            \
+        for (size_t k = DECTOOL_AT_ONCE; k < count; k++) {                                         \
+            const TYPE *term = (const TYPE *)terms[k] + start;                                     \
             const TYPE factor = (TYPE)weights[k];                                                  \
-            for (size_t i = 0; i < size; i++)                                                      \
+            DECTOOL_EACH (size_t i = 0; i < size; i++)                                             \
                 out[i] += term[i] * factor;                                                        \
         }                                                                                          \
     }
 
 #define DECTOOL_HALF(NAME, WIDEN, NARROW)                                                          \
-    static DECTOOL_WIDE void NAME(uint16_t *restrict out, const void *const *terms,                \
+    static DECTOOL_WIDE void NAME(uint16_t *out, const void *const *terms,                         \
                                   const double *weights, size_t count, size_t start, size_t size)  \
     {                                                                                              \
         float total[DECTOOL_BLOCK];                                                                \
-        const uint16_t *restrict first = (const uint16_t *)terms[0] + start;                       \
+        const uint16_t *first = (const uint16_t *)terms[0] + start;                                \
         const float weight = (float)weights[0];                                                    \
-        for (size_t i = 0; i < size; i++)                                                          \
+        DECTOOL_EACH (size_t i = 0; i < size; i++)                                                 \
             total[i] = WIDEN(first[i]) * weight + 0.0f;                                            \
         for (size_t k = 1; k < count; k++) {                                                       \
-            const uint16_t *restrict term = (const uint16_t *)terms[k] + start;                    \
+            const uint16_t *term = (const uint16_t *)terms[k] + start;                             \
             const float factor = (float)weights[k];                                                \
-            for (size_t i = 0; i < size; i++)                                                      \
+            DECTOOL_EACH (size_t i = 0; i < size; i++)                                             \
                 total[i] += WIDEN(term[i]) * factor;                                               \
         }                                                                                          \
-        for (size_t i = 0; i < size; i++)                                                          \
+        DECTOOL_EACH (size_t i = 0; i < size; i++)                                                 \
             out[i] = NARROW(total[i]);                                                             \
     }
 
@@ -66,8 +77,8 @@ DECTOOL_PLAIN(dectool_sum_float32, float)
 DECTOOL_HALF(dectool_sum_float16, dectool_from_float16, dectool_to_float16)
 DECTOOL_HALF(dectool_sum_bfloat16, dectool_from_bfloat16, dectool_to_bfloat16)
 
-/* out[i] = sum over k of weights[k] * terms[k][i], for `size` elements of one kind; out is none of
-   the terms. */
+/* out[i] = sum over k of weights[k] * terms[k][i], for `size` elements of one kind; out is one of
+   the first DECTOOL_AT_ONCE terms, or overlaps with none. */
 static void dectool_weighted_sum(enum dectool_kind kind, void *out, const void *const *terms,
                                  const double *weights, size_t count, size_t size)
 {

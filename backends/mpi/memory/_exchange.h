@@ -11,10 +11,10 @@
    Results are written by plain stores: bypassing the cache changes the time by -15 to +6 % from 32
    MiB on, and adds half at 8 MiB. Without lasting gain are also prefetching the neighbors' values
    (-12 to +5 %), pinning ranks to cores, another order of writing and summing, smaller chunks for
-   messages up to 1 MiB, and longer waits before the call returns to Python. Reading a neighbor's
-   array directly, without a copy in its slot, saves a fifth where the cores share a cache, and
-   doubles the time where they do not: the next result then overwrites lines that the neighbor's
-   cache holds. */
+   messages up to 1 MiB, and longer waits, in the ring or before the call returns to Python. Reading
+   a neighbor's array directly, without a copy in its slot, saves a fifth where the cores share a
+   cache, and doubles the time where they do not: the next result then overwrites lines that the
+   neighbor's cache holds. */
 
 #ifndef DECTOOL_EXCHANGE_H
 #define DECTOOL_EXCHANGE_H
@@ -145,7 +145,8 @@ static const void *term_of(const Source *source, Py_ssize_t buffer, size_t low, 
     return straight + place_of(position, from) - position;
 }
 
-/* Sum into an array that is itself a term, block by block through the first-level cache. */
+/* Sum into one of the terms that the kernel reads after it has written, block by block through the
+   first-level cache. */
 static void sum_in_place(enum dectool_kind kind, char *out, const void **terms,
                          const double *weights, size_t count, size_t size)
 {
@@ -176,7 +177,7 @@ static void sum_chunk(Exchange *exchange, size_t from, size_t to)
             char *out = (char *)exchange->out[k].buf;
             size_t terms = (size_t)exchange->terms;
             size_t size = (high - low) / dectool_itemsize[exchange->kind[k]];
-            if (out == exchange->in[k].buf)
+            if (out == exchange->in[k].buf && exchange->place >= DECTOOL_AT_ONCE)
                 sum_in_place(exchange->kind[k], out + low, exchange->term, exchange->weights, terms,
                              size);
             else

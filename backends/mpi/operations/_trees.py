@@ -32,7 +32,11 @@ def value(tree: Tree, terms: Sequence[_Array], op: str, dtype: str) -> _Array:
 
 def reduce_into(out: _Array, tree: Tree, terms: Sequence[_Array], op: str, dtype: str) -> None:
     """Reduce the terms in the order of a tree into an array of their shape, block by block."""
+    if isinstance(tree, int):
+        out[:] = terms[tree]
+        return
     step = BLOCK // out.itemsize
     for low in range(0, len(out), step):
-        place = slice(low, low + step)
-        out[place] = value(tree, [term[place] for term in terms], op, dtype)
+        block = [term[low : low + step] for term in terms]
+        left, right = (value(branch, block, op, dtype) for branch in tree)
+        combine(op, left, right, dtype, out[low : low + step])
