@@ -7,6 +7,7 @@ from typing import Any, final
 
 from dectool.algorithms import State
 from dectool.optim._outer import OuterSteps
+from dectool.optim._pieces import by_pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Flight, nesterov
 
@@ -45,8 +46,12 @@ class EagerDiLoCo(OuterSteps):
     def outer(self, r: Replica, s: State) -> State:
         """Take the outer step, and send the change."""
         d, n = s.start - r.x, r.comm.size
-        others = 0.0 * d if s.flight is None else s.flight.wait() - s.flight.value / n
-        nesterov(s.start, d / n + others, s.m, self.lr, self.momentum)
+        if s.flight is None:
+            e = d / n
+        else:
+            e = s.flight.wait()  # the mean of the last changes, this rank's among them
+            by_pieces(lambda e, last, d: e.sub_(last / n).add_(d / n), e, s.flight.value, d)
+        nesterov(s.start, e, s.m, self.lr, self.momentum)
         r.x = s.start
         return s.replace(flight=Flight(r, d))
 
