@@ -13,6 +13,7 @@ The lines of ``benchmarks.training_hosts`` follow in the same table.
 from __future__ import annotations
 
 import itertools
+import math
 import tempfile
 import time
 from collections.abc import Callable
@@ -31,7 +32,10 @@ from dectool import optim, topology
 PROCESSES = 2
 ROUNDS, WARM = 96, 2
 LONG_ENOUGH = 0.24
-"""Least time of a step alone [s]; the batch size is chosen to reach it."""
+"""Least median time of a step alone [s]; a measurement below it is repeated with larger batches."""
+
+TRIALS, MARGIN = 9, 1.03
+"""Steps by which a batch size is judged, and the share of the least time that it aims for."""
 
 STRATEGIES = {"ATC": optim.ATC(), "AWC": optim.AWC(), "AllReduce": optim.AllReduce()}
 BUDGETS = {"ATC": 1.12, "AWC": 1.12, "AllReduce": 1.18}
@@ -143,17 +147,23 @@ def program(comm: Any, name: str, store: str) -> tuple[int, dict[str, list[float
         steps[way](x, y)
         return float(comm.allreduce(np.array([time.perf_counter() - start]), "max")[0])
 
-    while (least := min(seconds("alone", *draw(batch)) for _ in range(WARM + 1))) < LONG_ENOUGH:
-        batch = 1 + int(1.02 * batch * LONG_ENOUGH / least)
-    x, y = draw(batch)
-    names, order = list(steps), np.random.default_rng(0)
-    found: dict[str, list[float]] = {way: [] for way in names}
-    for turn in range(-WARM, ROUNDS):
-        order.shuffle(names)
-        for way in names:
-            spent = seconds(way, x, y)
-            if turn >= 0:
-                found[way].append(spent)
+    def in_turn(names: list[str], batch: int, rounds: int) -> dict[str, list[float]]:
+        (x, y), order = draw(batch), np.random.default_rng(0)
+        found: dict[str, list[float]] = {way: [] for way in names}
+        for _ in range(WARM + rounds):
+            order.shuffle(names)
+            for way in names:
+                found[way].append(seconds(way, x, y))
+        return {way: times[WARM:] for way, times in found.items()}
+
+    for names, rounds, least in (
+        (["alone"], TRIALS, MARGIN * LONG_ENOUGH),
+        ([*steps], ROUNDS, LONG_ENOUGH),
+    ):
+        found = in_turn(names, batch, rounds)
+        while (alone := median(found["alone"])) < least:
+            batch = math.ceil(batch * MARGIN * LONG_ENOUGH / alone)
+            found = in_turn(names, batch, rounds)
     torch.distributed.destroy_process_group()
     return batch, found
 
@@ -173,6 +183,8 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
                 env={"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"},
             ).values[0]
         medians = {way: 1e3 * median(seconds) for way, seconds in found.items()}
+        case = f"{name}, batch {batch}: alone"
+        rows.append(compare(case, medians["alone"], at_least=1e3 * LONG_ENOUGH))
         for rival in ("alone", "DDP"):
             for way in STRATEGIES:
                 most = (BUDGETS if rival == "alone" else AGAINST_DDP)[way]

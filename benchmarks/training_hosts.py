@@ -2,7 +2,8 @@
 
 Hosts are network namespaces of this machine, with one process each. A perceptron of 10 million
 parameters trains with each strategy in turn, in the same processes; steps of rounds are averages
-over a whole round, and alternate with as many steps without communication.
+over a whole round, and alternate with as many steps without communication. Eager DiLoCo sends
+while it computes, so its rounds follow each other, between rounds without communication.
 
     python -m benchmarks.training_hosts
 """
@@ -71,7 +72,26 @@ def program(comm: Any, address: str, rounds: int) -> dict[str, float]:
             for name, seconds in spent.items():
                 found[name].append(seconds)
     torch.distributed.destroy_process_group()
+    found |= overlapping(comm, steps[f"alone, {LARGE}"], batches[LARGE])
     return {name: median(seconds) for name, seconds in found.items()}
+
+
+def overlapping(comm: Any, alone: Callable[..., None], batch: Any) -> dict[str, list[float]]:
+    """Return the mean time of a step in rounds of eager DiLoCo, and in those around them [s]."""
+
+    def rounds(step: Callable[..., None], count: int) -> list[float]:
+        found = []
+        for _ in range(count):
+            start = time.perf_counter()
+            for _ in range(EVERY):
+                step(*batch)
+            found.append(comm.allreduce(time.perf_counter() - start, "max") / EVERY)
+        return found
+
+    eager = step_with(optim.EagerDiLoCo(EVERY), comm, perceptron)
+    before, during, after = rounds(alone, 2), rounds(eager, 5), rounds(alone, 3)
+    # Nothing is under way in its first round, and its last message is in the first one after it.
+    return {"eager": during[1:], "around eager": before + after[1:]}
 
 
 def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
@@ -103,6 +123,8 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
             rows.append(compare(f"{case}; DDP", ms[name], ddp, ratio_at_most=most))
             most = 1.1 if "DiLoCo" in name and rate > 1e8 else None
             rows.append(compare(f"{case}; alone", ms[name], alone, ratio_at_most=most))
+        case = f"{label}, batch {LARGE}: eager DiLoCo, every {EVERY} steps; alone"
+        rows.append(compare(case, ms["eager"], ms["around eager"]))
     return rows, [
         f"{HOSTS} hosts with one process each on the cores of this machine; each sends to one "
         "neighbor, DDP to all.",
