@@ -6,8 +6,6 @@
 #include "_compression_module.h"
 #include "weighted_sum.h"
 
-#define MOST_TERMS 64
-
 PyDoc_STRVAR(weighted_sum_doc,
              "weighted_sum(kind, out, weights, terms)\n--\n\n"
              "Write the weighted sum of buffers of equal size into ``out``; return whether all are\n"
@@ -37,13 +35,13 @@ static PyObject *weighted_sum(PyObject *module, PyObject *const *args, Py_ssize_
         return NULL;
     }
     Py_ssize_t count = PyList_Size(args[3]);
-    if (count < 1 || count > MOST_TERMS || PyTuple_Size(args[2]) != count) {
+    if (count < 1 || count > DECTOOL_MOST_TERMS || PyTuple_Size(args[2]) != count) {
         PyErr_SetString(PyExc_ValueError, "there must be 1 to 64 terms, with a weight for each");
         return NULL;
     }
-    Py_buffer out, buffers[MOST_TERMS];
-    const void *terms[MOST_TERMS];
-    double weights[MOST_TERMS];
+    Py_buffer out, buffers[DECTOOL_MOST_TERMS];
+    const void *terms[DECTOOL_MOST_TERMS];
+    double weights[DECTOOL_MOST_TERMS];
     if (PyObject_GetBuffer(args[1], &out, PyBUF_WRITABLE) < 0)
         return if_gaps();
     Py_ssize_t held = 0;
@@ -84,8 +82,59 @@ static PyObject *weighted_sum(PyObject *module, PyObject *const *args, Py_ssize_
     Py_RETURN_TRUE;
 }
 
+PyDoc_STRVAR(product_in_place_doc,
+             "product_in_place(kind, W, X)\n--\n\n"
+             "Replace a list of n buffers of equal size by W X; W is the bytes of n * n doubles.");
+
+static PyObject *product_in_place(PyObject *module, PyObject *args)
+{
+    (void)module;
+    int kind;
+    const char *weights;
+    Py_ssize_t bytes;
+    PyObject *list;
+    if (!PyArg_ParseTuple(args, "iy#O!", &kind, &weights, &bytes, &PyList_Type, &list))
+        return NULL;
+    size_t n = (size_t)PyList_Size(list), held = 0;
+    if (kind < 0 || kind >= DECTOOL_KINDS || n < 1 || n > DECTOOL_MOST_TERMS ||
+        (size_t)bytes != n * n * sizeof(double)) {
+        PyErr_SetString(PyExc_ValueError, "there must be 1 to 64 rows of a kind, and n * n weights");
+        return NULL;
+    }
+    double *room = PyMem_Malloc(n * (DECTOOL_BLOCK + n) * sizeof(double));
+    if (room == NULL)
+        return PyErr_NoMemory();
+    const double *W = memcpy(room + n * DECTOOL_BLOCK, weights, (size_t)bytes);
+    Py_buffer rows[DECTOOL_MOST_TERMS];
+    char *X[DECTOOL_MOST_TERMS];
+    for (; held < n; held++) {
+        PyObject *row = PyList_GetItem(list, (Py_ssize_t)held);
+        if (PyObject_GetBuffer(row, &rows[held], PyBUF_WRITABLE) < 0)
+            break;
+        X[held] = rows[held].buf;
+        if (rows[held].len != rows[0].len) {
+            PyErr_SetString(PyExc_ValueError, "rows must have one size");
+            PyBuffer_Release(&rows[held]);
+            break;
+        }
+    }
+    if (held == n) {
+        size_t size = (size_t)rows[0].len / dectool_itemsize[kind];
+        Py_BEGIN_ALLOW_THREADS
+        dectool_product_in_place((enum dectool_kind)kind, W, X, n, size, (char *)room);
+        Py_END_ALLOW_THREADS
+    }
+    for (size_t k = 0; k < held; k++)
+        PyBuffer_Release(&rows[k]);
+    PyMem_Free(room);
+    if (held < n)
+        return NULL;
+    Py_RETURN_NONE;
+}
+
 static PyMethodDef methods[] = {
     {"weighted_sum", (PyCFunction)(void (*)(void))weighted_sum, METH_FASTCALL, weighted_sum_doc},
+    {"product_in_place", product_in_place, METH_VARARGS, product_in_place_doc},
     {"minmax_encode", minmax_encode, METH_VARARGS, minmax_encode_doc},
     {"minmax_decode", minmax_decode, METH_VARARGS, minmax_decode_doc},
     {"sums", sums, METH_VARARGS, sums_doc},

@@ -26,7 +26,7 @@ except (ImportError, AttributeError):  # a private function, which may disappear
 
 _native: Callable[..., bool] | None
 try:
-    from dectool.kernels._native import weighted_sum as _extension
+    from dectool.kernels._native import product_in_place as _in_place, weighted_sum as _extension
 
     _native = _extension
 except ImportError:  # installed without a C compiler
@@ -65,6 +65,28 @@ def weighted_sum(weights: Sequence[float], buffers: Sequence[_Array], dtype: str
         if _native(kind, total, tuple(weights), list(buffers)):
             return total
     return _by_numpy(weights, buffers, dtype)
+
+
+def product_in_place(W: Sequence[Sequence[float]], X: Sequence[_Array], dtype: str) -> None:
+    """Replace the rows of X by those of W X, each with the bits of :func:`weighted_sum`.
+
+    Args:
+        W: n rows of n Python floats.
+        X: n contiguous arrays of one shape that do not overlap.
+        dtype: Their logical dtype.
+
+    Example:
+        >>> X = [np.array([0.0]), np.array([4.0])]
+        >>> product_in_place([(0.75, 0.25), (0.25, 0.75)], X, "float64")
+        >>> X
+        [array([1.]), array([3.])]
+    """
+    kind = _KINDS.get(dtype)
+    if _native is not None and kind is not None and len(X) <= _MOST_TERMS:
+        _in_place(kind, np.array(W, np.float64).tobytes(), list(X))
+        return
+    for x, total in zip(X, [_by_numpy(row, X, dtype) for row in W], strict=True):
+        x[...] = total
 
 
 def _by_numpy(weights: Sequence[float], buffers: Sequence[_Array], dtype: str) -> _Array:

@@ -7,6 +7,8 @@
 #ifndef DECTOOL_WEIGHTED_SUM_H
 #define DECTOOL_WEIGHTED_SUM_H
 
+#include <string.h>
+
 #include "numbers.h"
 
 static const size_t dectool_itemsize[DECTOOL_KINDS] = {8, 4, 2, 2};
@@ -97,6 +99,32 @@ static void dectool_weighted_sum(enum dectool_kind kind, void *out, const void *
         default:
             dectool_sum_bfloat16((uint16_t *)out + start, terms, weights, count, start, part);
         }
+    }
+}
+
+#define DECTOOL_MOST_TERMS 64
+
+/* X = W X for n rows of `size` elements, block by block; `room` holds n blocks. Rows of W that
+   equal the first are computed once. */
+static inline void dectool_product_in_place(enum dectool_kind kind, const double *W, char *const *X,
+                                            size_t n, size_t size, char *room)
+{
+    const size_t itemsize = dectool_itemsize[kind];
+    const void *terms[DECTOOL_MOST_TERMS];
+    char *sums[DECTOOL_MOST_TERMS];
+    for (size_t i = 1; i < n; i++)
+        sums[i] = memcmp(W + i * n, W, n * sizeof *W) ? room + i * DECTOOL_BLOCK * itemsize : NULL;
+    for (size_t start = 0; start < size; start += DECTOOL_BLOCK) {
+        size_t part = size - start < DECTOOL_BLOCK ? size - start : DECTOOL_BLOCK;
+        size_t at = start * itemsize;
+        for (size_t j = 0; j < n; j++)
+            terms[j] = X[j] + at;
+        for (size_t i = 1; i < n; i++)
+            if (sums[i])
+                dectool_weighted_sum(kind, sums[i], terms, W + i * n, n, part);
+        dectool_weighted_sum(kind, X[0] + at, terms, W, n, part);
+        for (size_t i = 1; i < n; i++)
+            memcpy(X[i] + at, sums[i] ? sums[i] : X[0] + at, part * itemsize);
     }
 }
 

@@ -2,19 +2,20 @@
 
 Parameters keep their addresses, so views that a program holds stay valid: averages on a node are
 summed in place, and other results are copied back. Two alternating places in shared memory would
-break such views, and save about 1 ms of the 8 that two processes need for 10 million parameters.
+break such views, and are slower than the averages of `backends/mpi/operations/_cliques.py`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple, final
 
 import torch
 
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._devices import ON_DEVICE, lives_on_device
+from dectool.communicator.arrays._packing import Buffer
 from dectool.communicator.arrays._spec import Spec
 from dectool.errors import ArgumentError
 
@@ -34,6 +35,7 @@ class Parameters:
     Args:
         optimizer: The optimizer.
         names: Names of the parameters in the model, for messages and checkpoints.
+        room: Returns the memory for a flat buffer, from zeros like it.
 
     Attributes:
         all: All parameters of the optimizer, in its order.
@@ -42,8 +44,12 @@ class Parameters:
     """
 
     def __init__(
-        self, optimizer: torch.optim.Optimizer, names: Mapping[torch.nn.Parameter, str]
+        self,
+        optimizer: torch.optim.Optimizer,
+        names: Mapping[torch.nn.Parameter, str],
+        room: Callable[[Buffer], Buffer],
     ) -> None:
+        self._room = room
         self._optimizer = optimizer
         self._names = names
         self.all = parameters_of(optimizer)
@@ -112,7 +118,7 @@ class Parameters:
                 "set requires_grad on some"
             )
         self._refuse_shared_memory()
-        self.x = Buckets(list(map(spec, self.trained)), bucket_bytes=None, align=1)
+        self.x = Buckets(list(map(spec, self.trained)), bucket_bytes=None, align=1)._in(self._room)
         self._places = []
         for parameter, array in zip(self.trained, self.x.views, strict=True):
             view = shaped(array, parameter)

@@ -55,7 +55,7 @@ class Replica:
         self.k = 0
         self._schedule = schedule_of(comm)
         self._optimizer = optimizer
-        self.parameters = Parameters(optimizer, names)
+        self.parameters = Parameters(optimizer, names, comm._operations.room_to_average)
         self.passes = BackwardPasses(comm, flops)
         self._about = (names, flops)
         self._watch_gradients()
@@ -283,7 +283,13 @@ class Replica:
 
     def mix(self) -> None:
         r"""Replace ``x`` by its average with the neighbors: :math:`x = W x`."""
-        self.comm.neighbor_allreduce(self.x, out=self.x)
+        comm, ops = self.comm, self.comm._operations
+        if len(self.x) > 1 and not ops.one_by_one:
+            comm.neighbor_allreduce(self.x, out=self.x)
+        else:
+            for bucket in self.x:
+                if not ops.average_in_place(bucket.opened(0), bucket.layout, comm.topology):
+                    comm.neighbor_allreduce(bucket, out=bucket)
         self.changed()
 
     @property
@@ -319,12 +325,15 @@ class Replica:
 
     def mix_while_computing(self, start: Callable[[], Any]) -> None:
         """Replace ``x`` by its average with the neighbors, as :meth:`while_computing` does."""
-        if self.started is None and not self.comm._clock.virtual:
-            self.compute()  # time has passed, and the blocking average is faster
+        if self.started is not None or self.comm._clock.virtual:
+            self.x = self.while_computing(start)
+            return
+        self.compute()  # time has passed, and the blocking average is faster
+        if self.overlaps:  # other ranks may have started theirs
             self.apart.neighbor_allreduce(self.x, self.comm.topology, out=self.x)
             self.changed()
         else:
-            self.x = self.while_computing(start)
+            self.mix()
 
     def among(self, comm: Communicator, topology: Topology | Schedule | None) -> Self:
         """Return the same model as a member of another group of ranks."""

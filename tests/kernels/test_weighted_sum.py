@@ -9,7 +9,15 @@ import numpy as np
 import pytest
 import scipy.sparse as sp
 
-from dectool.kernels import _weighted_sum, combine, divide, scale, sparse_product, weighted_sum
+from dectool.kernels import (
+    _weighted_sum,
+    combine,
+    divide,
+    product_in_place,
+    scale,
+    sparse_product,
+    weighted_sum,
+)
 from dectool.testing._kinds import SPECIAL
 
 DTYPES = ["float64", "float32", "float16", "bfloat16", "complex128", "complex64", "longdouble"]
@@ -198,3 +206,17 @@ def test_factors_broadcast_from_the_front() -> None:
     got = scale(X, np.array([[1.0], [2.0], [3.0]]), "float32")
     np.testing.assert_array_equal(got, [[1, 1], [2, 2], [3, 3]])
     assert got.dtype == np.float32
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize(
+    ("n", "columns"), [(1, 7), (2, 4099), (3, 2048), (5, 4099), (64, 9), (65, 9)]
+)
+def test_a_product_in_place_has_the_weighted_sum_in_each_row(kernel, dtype, n, columns) -> None:
+    X = buffers(dtype, n, columns, n)
+    W = np.random.default_rng(n).normal(size=(n, n)).tolist()
+    W[-1] = W[0]
+    with np.errstate(all="ignore"):
+        expected = np.array([_weighted_sum._by_numpy(row, list(X), dtype) for row in W])
+        product_in_place(W, list(X), dtype)
+    assert_same(X, expected, dtype)

@@ -8,6 +8,8 @@ import torch
 
 import dectool
 from dectool import algorithms, optim, topology
+from dectool.backends.mpi.memory import _shareable
+from dectool.backends.mpi.operations._cliques import LARGE
 from tests.optim.networks import RING, N
 from tests.optim.quadratics import iterates
 from tests.optim.test_checkpoint import STOP, equal, train
@@ -75,3 +77,29 @@ def test_views_follow_a_large_model_whichever_rank_is_late(cluster, how, graph):
     sim = dectool.run(train_out_of_step, backend="sim", topology=W, args=how).values
     mpi = cluster.run(train_out_of_step, n=W.size, topology=W, args=how).values
     assert np.array_equal(sim, mpi)
+
+
+def train_large_and_small(comm, strategy):
+    """Train 8 MiB of bfloat16 and a few float32; return both, and whether the first are shared."""
+    torch.set_num_threads(1)
+    torch.manual_seed(comm.rank)
+    parameters = [
+        torch.rand(LARGE // 2).bfloat16().requires_grad_(),
+        torch.rand(3).requires_grad_(),
+    ]
+    sgd = torch.optim.SGD(parameters, lr=0.1)
+    optimizer = optim.DistributedOptimizer(sgd, comm, strategy, broadcast=False)
+    views = [parameter.detach()[::1001] for parameter in parameters]
+    for _ in range(3):
+        sum((1 + comm.rank) * parameter.square().sum() for parameter in parameters).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return [view.tolist() for view in views], parameters[0].data_ptr() in _shareable._SHARED
+
+
+@pytest.mark.parametrize("strategy", [optim.ATC(), optim.AWC()], ids=repr)
+def test_pairs_average_large_models_in_shared_memory(cluster, strategy):
+    how = {"topology": topology.one_peer_hypercube(2), "args": (strategy,)}
+    sim = dectool.run(train_large_and_small, backend="sim", **how).values
+    mpi = cluster.run(train_large_and_small, n=4, **how).values
+    assert list(mpi) == [(views, True) for views, _ in sim]

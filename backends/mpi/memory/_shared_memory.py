@@ -28,6 +28,9 @@ _MARK = 16
 _CLOSE_ON_EXEC = 1
 """MFD_CLOEXEC of the C library."""
 
+_FIXED = 0x10
+"""MAP_FIXED of the C library."""
+
 
 class Place(NamedTuple):
     """Process, descriptor, size [byte] and mark by which another process maps shared memory."""
@@ -58,6 +61,16 @@ class SharedMemory:
             os.close(self._descriptor)
             raise
         self.place = Place(os.getpid(), self._descriptor, size, mark)
+
+    def move_to(self, address: int, flags: int) -> None:
+        """Map the memory in place of pages that the caller owns, and give up ``map``.
+
+        Args:
+            address: That of the first page.
+            flags: ``mmap.MAP_SHARED`` or ``mmap.MAP_PRIVATE``.
+        """
+        _map(address, self.place.size, flags | _FIXED, self._descriptor)
+        self.map = None
 
     def __del__(self) -> None:
         """Close the descriptor; existing mappings stay valid."""
@@ -118,12 +131,16 @@ def _error() -> OSError:
     return OSError(number, os.strerror(number))
 
 
-def _mapped(descriptor: int, size: int) -> Any:
-    """Map a file; unlike :class:`mmap.mmap`, the buffer holds no descriptor."""
-    how = mmap.PROT_READ | mmap.PROT_WRITE
-    address = _system().mmap(None, size, how, mmap.MAP_SHARED, descriptor, 0)
+def _map(at: int | None, size: int, flags: int, descriptor: int) -> int:
+    address: int = _system().mmap(at, size, mmap.PROT_READ | mmap.PROT_WRITE, flags, descriptor, 0)
     if address == ctypes.c_void_p(-1).value:
         raise _error()
+    return address
+
+
+def _mapped(descriptor: int, size: int) -> Any:
+    """Map a file; unlike :class:`mmap.mmap`, the buffer holds no descriptor."""
+    address = _map(None, size, mmap.MAP_SHARED, descriptor)
     buffer = (ctypes.c_char * size).from_address(address)
     weakref.finalize(buffer, _system().munmap, address, size).atexit = False
     return buffer

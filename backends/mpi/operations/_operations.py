@@ -9,16 +9,18 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from typing import Any, ClassVar, Self, cast, final
+from typing import TYPE_CHECKING, Any, ClassVar, Self, cast, final
 
 import numpy as np
 
+from dectool.backends.mpi.memory._shareable import shareable_like
 from dectool.backends.mpi.memory._shared_buffers import DONE, WAITING, describe
 from dectool.backends.mpi.messages._engine import Engine
 from dectool.backends.mpi.messages._outgoing import Outgoing
 from dectool.backends.mpi.messages._receipts import Receipt
 from dectool.backends.mpi.messages._records import Records
 from dectool.backends.mpi.operations._arriving import SMALLEST, ArrivingAverage
+from dectool.backends.mpi.operations._cliques import LARGE, CliqueAverage, is_in_clique
 from dectool.backends.mpi.operations._collectives import NearCollectives, near_collectives
 from dectool.backends.mpi.operations._in_place import Exchange, exchange_of
 from dectool.backends.mpi.operations._large_collectives import LargeCollective
@@ -33,6 +35,9 @@ from dectool.communicator.operations._collectives import steps
 from dectool.communicator.operations._rounds import Round, Rounds
 from dectool.communicator.windows._cells import Opening, Store
 from dectool.kernels import empty, empty_like
+
+if TYPE_CHECKING:
+    from dectool.topology import Topology
 
 
 @final
@@ -256,6 +261,25 @@ class MPIOperations(ByMessages):
         if self._arrives_in_pieces(buffers, plan):
             return self.complete(self._start_arriving(buffers, layout, plan, channel, number))
         return self.average_by_message(buffers, layout, plan, channel, number)
+
+    def room_to_average(self, zeros: Buffer) -> Buffer:
+        """Return zeros that other ranks of the node can map, if they are many."""
+        if isinstance(zeros, np.ndarray) and zeros.nbytes >= LARGE:
+            return shareable_like(zeros) if self.engine.shared_buffers.node else zeros
+        return zeros
+
+    def average_in_place(self, buffer: Buffer, layout: Layout, topology: Topology) -> bool:
+        """Replace a large array by its average, if this rank is in a clique on its node."""
+        near = self.engine.shared_buffers.near
+        if not (
+            isinstance(buffer, np.ndarray)
+            and buffer.nbytes >= LARGE
+            and near.issuperset(map(self.world, self.plan(topology).sources))
+            and is_in_clique(topology, self.rank)
+        ):
+            return False
+        CliqueAverage(self, topology).replace(buffer, layout)
+        return True
 
     def start_average(
         self, buffers: Sequence[Buffer], layout: Layout, plan: NeighborPlan

@@ -169,6 +169,10 @@ class Buckets(_tree.Several, Sequence[Bucket]):
             [bucket.filled(flat) for bucket, flat in zip(self._buckets, flats, strict=True)]
         )
 
+    def _in(self, room: Callable[[Buffer], Buffer]) -> Self:
+        """Return buckets like these, in the buffers that a function returns for theirs."""
+        return self._like([Bucket(room(b.opened(len(b.lead))), b.layout, b.indices) for b in self])
+
     def part(self, index: int, count: int) -> Buckets:
         """Return one of ``count`` equal parts of each flat array, as buckets of the same memory.
 

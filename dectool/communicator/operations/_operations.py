@@ -290,6 +290,18 @@ class Operations(abc.ABC):
     def pair_plan(self, peer: Any, self_weight: float, peer_weight: float) -> Any:
         """Return the plan of a pairwise average."""
 
+    def room_to_average(self, zeros: Buffer) -> Buffer:
+        """Return a buffer of zeros, or one like it that suits :meth:`average_in_place`."""
+        return zeros
+
+    def average_in_place(self, buffer: Buffer, layout: Layout, topology: Topology) -> bool:
+        """Replace a buffer by its :meth:`average`, if there is a faster way; tell whether so.
+
+        All ranks call it, with the same topology; those that get ``False`` call :meth:`average`.
+        """
+        del buffer, layout, topology
+        return False
+
     def tolerating(self, plan: Any, missing: Any) -> Any:
         """Return the plan with a policy for lost messages that replaces ``self.missing``.
 

@@ -1,0 +1,120 @@
+"""Averages in place among ranks of a node that all hear each other, and nobody else.
+
+Such cliques are the pairs of a matching, or the ranks of a complete graph. Each rank computes its
+share of the columns of X = W X for all of them, in their own arrays. So every number is read once
+and written once, and nothing is copied for sending. The ranks of a clique wait for each other in
+any case; on other graphs this would make ranks wait that are no neighbors.
+
+At 40 MiB this takes 0.4 to 0.5 times as long as `_in_place.py` on two ranks, and 0.3 times on four
+that share two cores; at 4 MiB both are about equal.
+
+Three small messages go to each neighbor: where the array is, whether all arrays could be mapped,
+and that the share is done. They take the channel and the number of the average, so a rank that is
+in another call gets an error.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+from typing import TYPE_CHECKING, Any, final
+
+import numpy as np
+
+from dectool.backends.mpi.memory._shareable import Shareable
+from dectool.backends.mpi.memory._shared_buffers import describe
+from dectool.backends.mpi.memory._shared_memory import Place
+from dectool.communicator import Message
+from dectool.communicator.arrays._packing import Layout, pack
+from dectool.kernels import product_in_place
+
+if TYPE_CHECKING:
+    from dectool.backends.mpi.operations._operations import MPIOperations
+    from dectool.topology import Topology
+
+LARGE = 8 << 20
+"""Size of an array from which on this is faster than sending it [byte]."""
+
+_Array = np.ndarray[Any, Any]
+_OFFER = struct.Struct("QQ QQQ16s")
+"""Digest of an array's layout, and its :class:`Place`; zeros if it is not shared."""
+
+
+def is_in_clique(topology: Topology, rank: int) -> bool:
+    """Tell whether a rank and its neighbors all hear each other and themselves, and nobody else.
+
+    Example:
+        >>> from dectool.topology import ring
+        >>> is_in_clique(ring(3), 0), is_in_clique(ring(4), 0)
+        (True, False)
+    """
+    members = topology.row(rank)[0]
+    return (
+        len(members) > 1
+        and rank in members
+        and all(
+            topology.row(j)[0] == members and len(topology.out_neighbors(j)) == len(members) - 1
+            for j in members
+        )
+    )
+
+
+@final
+class CliqueAverage:
+    """One average of a rank that is in a clique of the topology, all on its node."""
+
+    def __init__(self, ops: MPIOperations, topology: Topology) -> None:
+        self._ops = ops
+        self._plan = ops.plan(topology)
+        self._members = topology.row(ops.rank)[0]
+        self._W = [topology.row(j)[1] for j in self._members]
+        self._channel, self._number = ops.numbered("neighbor_allreduce")
+
+    def replace(self, x: _Array, layout: Layout) -> None:
+        """Replace a flat array by its average; by messages unless all arrays can be shared."""
+        ops, n = self._ops, len(self._members)
+        base: Any = x.base
+        pages = base if isinstance(base, Shareable) else None
+        with contextlib.nullcontext() if pages is None else pages.lent:
+            X = self._arrays(x, pages, layout)
+            if all(one == b"\1" for one in self._trade(bytes([len(X) == n]))):
+                i = self._members.index(ops.rank)
+                share = slice(x.size * i // n, x.size * (i + 1) // n)
+                product_in_place(self._W, [row[share] for row in X], layout.dtypes[0])
+                self._trade(b"\1")
+                ops.engine.messages += n - 1
+                ops.engine.bytes += (n - 1) * x.nbytes
+                return
+        (x[:],) = ops.average_by_message((x,), layout, self._plan, self._channel, self._number)
+
+    def _arrays(self, x: _Array, pages: Shareable | None, layout: Layout) -> list[_Array]:
+        """Return the arrays of all members; none if one has another layout or is out of reach."""
+        digest, mine = describe(layout, (x,))[:2], bytes(_OFFER.size)
+        if pages is not None:
+            with contextlib.suppress(OSError):
+                mine = _OFFER.pack(*digest, *pages.share())
+        offers = [_OFFER.unpack(offer) for offer in self._trade(mine)]
+        if pages is None or any(offer[:2] != digest for offer in offers):
+            return []
+        try:
+            return [
+                x
+                if j == self._ops.rank
+                else np.frombuffer(pages.counterpart(j, Place(*offer[2:])), x.dtype)
+                for j, offer in zip(self._members, offers, strict=True)
+            ]
+        except OSError:
+            return []
+
+    def _trade(self, word: bytes) -> list[bytes]:
+        """Send some bytes to the other members; return those of all."""
+        ops, others = self._ops, self._plan.sources
+        mine = Message(*pack(np.frombuffer(word, np.uint8)), self._number)
+        for j in others:
+            ops.engine.post(mine, ops.world(j), self._channel, counted=False)
+        words = {ops.rank: word}
+        received = ops.wait([ops.expect(j, self._channel) for j in others])
+        for j, message in zip(others, received, strict=True):
+            ops.check(mine, message, j)
+            words[j] = message.buffers[0].tobytes()
+        return [words[j] for j in self._members]
