@@ -233,7 +233,7 @@ def _study(
     settings: dict[str, Any],
 ) -> Study:
     """Return what is to be trained; leave the arguments of ``run`` in ``settings``, with ``n``."""
-    from dectool.cli._strategies import with_topology
+    from dectool.cli._strategies import parse_candidate
     from dectool.integrations.script._launch import _size, checked_options
     from dectool.integrations.script._study import Metrics, Script
     from dectool.studies._execution import Execution
@@ -264,7 +264,7 @@ def _study(
     )
     nodes = Nodes.requested(n, settings["ranks_per_node"], network, settings.get("hosts")).count
     chosen = entries(
-        strategies, sweep, trainer, lambda s: with_topology(s, n, nodes), control=control
+        strategies, sweep, trainer, lambda s: parse_candidate(s, n, nodes), control=control
     )
     return Study(trainer, list(chosen), (0,), Execution(), metrics, **more)
 

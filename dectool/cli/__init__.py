@@ -1,4 +1,8 @@
-"""The command line: ``dectool run``, ``solve``, ``topology``, ``data`` and ``doctor``."""
+"""The ``dectool`` command.
+
+Subcommands: ``run``, ``compare``, ``plan``, ``solve``, ``topology``, ``data``, ``calibrate`` and
+``doctor``.
+"""
 
 from dectool.cli._app import app as app, main as main
 

@@ -1,4 +1,4 @@
-"""The Typer application: its commands, and the options common to all."""
+"""The Typer application: its subcommands and global options."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from dectool.cli.topology import topology
 
 app = typer.Typer(
     no_args_is_help=True,
-    # Panels of rich take so much room at 80 columns that names are cut.
+    # At 80 columns, rich's help panels truncate the option names.
     rich_markup_mode=None,
     add_completion=False,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-# One line each in the list of commands; their docstrings say more.
+# Summaries for the list of commands; a command's own help comes from its docstring.
 _COMMANDS: dict[Callable[..., None], str] = {
     run: "Run a script, or a function of a file, on each rank.",
     compare: "Compare strategies on a script: loss against time, over seeds.",
@@ -38,7 +38,7 @@ _COMMANDS: dict[Callable[..., None], str] = {
     doctor: "Check the installation and suggest fixes.",
 }
 for _command, _summary in _COMMANDS.items():
-    app.command(short_help=_summary)(_errors.reported(_command))
+    app.command(short_help=_summary)(_errors.report_errors(_command))
 
 
 def _print_version(asked: bool) -> None:

@@ -17,8 +17,8 @@ import numpy as np
 from dectool import compression, topology
 from dectool.backends.mpi.job import _libfabric
 from dectool.cli._errors import describe
-from dectool.cli._gpus import installation_faults, usable_libraries
-from dectool.cli._job import is_first, on_cluster
+from dectool.cli._gpus import diagnose_installation, find_usable_libraries
+from dectool.cli._job import is_first, run_on_cluster
 from dectool.cli._output import console, size
 from dectool.cli._tables import print_json
 from dectool.communicator import Communicator
@@ -26,10 +26,10 @@ from dectool.communicator.arrays._devices import ON_DEVICE, device_arrays, on_de
 from dectool.errors import ArgumentError, DeadlockError
 
 TIMEOUT = 45.0
-"""Longest wait of a rank [s]; the first operation connects all GPUs and compiles the kernels."""
+"""Timeout per wait [s]; the first operation connects all GPUs and compiles the kernels."""
 
 _CHECKED, _LARGEST, _BUDGET = 1 << 16, 1 << 25, 0.1
-"""Elements that are checked; the most that are timed, and the time at which they stop growing."""
+"""Elements in the correctness check; limits on the timed array's elements and duration [s]."""
 
 _KINDS = {"array": "CuPy", "torch": "tensors"}
 
@@ -60,16 +60,20 @@ class _Operation(NamedTuple):
 
 
 def check_cluster(n: int | None, hosts: str | None, launcher: str | None, as_json: bool) -> bool:
-    """Check a job and print the report, on its first process; return whether everything works."""
+    """Check a job, print the report on rank 0, and return whether all checks passed."""
     try:
-        result, _ = on_cluster(_program, n=n, hosts=hosts, launcher=launcher, timeout=TIMEOUT)
+        result, _ = run_on_cluster(_program, n=n, hosts=hosts, launcher=launcher, timeout=TIMEOUT)
     except ArgumentError:
         raise
     except Exception as error:
         fixes = [_NETWORK] if isinstance(error, DeadlockError) else []
-        report = {"error": describe(error), "fixes": fixes + installation_faults(), "works": False}
+        report = {
+            "error": describe(error),
+            "fixes": fixes + diagnose_installation(),
+            "works": False,
+        }
     else:
-        report = _report(list(result.values))
+        report = _build_report(list(result.values))
     if is_first():
         print_json(report) if as_json else _show(report)
     return bool(report["works"])
@@ -82,23 +86,23 @@ def _program(comm: Communicator) -> dict[str, Any]:
     with tempfile.NamedTemporaryFile("r", errors="replace") as log:
         # NCCL names its network only in its log, and reads these settings at its first call.
         os.environ.update(NCCL_DEBUG="INFO", NCCL_DEBUG_SUBSYS="INIT,NET", NCCL_DEBUG_FILE=log.name)
-        fixes, usable = installation_faults(), usable_libraries()
+        fixes, usable = diagnose_installation(), find_usable_libraries()
         libraries = [name for name in _KINDS if comm.allreduce(int(name in usable), "min")]
         if comm.allreduce(len(usable), "max") and not devices.has_device():
             fixes.append("other ranks have a GPU and this one has none; request one on every node")
         checks = {}
         for library in libraries or [""]:
-            for name, operation in _operations(comm):
+            for name, operation in _make_operations(comm):
                 label = f"{name}, {_KINDS[library]}" if library else name
                 try:
                     checks[label] = _check(comm, operation, library)
                 except Exception as error:
                     error.add_note(f"while checking the {label} on {socket.gethostname()}")
                     raise
-        network = _nccl_network(log.read())
+        network = _parse_nccl_network(log.read())
     near, others = engine.shared_buffers.near, set(range(comm.size)) - {comm.rank}
     if libraries:
-        fixes += _network_faults(network, between_nodes=not others <= set(near))
+        fixes += _diagnose_network(network, between_nodes=not others <= set(near))
     by_host = ("shared memory" if rank in near else "MPI network" for rank in others)
     identity = engine.devices.arrays.device.identity() if libraries else None
     return {
@@ -111,19 +115,19 @@ def _program(comm: Communicator) -> dict[str, Any]:
     }
 
 
-def _nccl_network(log: str) -> str | None:
-    """Return the network that NCCL's log names.
+def _parse_nccl_network(log: str) -> str | None:
+    """Return the network named in an NCCL log.
 
     Example:
-        >>> _nccl_network("first:7:9 [0] NCCL INFO Using network AWS Libfabric")
+        >>> _parse_nccl_network("first:7:9 [0] NCCL INFO Using network AWS Libfabric")
         'AWS Libfabric'
     """
     found = re.search(r"NCCL INFO Using network (.+)", log)
     return found[1].strip() if found else None
 
 
-def _network_faults(network: str | None, *, between_nodes: bool) -> list[str]:
-    """Return why NCCL does not use the cluster's fabric, each with its fix."""
+def _diagnose_network(network: str | None, *, between_nodes: bool) -> list[str]:
+    """Return the reasons why NCCL does not use the cluster's fabric, each with its fix."""
     if clash := _libfabric.find_clash():
         return [clash]
     own = _libfabric.find_site_library()
@@ -135,7 +139,7 @@ def _network_faults(network: str | None, *, between_nodes: bool) -> list[str]:
     return []
 
 
-def _operations(comm: Communicator) -> Iterator[tuple[str, _Operation]]:
+def _make_operations(comm: Communicator) -> Iterator[tuple[str, _Operation]]:
     n, i, W, C = comm.size, comm.rank, topology.ring(comm.size), compression.MinMax8()
     neighbors = list(W.in_neighbors(i))
     windows: dict[int, Any] = {}
@@ -172,7 +176,7 @@ def _operations(comm: Communicator) -> Iterator[tuple[str, _Operation]]:
 
 
 def _check(comm: Communicator, operation: _Operation, library: str) -> dict[str, Any]:
-    """Return an operation's largest error, and its bandwidth on the largest array that is quick."""
+    """Return an operation's maximum error, and its bandwidth on the largest array timed."""
 
     def placed(x: Any) -> Any:
         return on_device(x, "float32", library + ON_DEVICE).flat if library else x
@@ -201,11 +205,11 @@ def _check(comm: Communicator, operation: _Operation, library: str) -> dict[str,
     return {"error": error, "bytes": int(x.nbytes), "seconds": seconds, "bandwidth": bandwidth}
 
 
-def _report(ranks: list[dict[str, Any]]) -> dict[str, Any]:
+def _build_report(ranks: list[dict[str, Any]]) -> dict[str, Any]:
     checks, fixes = {}, dict[str, None]()
     for name, first in ranks[0]["checks"].items():
         errors = [rank["checks"][name]["error"] for rank in ranks]
-        wrong = [rank for rank, error in enumerate(errors) if not error < 1e-4]
+        wrong = [rank for rank, error in enumerate(errors) if not error < 1e-4]  # NaN is wrong too
         checks[name] = {**first, "error": float(np.max(errors)), "wrong_on_ranks": wrong}
         if wrong:
             fixes[_WRONG_ON_GPUS if ranks[0]["gpu"] else _WRONG] = None

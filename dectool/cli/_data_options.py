@@ -63,7 +63,7 @@ Categories = Annotated[
 
 
 class FileOptions(NamedTuple):
-    """Options given for a data file; ``None`` for what is to be detected."""
+    """Format options of a data file; ``None`` means auto-detect."""
 
     label: str | None = None
     features: str | None = None
@@ -104,7 +104,7 @@ class FileOptions(NamedTuple):
                 ) from None
         return {
             "label_column": self.label,
-            "features": None if self.features is None else _parts(self.features),
+            "features": None if self.features is None else _split_list(self.features),
             "delimiter": delimiter,
             "decimal": self.decimal,
             "header": None if self.header is None else _ANSWERS[self.header.lower()],
@@ -113,5 +113,5 @@ class FileOptions(NamedTuple):
         }
 
 
-def _parts(text: str) -> list[str]:
+def _split_list(text: str) -> list[str]:
     return [part.strip() for part in text.split(",") if part.strip()]

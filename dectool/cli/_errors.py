@@ -14,10 +14,10 @@ import typer
 from dectool.errors import DectoolError
 
 FAILED = 1
-"""Exit status if something ran and failed: a program, a diverged solve, a broken install."""
+"""Exit status of a runtime failure: an exception in a program, divergence, a broken install."""
 
 REFUSED = 2
-"""Exit status if the request was wrong: arguments, files, contracts, missing packages."""
+"""Exit status of a usage error: invalid arguments or files, API misuse, a missing package."""
 
 _tracebacks = False
 
@@ -28,10 +28,10 @@ def show_tracebacks(wanted: bool) -> None:
     _tracebacks = wanted
 
 
-def reported(command: Callable[..., None]) -> Callable[..., None]:
-    """Return the command with its errors and warnings reported in one paragraph each.
+def report_errors(command: Callable[..., None]) -> Callable[..., None]:
+    """Wrap a command so that it prints each error and warning as one paragraph.
 
-    The command has an argument ``debug``, which adds the traceback.
+    If the command's ``debug`` argument is true, errors are printed with their traceback.
     """
 
     @functools.wraps(command)
@@ -48,7 +48,7 @@ def reported(command: Callable[..., None]) -> Callable[..., None]:
             if debug:
                 traceback.print_exception(error, file=sys.stderr)
             else:
-                say("Error", describe(error))
+                print_message("Error", describe(error))
             expected = isinstance(error, DectoolError | OSError)
             raise typer.Exit(REFUSED if expected else FAILED) from None
 
@@ -56,7 +56,7 @@ def reported(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def describe(error: Exception) -> str:
-    """Return the text of an error and of its notes.
+    """Return the message of an exception, followed by its notes.
 
     Example:
         >>> describe(FileNotFoundError(2, "No such file or directory", "data.csv"))
@@ -72,7 +72,7 @@ def describe(error: Exception) -> str:
     return f"{text} ({'; '.join(notes)})" if notes else text
 
 
-def say(kind: str, text: str, style: str = "bold red") -> None:
+def print_message(kind: str, text: str, style: str = "bold red") -> None:
     """Write one paragraph to standard error, wrapped by the terminal."""
     from rich.console import Console
     from rich.text import Text
@@ -82,4 +82,4 @@ def say(kind: str, text: str, style: str = "bold red") -> None:
 
 
 def _show_warning(message: Warning | str, *where: Any, **more: Any) -> None:
-    say("Warning", str(message), "bold yellow")
+    print_message("Warning", str(message), "bold yellow")

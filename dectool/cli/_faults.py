@@ -6,34 +6,34 @@ from collections.abc import Sequence
 
 from dectool import sim
 from dectool._utils._units import seconds
-from dectool.cli._specs import Form, made, real, whole, yes_or_no
+from dectool.cli._specs import Form, parse_bool, parse_float, parse_int, parse_spec
 from dectool.errors import ArgumentError
 from dectool.run import DETECTION
 from dectool.sim import Fault
 
 
-def faults(texts: Sequence[str] | None) -> list[Fault]:
-    """Return the faults that texts describe, one each.
+def parse_faults(texts: Sequence[str] | None) -> list[Fault]:
+    """Parse fault specifications.
 
     Raises:
-        ArgumentError: A text names no fault, or has wrong arguments.
+        ArgumentError: A fault is unknown or has invalid arguments.
 
     Example:
-        >>> faults(["crash:3,at=1.5", "late_join:4,at=2"])
+        >>> parse_faults(["crash:3,at=1.5", "late_join:4,at=2"])
         [Crash(rank=3, at=1.5, restart_after=None), LateJoin(rank=4, at=2.0)]
     """
-    return [made("fault", text, FAULTS) for text in texts or ()]
+    return [parse_spec("fault", text, FAULTS) for text in texts or ()]
 
 
 def check_detection(detection: float, texts: Sequence[str] | None) -> None:
-    """Check that a detection time is given with faults only.
+    """Check that ``--detection`` is only used together with ``--fault``.
 
     Args:
-        detection: Time [s] after which losses are noticed, as for ``run``.
-        texts: The faults, as text.
+        detection: Failure detection delay [s], as in ``run``.
+        texts: The fault specifications.
 
     Raises:
-        ArgumentError: It is not the default, and there is no fault.
+        ArgumentError: ``detection`` differs from its default, and there are no faults.
 
     Example:
         >>> check_detection(0.5, ["message_loss:0.1"])
@@ -45,30 +45,33 @@ def check_detection(detection: float, texts: Sequence[str] | None) -> None:
         )
 
 
-def _ranks(text: str) -> range:
-    """Read one rank, or a range such as 2-3."""
+def _parse_ranks(text: str) -> range:
+    """Parse one rank, or an inclusive range such as 2-3."""
     first, dash, last = text.partition("-")
-    return range(whole(first), whole(last if dash else first) + 1)
+    return range(parse_int(first), parse_int(last if dash else first) + 1)
 
 
-_ENDS = {"source": whole, "dest": whole}
+_ENDS = {"source": parse_int, "dest": parse_int}
 _PERIOD = {"start": seconds, "stop": seconds}
 
 FAULTS = {
     "message_loss": Form(
         sim.MessageLoss,
-        {"probability": real, **_ENDS, "both": yes_or_no},
+        {"probability": parse_float, **_ENDS, "both": parse_bool},
         "message_loss:0.1",
         ("probability",),
     ),
     "link_down": Form(
         sim.LinkDown,
-        {**_ENDS, **_PERIOD, "both": yes_or_no},
+        {**_ENDS, **_PERIOD, "both": parse_bool},
         "link_down:0,1,start=1,stop=2",
         ("source", "dest"),
     ),
     "partition": Form(
-        sim.Partition, {"ranks": _ranks, **_PERIOD}, "partition:2-3,start=1,stop=2", ("ranks",)
+        sim.Partition,
+        {"ranks": _parse_ranks, **_PERIOD},
+        "partition:2-3,start=1,stop=2",
+        ("ranks",),
     ),
     "random_link_down": Form(
         sim.RandomLinkDown,
@@ -77,34 +80,37 @@ FAULTS = {
         ("mean_up", "mean_down"),
     ),
     "slow_link": Form(
-        sim.SlowLink, {"factor": real, **_ENDS, **_PERIOD}, "slow_link:10,source=0", ("factor",)
+        sim.SlowLink,
+        {"factor": parse_float, **_ENDS, **_PERIOD},
+        "slow_link:10,source=0",
+        ("factor",),
     ),
     "slow_period": Form(
         sim.SlowPeriod,
-        {"rank": whole, "factor": real, **_PERIOD},
+        {"rank": parse_int, "factor": parse_float, **_PERIOD},
         "slow_period:3,factor=4,start=1,stop=2",
         ("rank", "factor"),
     ),
     "random_slow_periods": Form(
         sim.RandomSlowPeriods,
-        {"factor": real, "mean_between": seconds, "mean_length": seconds, "rank": whole},
+        {"factor": parse_float, "mean_between": seconds, "mean_length": seconds, "rank": parse_int},
         "random_slow_periods:5,mean_between=10,mean_length=1",
         ("factor", "mean_between", "mean_length"),
     ),
     "crash": Form(
         sim.Crash,
-        {"rank": whole, "at": seconds, "restart_after": seconds},
+        {"rank": parse_int, "at": seconds, "restart_after": seconds},
         "crash:3,at=1.5",
         ("rank", "at"),
     ),
     "random_crashes": Form(
         sim.RandomCrashes,
-        {"mean_uptime": seconds, "restart_after": seconds, "most": whole, "rank": whole},
+        {"mean_uptime": seconds, "restart_after": seconds, "most": parse_int, "rank": parse_int},
         "random_crashes:100,restart_after=5",
         ("mean_uptime",),
     ),
     "late_join": Form(
-        sim.LateJoin, {"rank": whole, "at": seconds}, "late_join:3,at=1.5", ("rank", "at")
+        sim.LateJoin, {"rank": parse_int, "at": seconds}, "late_join:3,at=1.5", ("rank", "at")
     ),
 }
-"""Text forms by name, for every fault of the simulator."""
+"""Syntax of each of the simulator's faults, by name."""

@@ -1,4 +1,4 @@
-"""Grammar of values on the command line: ``name:value,key=value``."""
+"""Parser of specification strings on the command line: ``name:value,key=value``."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _COMMA = re.compile(r"\s*[+-]?\d+,\d+(?:e[+-]?\d+)?\s*", re.IGNORECASE)
 
 
 class Form(NamedTuple):
-    """The text form of one kind of object.
+    """The syntax of one kind of specification.
 
     Attributes:
         make: Function that builds the object from keyword arguments.
-        parameters: Parameters that the text may give, in order, each with its converter.
-        example: A valid text.
+        parameters: Converter of each parameter, in positional order.
+        example: A valid specification, shown in error messages.
         required: Parameters that must be given.
         context: Arguments of ``make`` that other options provide.
         nests: Whether a value may be a specification with commas, even without brackets.
@@ -37,16 +37,16 @@ class Form(NamedTuple):
     nests: bool = False
 
 
-def whole(text: str) -> int:
-    """Return the integer in a text."""
+def parse_int(text: str) -> int:
+    """Parse an integer."""
     try:
         return int(text)
     except ValueError:
         raise ArgumentError(f"{text!r} is not an integer, such as 4") from None
 
 
-def real(text: str) -> float:
-    """Return the number in a text."""
+def parse_float(text: str) -> float:
+    """Parse a floating-point number."""
     try:
         return float(text)
     except ValueError:
@@ -55,17 +55,17 @@ def real(text: str) -> float:
         raise ArgumentError(f"{text!r} is not a number{such}") from None
 
 
-def value(text: str) -> Any:
-    """Return a number, a tuple of numbers separated by commas, a truth value, or the text itself.
+def parse_value(text: str) -> Any:
+    """Parse a number, a comma-separated tuple or a boolean; return other strings unchanged.
 
-    A time with a unit becomes its number of seconds.
+    A time with a unit is converted to seconds.
 
     Example:
-        >>> value("3"), value("1e-2"), value("-0.5,0.9"), value("5 ms"), value("tight")
-        (3, 0.01, (-0.5, 0.9), 0.005, 'tight')
+        >>> [parse_value(text) for text in ("3", "1e-2", "-0.5,0.9", "5 ms", "tight")]
+        [3, 0.01, (-0.5, 0.9), 0.005, 'tight']
     """
     if "," in text:
-        return tuple(value(part) for part in text.split(","))
+        return tuple(parse_value(part) for part in text.split(","))
     for convert in (int, float, units.seconds):
         try:
             return convert(text)
@@ -74,23 +74,23 @@ def value(text: str) -> Any:
     return {"true": True, "false": False}.get(text.lower(), text)
 
 
-def yes_or_no(text: str) -> bool:
-    """Return the truth value of a text such as "yes" or "no"."""
+def parse_bool(text: str) -> bool:
+    """Parse "true" or "false"; "symmetric" also means true."""
     known = {"true": True, "false": False, "symmetric": True}
     if text.lower() not in known:
         raise ArgumentError(f"{text!r} must be true or false")
     return known[text.lower()]
 
 
-def made(
+def parse_spec(
     what: str, text: str, forms: Mapping[str, Form], context: Mapping[str, Any] | None = None
 ) -> Any:
-    """Return the object that a text describes.
+    """Build the object that a specification describes.
 
     Args:
         what: Kind of the object, for messages.
-        text: The text, such as "name:value,key=value".
-        forms: The known text forms, by name.
+        text: The specification, such as "name:value,key=value".
+        forms: The syntax of each known name.
         context: Arguments from other options.
 
     Raises:
@@ -102,27 +102,27 @@ def made(
     if form is None:
         raise ArgumentError(f"{what} {name!r} is unknown; {nearest(plain(name), forms)}")
     try:
-        given = _arguments(form, rest)
+        given = _parse_arguments(form, rest)
     except ArgumentError as error:
         raise ArgumentError(f"{what} {text!r}: {error} (example: {form.example})") from None
     known = {key: (context or {})[key] for key in form.context}
     return form.make(**{**known, **given})
 
 
-def _arguments(form: Form, rest: str) -> dict[str, Any]:
-    """Return the parameters in the text after the name.
+def _parse_arguments(form: Form, rest: str) -> dict[str, Any]:
+    """Parse the parameters that follow the name.
 
     Raises:
-        ArgumentError: One is invalid, or a comma may be a decimal mark.
+        ArgumentError: A parameter is invalid, or a comma may be a decimal mark.
     """
     items = _spec.split(rest, form.parameters if form.nests else ())
-    place = _decimal_comma(form, items)
+    place = _find_decimal_comma(form, items)
     if place is None:
-        return _read(form, items)
+        return _convert_items(form, items)
     left, right = items[place : place + 2]
     point = f"{left}.{right}"
     try:
-        given = _read(form, items)
+        given = _convert_items(form, items)
     except ArgumentError as error:
         raise ArgumentError(f"{error}; use a decimal point: {point}") from None
     first, second = list(given)[place : place + 2]
@@ -137,8 +137,8 @@ _BEFORE = re.compile(r"(?:\w+\s*=\s*)?[+-]?(\d+)")
 _AFTER = re.compile(r"\d+(e[+-]?\d+)?\s*(?:[^\W\d].*)?", re.IGNORECASE)
 
 
-def _decimal_comma(form: Form, items: list[str]) -> int | None:
-    """Return the position of the first item whose comma to the next may be a decimal mark.
+def _find_decimal_comma(form: Form, items: list[str]) -> int | None:
+    """Return the index of the first item whose trailing comma may be a decimal mark.
 
     A pair such as 0,1e9 counts as two numbers, since nobody writes 1e8 as 0.1e9.
     """
@@ -146,19 +146,19 @@ def _decimal_comma(form: Form, items: list[str]) -> int | None:
         before, after = _BEFORE.fullmatch(left), _AFTER.fullmatch(right)
         if before and after and not (int(before[1]) == 0 and after[1]):
             with suppress(ArgumentError):
-                _read(form, [*items[:place], f"{left}.{right}", *items[place + 2 :]])
+                _convert_items(form, [*items[:place], f"{left}.{right}", *items[place + 2 :]])
                 return place
     return None
 
 
-def _read(form: Form, items: list[str]) -> dict[str, Any]:
-    """Return the parameters from the items: by position first, then by name."""
+def _convert_items(form: Form, items: list[str]) -> dict[str, Any]:
+    """Convert positional and keyword items to a dictionary of parameters."""
     given: dict[str, Any] = {}
     order = [key for key in form.parameters if key != "weights"]
     for place, item in enumerate(items):
         name, text = _spec.key_and_value(item)
         if name is not None:
-            key = _key(form, name)
+            key = _find_parameter(form, name)
         elif place < len(order):
             key = order[place]
         else:
@@ -172,8 +172,8 @@ def _read(form: Form, items: list[str]) -> dict[str, Any]:
     return given
 
 
-def _key(form: Form, name: str) -> str:
-    """Return the parameter of a name, ignoring case unless two differ by case alone."""
+def _find_parameter(form: Form, name: str) -> str:
+    """Look up a parameter name, ignoring case unless two parameters differ only by case."""
     name = name.strip()
     if name in form.parameters:
         return name

@@ -1,4 +1,4 @@
-"""What ``dectool doctor`` says of GPUs, found by an average on each transport."""
+"""GPU checks of ``dectool doctor``: the CUDA packages, and a test average over each transport."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import ON_DEVICE, on_device
 
 
-def installation_faults() -> list[str]:
-    """Return what is wrong with the installed CUDA packages, each with its fix."""
+def diagnose_installation() -> list[str]:
+    """Return the problems with the installed CUDA packages, each with its fix."""
     names = {re.sub(r"[-_.]+", "-", one.name or "").lower() for one in metadata.distributions()}
     nccl, cupy = (
         {major for major in (12, 13) if pattern.format(major) in names}
@@ -40,19 +40,19 @@ def installation_faults() -> list[str]:
             f"pip uninstall cupy-cuda{other}x, then {install}"
         )
     on_cuda = os.environ.get("DECTOOL_DEVICE", "cuda") == "cuda"
-    if on_cuda and devices.visible(os.environ) and not usable_libraries():
+    if on_cuda and devices.visible(os.environ) and not find_usable_libraries():
         faults.append(f"neither CuPy nor a PyTorch with GPU support is installed; run {install}")
     return faults
 
 
-def usable_libraries() -> list[str]:
+def find_usable_libraries() -> list[str]:
     """Return the libraries whose GPU arrays this process can send: "array" (CuPy) and "torch"."""
     if not devices.has_device():
         return []
     is_gpu = os.environ.get("DECTOOL_DEVICE", "cuda") == "cuda"
     usable = {"array": not is_gpu or find_spec("cupy") is not None, "torch": False}
     if find_spec("torch") is not None:
-        import torch  # the device takes it from sys.modules
+        import torch  # the device looks for PyTorch in sys.modules
 
         usable["torch"] = not is_gpu or bool(torch.version.cuda or torch.version.hip)
     return [
@@ -60,8 +60,8 @@ def usable_libraries() -> list[str]:
     ]
 
 
-def about_fabric() -> str | None:
-    """Return what to know if the MPICH wheel is used on a cluster with its own libfabric."""
+def describe_libfabric() -> str | None:
+    """Return a warning if the MPICH wheel is used on a cluster with its own libfabric."""
     own = _libfabric.find_site_library()
     if own is None or _libfabric.find_wheel() is None:
         return None
@@ -72,9 +72,9 @@ def about_fabric() -> str | None:
     )
 
 
-def about_gpus() -> str:
-    """Return the GPUs, their versions, and the transport between each two ranks; or what lacks."""
-    count, faults = len(devices.visible(os.environ)), installation_faults()
+def describe_gpus() -> str:
+    """Describe the GPUs and the transport between each pair of ranks, or what is missing."""
+    count, faults = len(devices.visible(os.environ)), diagnose_installation()
     if faults:
         return f"{count}, but {'; also, '.join(faults)}"
     if not devices.has_device():
@@ -94,5 +94,7 @@ def about_gpus() -> str:
 
 
 def _average(comm: Communicator) -> tuple[float, str]:
-    x = on_device(np.array([float(comm.rank)]), "float64", usable_libraries()[0] + ON_DEVICE).flat
+    x = on_device(
+        np.array([float(comm.rank)]), "float64", find_usable_libraries()[0] + ON_DEVICE
+    ).flat
     return float(comm.neighbor_allreduce(x)[0]), str(devices.own_device().identity())

@@ -1,4 +1,4 @@
-"""Commands that run on real processes under any launcher, or start the processes themselves."""
+"""Run a command's program on MPI, under an external launcher or on processes that it starts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dectool.cli._options import split_hosts
 from dectool.running._pool import TIMEOUT
 
 
-def on_cluster(
+def run_on_cluster(
     program: Callable[..., Any],
     args: Sequence[Any] = (),
     *,
@@ -20,7 +20,7 @@ def on_cluster(
     launcher: str | None = None,
     timeout: float = TIMEOUT,
 ) -> tuple[dectool.Result, bool]:
-    """Run a program on MPI; return its result, and whether this process is the one to report it.
+    """Run a program on MPI; return its result and whether this process should print it.
 
     Args:
         program: The program.
@@ -33,7 +33,7 @@ def on_cluster(
     """
     from dectool.backends.devices import visible
 
-    names, size = split_hosts(hosts, _launched() or max(2, len(visible(os.environ))))
+    names, size = split_hosts(hosts, _get_launcher_size() or max(2, len(visible(os.environ))))
     result = dectool.run(
         program,
         n or size,
@@ -47,7 +47,7 @@ def on_cluster(
 
 
 def is_first() -> bool:
-    """Return whether this process is rank 0 of a launcher's job, or no rank at all."""
+    """Return whether this process is rank 0 of a launcher's job, or is outside any job."""
     from dectool.backends.mpi.job._torchrun import under_torchrun
     from dectool.backends.mpi.job._variables import RANK_VARIABLES
 
@@ -55,8 +55,8 @@ def is_first() -> bool:
     return next((os.environ[name] for name in names if name in os.environ), "0") == "0"
 
 
-def _launched() -> int | None:
-    """Return the number of ranks that a launcher or an allocation has."""
+def _get_launcher_size() -> int | None:
+    """Return the world size set by the launcher or job scheduler, or ``None``."""
     from dectool.backends.mpi.job._torchrun import under_torchrun
     from dectool.backends.mpi.job._variables import inside_job, told_size
 

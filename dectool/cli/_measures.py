@@ -1,4 +1,4 @@
-"""Quantities of a topology in the table of ``dectool topology``."""
+"""Metrics of a topology for the table of ``dectool topology``."""
 
 from __future__ import annotations
 
@@ -30,30 +30,29 @@ _EXACT = 1e-12
 
 
 class Row(NamedTuple):
-    """The quantities of a topology, NaN where it has no such quantity.
+    """The metrics of a topology; those that do not apply are NaN.
 
-    For a schedule they cover one period, and for a random one its first rounds: the mean of edges
-    and bytes, the largest degree, the factor per round. If the law of a random schedule is known,
-    the factor is the exact one in mean square instead of a measured one.
+    They cover one period of a periodic schedule, or the first rounds of a random one: mean edges
+    and bytes, maximum degree, and contraction factor per round. If the distribution of a random
+    schedule is known, the factor is the exact mean-square rate instead of an estimate.
 
     Attributes:
         topology: Name of the graph.
-        weights: Name of the rule of its weights.
+        weights: Name of the weight rule.
         ranks: Number of ranks.
-        edges: Edges used in a round, directed ones if W is.
+        edges: Edges used in a round, counted as directed edges if W is directed.
         degree: Largest number of neighbors that a rank sends to, or receives from, in a round.
-        rho: Worst factor per round by which disagreement shrinks.
-        slem: Second largest modulus of the eigenvalues.
+        rho: Worst-case contraction factor of the consensus error per round.
+        slem: Second-largest eigenvalue modulus.
         gap: 1 - rho.
         lambda_min: Smallest eigenvalue of a symmetric W.
         bytes_per_rank: Largest number of bytes that a rank sends in a round.
         bytes_per_round: Bytes that all ranks send in a round.
-        rounds: Rounds until any disagreement has shrunk to the accuracy; inf for never.
+        rounds: Worst-case rounds to reach the target consensus error; inf if it is never reached.
         seconds_per_round: Time of a round on the network [s].
-        seconds: Time until any disagreement has shrunk to the accuracy [s].
-        sampled: Number of rounds measured of a random schedule, else 0.
-        factor: Source of the factor, and so of the rounds: "exact", "bound" (they may be
-            smaller) or "sample".
+        seconds: Worst-case time to reach the target consensus error [s].
+        sampled: Number of rounds sampled from a random schedule; otherwise 0.
+        factor: How ``rho`` and ``rounds`` were obtained: "exact", "bound" (upper) or "sample".
     """
 
     topology: str
@@ -75,12 +74,12 @@ class Row(NamedTuple):
 
 
 def measure(graph: Topology | Schedule, numbers: int, accuracy: float = 1e-6) -> Row:
-    """Return the quantities of a topology, of a period of a schedule, or of a random sample.
+    """Compute the metrics of a topology or schedule.
 
     Args:
         graph: The topology or schedule.
         numbers: Number of float64 values in a message.
-        accuracy: Share of a disagreement that may remain, above 0 and below 1.
+        accuracy: Target consensus error relative to the initial one, in (0, 1).
 
     Example:
         >>> from dectool import topology
@@ -96,7 +95,7 @@ def measure(graph: Topology | Schedule, numbers: int, accuracy: float = 1e-6) ->
     used = [member.edges.receivers.size for member in members]
     most = [int(member.out_degrees.max()) for member in members]
     directed = any(member.is_directed for member in members)
-    rho, rounds, factor = _shrinking(schedule, members, accuracy)
+    rho, rounds, factor = _measure_contraction(schedule, members, accuracy)
     first = members[0]
     alone = schedule.period == 1
     if not all(member.is_doubly_stochastic for member in members):
@@ -108,9 +107,9 @@ def measure(graph: Topology | Schedule, numbers: int, accuracy: float = 1e-6) ->
         edges=_mean([count if directed else count // 2 for count in used]),
         degree=max(member.max_degree for member in members),
         rho=rho,
-        slem=_zero(first.slem) if alone else math.nan,
+        slem=_round_to_zero(first.slem) if alone else math.nan,
         gap=1.0 - rho,
-        lambda_min=_zero(first.lambda_min) if alone and first.is_symmetric else math.nan,
+        lambda_min=_round_to_zero(first.lambda_min) if alone and first.is_symmetric else math.nan,
         bytes_per_rank=_mean(most) * numbers * ITEM,
         bytes_per_round=_mean(used) * numbers * ITEM,
         rounds=rounds,
@@ -120,61 +119,61 @@ def measure(graph: Topology | Schedule, numbers: int, accuracy: float = 1e-6) ->
 
 
 def weights_of(graph: Topology | Schedule) -> str:
-    """Return the name of the rule of the weights; for a schedule, that of its first step."""
+    """Return the name of the weight rule; for a schedule, that of its first step."""
     return as_schedule(graph).at(0).weights
 
 
-def _shrinking(
+def _measure_contraction(
     schedule: Schedule, members: list[Topology], accuracy: float
 ) -> tuple[float, float, Factor]:
-    """Return the factor per round, the rounds to the accuracy, and the source of both."""
+    """Return the contraction per round, the rounds to ``accuracy``, and how both were obtained."""
     first = members[0]
     if schedule.period is None:
-        return _random(schedule, members, accuracy)
+        return _measure_random_contraction(schedule, members, accuracy)
     if schedule.period > 1:
-        rho = _zero(schedule.contraction()) ** (1.0 / schedule.period)
+        rho = _round_to_zero(schedule.contraction()) ** (1.0 / schedule.period)
     else:
-        rho = _zero(first.rho)
+        rho = _round_to_zero(first.rho)
         if first.is_normal:
-            return rho, _constant(rho, accuracy), "exact"
+            return rho, _count_rounds_at_rate(rho, accuracy), "exact"
     if schedule.size > _DENSE:
-        return rho, _searched(schedule, accuracy), "exact"
-    return rho, _powers(members, accuracy), "exact"
+        return rho, _count_rounds_by_bisection(schedule, accuracy), "exact"
+    return rho, _count_rounds_by_squaring(members, accuracy), "exact"
 
 
-def _random(
+def _measure_random_contraction(
     schedule: Schedule, members: list[Topology], accuracy: float
 ) -> tuple[float, float, Factor]:
-    """Return the same for a random schedule: from its law if that is known, else from a sample."""
+    """Return the contraction of a random schedule, from its distribution or from a sample."""
     known: tuple[tuple[Callable[[Schedule], float], Factor], ...] = (
         (mean_square_rate, "exact"),
-        # The bound, for more ranks than the exact rate allows.
+        # Fall back on the bound if there are too many ranks for the exact rate.
         (expected_contraction, "bound"),
     )
     for squared, factor in known if _has_law(schedule) else ():
         try:
-            rho = math.sqrt(_zero(squared(schedule)))
+            rho = math.sqrt(_round_to_zero(squared(schedule)))
         except DectoolError:
             continue
-        return rho, _constant(rho, accuracy), factor
-    return *_sampled(schedule, members, accuracy), "sample"
+        return rho, _count_rounds_at_rate(rho, accuracy), factor
+    return *_estimate_from_sample(schedule, members, accuracy), "sample"
 
 
 def _has_law(schedule: Schedule) -> bool:
-    """Return whether the law is known; cached, as a negative answer may take long."""
+    """Return whether the distribution of a random schedule is known."""
     try:
         return bool(schedule.law.size)
     except DectoolError:
         return False
 
 
-def _constant(rho: float, accuracy: float) -> float:
-    """Return the fewest rounds if each shrinks a disagreement by the same factor."""
+def _count_rounds_at_rate(rho: float, accuracy: float) -> float:
+    """Return the rounds needed if each contracts the consensus error by ``rho``."""
     return math.inf if rho >= 1.0 - _EXACT else rounds_within(rho, accuracy, "the steps")
 
 
-def _powers(members: list[Topology], accuracy: float) -> float:
-    """Return the fewest rounds of a periodic schedule, from powers of the product of a period."""
+def _count_rounds_by_squaring(members: list[Topology], accuracy: float) -> float:
+    """Return the rounds needed by a periodic schedule, by squaring its period's product."""
     size = members[0].size
     steps = [member.to_dense() - 1.0 / size for member in members]
     product = np.eye(size)
@@ -202,8 +201,8 @@ def _powers(members: list[Topology], accuracy: float) -> float:
     return (periods + 1) * len(steps)
 
 
-def _searched(schedule: Schedule, accuracy: float) -> float:
-    """Return the fewest rounds by bisection; beyond some thousand, by extrapolation of the rate."""
+def _count_rounds_by_bisection(schedule: Schedule, accuracy: float) -> float:
+    """Return the rounds needed, by bisection; extrapolate beyond ``_MOST_ROUNDS``."""
     low, high = 0, 1
     while (left := schedule.contraction(0, high)) > accuracy:
         if high >= _MOST_ROUNDS:
@@ -215,8 +214,10 @@ def _searched(schedule: Schedule, accuracy: float) -> float:
     return high
 
 
-def _sampled(schedule: Schedule, members: list[Topology], accuracy: float) -> tuple[float, float]:
-    """Return the factor and mean rounds of consecutive runs to the accuracy on a random schedule.
+def _estimate_from_sample(
+    schedule: Schedule, members: list[Topology], accuracy: float
+) -> tuple[float, float]:
+    """Estimate the contraction and mean rounds of a random schedule from consecutive runs.
 
     The last run that begins within the sample continues beyond it; if it is very long, its rounds
     are extrapolated from its factor.
@@ -247,5 +248,5 @@ def _mean(values: list[int]) -> float:
     return total // many if total % many == 0 else total / many
 
 
-def _zero(value: float) -> float:
+def _round_to_zero(value: float) -> float:
     return 0.0 if abs(value) < _EXACT else value

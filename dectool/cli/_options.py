@@ -11,7 +11,7 @@ import typer
 
 from dectool._utils._units import seconds, size
 from dectool.backends._hosts import checked_hosts, slots_of
-from dectool.cli._forms import plain, whole
+from dectool.cli._forms import parse_int, plain
 from dectool.errors import ArgumentError
 from dectool.topology import WEIGHTS
 from dectool.topology.weights._rules import FASTEST
@@ -19,15 +19,15 @@ from dectool.topology.weights._rules import FASTEST
 _RULES = ", ".join((*WEIGHTS, *FASTEST))
 
 
-def reads(convert: Callable[[str], Any]) -> Callable[[Any], Any]:
-    """Return a parser for an option that converts text and leaves a default as it is.
+def make_parser(convert: Callable[[str], Any]) -> Callable[[Any], Any]:
+    """Return a Typer parser that converts strings and passes other values through.
 
     Args:
         convert: Converts the text, or raises an ArgumentError.
     """
 
     def read(given: Any) -> Any:
-        if not isinstance(given, str):
+        if not isinstance(given, str):  # Click also passes the default value to the parser
             return given
         try:
             return convert(given)
@@ -44,7 +44,7 @@ Ranks = Annotated[
         "--ranks",
         metavar="N",
         help="Number of ranks (world size).",
-        parser=reads(whole),
+        parser=make_parser(parse_int),
         show_default=False,
     ),
 ]
@@ -111,7 +111,7 @@ Detection = Annotated[
     typer.Option(
         metavar="TIME",
         help="Failure detection delay, such as 10ms; plain numbers are seconds.",
-        parser=reads(seconds),
+        parser=make_parser(seconds),
     ),
 ]
 Missing = Annotated[
@@ -155,18 +155,18 @@ Json = Annotated[bool, typer.Option("--json", help="Print JSON instead of tables
 Debug = Annotated[bool, typer.Option("--debug", help="Show the full traceback on error.")]
 
 
-def numbers(text: str) -> int:
-    """Return the number of float64 values that a text gives directly or as a size.
+def parse_element_count(text: str) -> int:
+    """Parse a message size, given as a count or in bytes, into a number of float64 elements.
 
     Raises:
-        ArgumentError: It is neither, or the size is no multiple of 8 bytes.
+        ArgumentError: The string is neither, or the size is not a multiple of 8 bytes.
 
     Example:
-        >>> numbers("1000"), numbers("8MB")
+        >>> parse_element_count("1000"), parse_element_count("8MB")
         (1000, 1000000)
     """
     with suppress(ArgumentError):
-        return whole(text)
+        return parse_int(text)
     nbytes = size(text)
     if text.strip()[-1].isalpha() and nbytes % 8 == 0:
         return int(nbytes) // 8
@@ -176,11 +176,11 @@ def numbers(text: str) -> int:
 
 
 def split_hosts(hosts: str | None, ranks: int) -> tuple[list[str] | None, int]:
-    """Return the hosts of a comma-separated list, and the number of ranks they take.
+    """Split a comma-separated list of hosts; return it and its total number of slots.
 
     Args:
         hosts: The list, or ``None``.
-        ranks: Number of ranks without hosts.
+        ranks: Number of ranks to return if ``hosts`` is ``None``.
 
     Example:
         >>> split_hosts("first:2,second:2", 16)

@@ -21,9 +21,9 @@ _UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 
 
 def console() -> Console:
-    """Return the console of standard output, which is wide if it is no terminal.
+    """Return a console for standard output, with a wide layout if that is not a terminal.
 
-    Text is printed literally: brackets are no markup, and colons no emoji.
+    Text is printed literally: rich's markup and emoji codes are disabled.
     """
     from rich.console import Console
 
@@ -31,11 +31,11 @@ def console() -> Console:
     return Console(width=width, highlight=False, markup=False, emoji=False)
 
 
-def number(value: float) -> str:
-    """Return a number with up to six digits, and whole ones with separators.
+def format_number(value: float) -> str:
+    """Format a float with six significant digits, or an integer with thousands separators.
 
     Example:
-        >>> number(1234567), number(0.25), number(float("nan"))
+        >>> format_number(1234567), format_number(0.25), format_number(float("nan"))
         ('1,234,567', '0.25', '-')
     """
     if isinstance(value, int):
@@ -60,8 +60,8 @@ def check_target(option: str, path: Path | None) -> None:
     """Check that a file can be written before anything runs.
 
     Raises:
-        FileNotFoundError: Its folder does not exist.
-        ArgumentError: It is a folder.
+        FileNotFoundError: Its directory does not exist.
+        ArgumentError: It is a directory.
     """
     if path is None:
         return
@@ -73,8 +73,8 @@ def check_target(option: str, path: Path | None) -> None:
         )
 
 
-def check_apart(*files: tuple[str, Path | None]) -> None:
-    """Check that no file is named for two purposes, so that none is overwritten.
+def check_distinct_files(*files: tuple[str, Path | None]) -> None:
+    """Check that no two options name the same file, which would be overwritten.
 
     Args:
         files: Pairs of an option, such as "--save", and its file or ``None``.
@@ -83,7 +83,7 @@ def check_apart(*files: tuple[str, Path | None]) -> None:
         ArgumentError: Two options name the same file.
 
     Example:
-        >>> check_apart(("--save", Path("run.npz")), ("--plot", Path("run.png")))
+        >>> check_distinct_files(("--save", Path("run.npz")), ("--plot", Path("run.png")))
     """
     purposes: dict[Path, str] = {}
     for purpose, path in files:
@@ -96,7 +96,7 @@ def check_apart(*files: tuple[str, Path | None]) -> None:
 
 
 def new_figure(path: Path, width: float, height: float) -> Figure:
-    """Return a figure that is drawn to a file, without a window.
+    """Create a figure for saving to a file, without opening a window.
 
     Raises:
         MissingDependencyError: matplotlib is not installed.
@@ -116,6 +116,6 @@ def new_figure(path: Path, width: float, height: float) -> Figure:
 
 
 def save_figure(figure: Figure, path: Path) -> None:
-    """Write the figure as a whole or not at all."""
+    """Save a figure atomically."""
     with written_whole(path) as temporary:
         figure.savefig(temporary, dpi=140)

@@ -11,7 +11,7 @@ from dectool import problems
 from dectool._utils._text import nearest
 from dectool.cli import _specs as specs
 from dectool.cli._data_options import FileOptions
-from dectool.cli._errors import say
+from dectool.cli._errors import print_message
 from dectool.errors import ArgumentError
 from dectool.problems._memory import need_room
 
@@ -27,7 +27,7 @@ _NAMED_PARTITIONS = ("contiguous", "shuffled", "by_class")
 
 
 class Choices(NamedTuple):
-    """Options of problems on data, with their defaults."""
+    """Options of dataset-based problems, with their defaults."""
 
     loss: str = "auto"
     l2: float = 0.1
@@ -40,16 +40,16 @@ class Choices(NamedTuple):
 
 
 def build(text: str, n: int, choices: Choices) -> problems.Problem:
-    """Return the problem that a text describes.
+    """Build the problem that ``--problem`` specifies.
 
     Args:
         text: "breast_cancer", "digits", "quadratic:d=10,kappa=10", "averaging:d=10", or the path
             of a file: a table or sparse data.
         n: Number of ranks.
-        choices: Options of problems on data.
+        choices: Options of dataset-based problems.
 
     Raises:
-        ArgumentError: There is no such problem, or an option belongs to another kind.
+        ArgumentError: There is no such problem, or an option does not apply to it.
         DataError: The file is malformed.
 
     Example:
@@ -58,15 +58,15 @@ def build(text: str, n: int, choices: Choices) -> problems.Problem:
     """
     name, _, rest = text.partition(":")
     if name in _SYNTHETIC:
-        _refuse_options_of_data(name, choices)
-        return _synthetic(name, rest, n, choices.seed)
+        _reject_data_options(name, choices)
+        return _build_synthetic(name, rest, n, choices.seed)
     data = load(text, choices.file)
     if choices.standardize:
         data = data.standardized()
     cut: problems.partition.Partitioner | str = choices.partition
     if cut not in _NAMED_PARTITIONS:
-        cut = specs.partition(choices.partition, choices.seed)
-    return _kind(choices.loss, data).from_data(
+        cut = specs.parse_partition(choices.partition, choices.seed)
+    return _select_loss(choices.loss, data).from_data(
         data,
         n=n,
         l2=choices.l2,
@@ -77,7 +77,7 @@ def build(text: str, n: int, choices: Choices) -> problems.Problem:
     )
 
 
-def _refuse_options_of_data(name: str, choices: Choices) -> None:
+def _reject_data_options(name: str, choices: Choices) -> None:
     unsaid = Choices(seed=choices.seed)
     for field, given, default in zip(Choices._fields, choices, unsaid, strict=True):
         if given != default:
@@ -93,9 +93,9 @@ def _refuse_options_of_data(name: str, choices: Choices) -> None:
             )
 
 
-def _synthetic(name: str, rest: str, n: int, seed: int) -> problems.Problem:
+def _build_synthetic(name: str, rest: str, n: int, seed: int) -> problems.Problem:
     items = [item if "=" in item else f"d={item}" for item in rest.split(",") if item]
-    given = specs.assignments(f"--problem {name}", items, specs.value)
+    given = specs.parse_assignments(f"--problem {name}", items, specs.parse_value)
     known = ("d",) if name == "averaging" else ("d", "kappa", "heterogeneity")
     for key in given:
         if key not in known:
@@ -113,15 +113,15 @@ def _synthetic(name: str, rest: str, n: int, seed: int) -> problems.Problem:
 
 
 def load(text: str, options: FileOptions) -> problems.Dataset:
-    """Return the data set of a name or file; report what was guessed about a file.
+    """Load a bundled dataset or a file, and print notes on the auto-detected format.
 
     Raises:
-        ArgumentError: There is no such name or file, or an option belongs to another kind.
+        ArgumentError: There is no such name or file, or an option does not apply to it.
         DataError: The file is malformed.
     """
     if text in _BUNDLED:
         if options != FileOptions():
-            _refuse_options_of_data(text, Choices(file=options))
+            _reject_data_options(text, Choices(file=options))
         return _BUNDLED[text](standardize=False)
     path = Path(text)
     if text != "-" and not path.exists() and not path.suffix and path.name == text:
@@ -131,11 +131,11 @@ def load(text: str, options: FileOptions) -> problems.Dataset:
         )
     data = problems.load_data(text, **options.arguments())
     if data.reading is not None and data.reading.notes:
-        say("Note", "; ".join(data.reading.notes), "bold")
+        print_message("Note", "; ".join(data.reading.notes), "bold")
     return data
 
 
-def _kind(loss: str, data: problems.Dataset) -> type[problems.DataProblem]:
+def _select_loss(loss: str, data: problems.Dataset) -> type[problems.DataProblem]:
     if loss == "auto":
         classes = np.unique(data.y)
         few = classes.size <= _MOST_CLASSES and bool((classes == np.round(classes)).all())

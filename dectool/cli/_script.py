@@ -1,4 +1,4 @@
-"""``dectool run`` for scripts: the closing report, and the curve."""
+"""Output of ``dectool run`` for scripts: the final report and the loss curve."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from dectool.cli._output import check_target, console, new_figure, number, save_figure, size
+from dectool.cli._output import check_target, console, format_number, new_figure, save_figure, size
 from dectool.cli._tables import TABLES, save_table
 from dectool.errors import ArgumentError, ContractError
 from dectool.integrations.script import ScriptReport
 
 owns_process = False
-"""Whether the process ends with the command, so that a simulated script may patch it."""
+"""Whether the process exits after the command, so that a simulated script may patch it."""
 
 
 _FIGURES = (".png", ".svg", ".pdf")
 
 
 def check_curve(path: Path | None) -> None:
-    """Check that a curve can be written to a file before anything runs."""
+    """Check the path of ``--curve`` before the run starts."""
     check_target("--curve", path)
     if path is not None and path.suffix.lower() not in (known := (".npz", *TABLES, *_FIGURES)):
         raise ArgumentError(f"--curve {path} has no supported extension; use {', '.join(known)}")
 
 
 def save_curve(curves: Any, path: Path, strategy: str | None) -> None:
-    """Write the curves of a script, or those that a function has returned."""
+    """Save the curves recorded from a script or returned by a function."""
     from dectool.optim import Curves
 
     if not isinstance(curves, Curves) or not len(curves):
@@ -46,8 +46,8 @@ def save_curve(curves: Any, path: Path, strategy: str | None) -> None:
         curves.save(path)
 
 
-def about(report: ScriptReport) -> dict[str, Any]:
-    """Return what a script adds to the JSON output."""
+def summarize_script(report: ScriptReport) -> dict[str, Any]:
+    """Return the script-specific fields of the JSON output."""
     values = [
         rank and {**rank._asdict(), "call_sites": [site._asdict() for site in rank.call_sites]}
         for rank in report.result.values
@@ -56,8 +56,8 @@ def about(report: ScriptReport) -> dict[str, Any]:
 
 
 def show(report: ScriptReport, title: str) -> None:
-    """Print the closing report."""
-    rows = {"time": f"{number(report.time)} s"}
+    """Print the final report."""
+    rows = {"time": f"{format_number(report.time)} s"}
     if report.step_seconds is not None:
         rows["step time"] = (
             f"{report.mean_step_seconds:.4g} s (median {report.step_seconds:.4g} s), "

@@ -13,36 +13,36 @@ from dectool._utils import _units as units
 from dectool.cli._forms import (
     Convert,
     Form as Form,
-    made as made,
+    parse_bool as parse_bool,
+    parse_float as parse_float,
+    parse_int as parse_int,
+    parse_spec as parse_spec,
+    parse_value as parse_value,
     plain as plain,
-    real as real,
-    value as value,
-    whole as whole,
-    yes_or_no as yes_or_no,
 )
 from dectool.cli._graphs import (
     TOPOLOGIES as TOPOLOGIES,
+    parse_topology as parse_topology,
     takes_weights as takes_weights,
-    topology as topology,
 )
 from dectool.errors import ArgumentError
 from dectool.problems import partition as cuts
 from dectool.sim.gpu._gpu import OnGPUs
 
 
-def assignments(option: str, texts: Iterable[str], convert: Convert) -> dict[str, Any]:
-    """Return the pairs of a repeated option NAME=VALUE.
+def parse_assignments(option: str, texts: Iterable[str], convert: Convert) -> dict[str, Any]:
+    """Parse the NAME=VALUE pairs of a repeatable option.
 
     Args:
         option: Name of the option, for messages.
-        texts: The given texts.
+        texts: The option's values.
         convert: Converter of the values.
 
     Raises:
-        ArgumentError: A text is no pair, a value is invalid, or a name occurs twice.
+        ArgumentError: An item is not NAME=VALUE, a value is invalid, or a name occurs twice.
 
     Example:
-        >>> assignments("--stop", ["gap=1e-6"], real)
+        >>> parse_assignments("--stop", ["gap=1e-6"], parse_float)
         {'gap': 1e-06}
     """
     pairs: dict[str, Any] = {}
@@ -60,27 +60,27 @@ def assignments(option: str, texts: Iterable[str], convert: Convert) -> dict[str
     return pairs
 
 
-def network(
+def parse_network(
     text: str | None, n: int | None = None, ranks_per_node: int | None = None
 ) -> sim.NetworkModel | None:
-    """Return the network model that a text describes; ``None`` for ``None``.
+    """Parse a network specification; ``None`` is passed through.
 
     ``ethernet`` takes a bandwidth [Gbit/s] and a latency [s], by default 5e-5.
-    A preset or a cluster file may be followed by changes such as ``:nodes=4``. A preset also takes
+    A preset or a cluster file may be followed by overrides such as ``:nodes=4``. A preset takes
     its shape from ``n`` and ``ranks_per_node``, while a file must agree with them.
 
     Example:
-        >>> network("a100-infiniband", n=32).node_sizes
+        >>> parse_network("a100-infiniband", n=32).node_sizes
         (8, 8, 8, 8)
-        >>> network("alphabeta:latency=1e-5,bandwidth=1e9")
+        >>> parse_network("alphabeta:latency=1e-5,bandwidth=1e9")
         AlphaBeta(latency=1e-05, bandwidth=1000000000.0, port='serial')
-        >>> network("ethernet:10")
+        >>> parse_network("ethernet:10")
         AlphaBeta(latency=5e-05, bandwidth=1250000000.0, port='serial')
     """
     if text is None:
         return None
     forms = _NETWORKS | {
-        plain(name): Form(partial(_preset, name, n, ranks_per_node), _SHAPE, f"{name}:nodes=4")
+        plain(name): Form(partial(_load_preset, name, n, ranks_per_node), _SHAPE, f"{name}:nodes=4")
         for name in sim.Fabric.presets()
     }
     name = text.partition(":")[0]
@@ -88,18 +88,18 @@ def network(
         if os.path.isfile(text):
             name, text = text, "file"
         if os.path.isfile(name) or name.lower().endswith(".toml") or os.sep in name:
-            load = partial(_cluster_file, name, n, ranks_per_node)
+            load = partial(_load_cluster_file, name, n, ranks_per_node)
             forms = {plain(text.partition(":")[0]): Form(load, _SHAPE, f"{name}:nodes=4")}
-    model: sim.NetworkModel = made("network", text, forms)
+    model: sim.NetworkModel = parse_spec("network", text, forms)
     return model
 
 
-def ranks_of(model: sim.NetworkModel | None, default: int) -> int:
+def count_ranks(model: sim.NetworkModel | None, default: int) -> int:
     """Return the number of ranks of a fabric, and ``default`` for any other network model."""
     return model.size if isinstance(model, sim.Fabric) else default
 
 
-def _preset(name: str, n: int | None, per_node: int | None, **changes: Any) -> sim.Fabric:
+def _load_preset(name: str, n: int | None, per_node: int | None, **changes: Any) -> sim.Fabric:
     if per_node is not None:
         changes.setdefault("ranks_per_node", per_node)
     fabric = sim.Fabric.preset(name, **changes)
@@ -114,7 +114,9 @@ def _preset(name: str, n: int | None, per_node: int | None, **changes: Any) -> s
     return fabric.replace(nodes=n // each, ranks_per_node=each)
 
 
-def _cluster_file(path: str, n: int | None, per_node: int | None, **changes: Any) -> sim.Fabric:
+def _load_cluster_file(
+    path: str, n: int | None, per_node: int | None, **changes: Any
+) -> sim.Fabric:
     fabric = sim.Fabric.load(path, **changes)
     if n not in (None, fabric.size):
         option = f"-n {n}"
@@ -129,41 +131,41 @@ def _cluster_file(path: str, n: int | None, per_node: int | None, **changes: Any
     )
 
 
-def compute(text: str | None) -> sim.ComputeModel | None:
-    """Return the compute-time model that a text describes; ``None`` for ``None``.
+def parse_compute(text: str | None) -> sim.ComputeModel | None:
+    """Parse a compute-time specification; ``None`` is passed through.
 
-    ``per_rank`` takes RANK=FACTOR pairs and, last, the model of the common time.
+    ``per_rank`` takes RANK=FACTOR pairs followed by ``base=``, the model that they scale.
 
     Example:
-        >>> compute("per_rank:3=10,base=exponential:mean=1e-3")
+        >>> parse_compute("per_rank:3=10,base=exponential:mean=1e-3")
         PerRank(factors={3: 10.0}, base=Exponential(mean=0.001))
     """
     if text is None:
         return None
     name, _, rest = text.partition(":")
     if plain(name) == "per_rank":
-        return _per_rank(text, rest)
-    model: sim.ComputeModel = made("compute", text, _COMPUTES)
+        return _parse_per_rank(text, rest)
+    model: sim.ComputeModel = parse_spec("compute", text, _COMPUTES)
     return model
 
 
-def gpu(text: str) -> sim.GPU:
-    """Return the GPU of a preset's name, which may be followed by changes.
+def parse_gpu(text: str) -> sim.GPU:
+    """Parse the name of a GPU preset, optionally followed by overrides.
 
     Example:
-        >>> gpu("A100:jitter=0,launch=8us")
+        >>> parse_gpu("A100:jitter=0,launch=8us")
         GPU.preset('a100', launch=8e-06, jitter=0.0)
     """
     name = text.partition(":")[0]
     form = Form(sim.GPU.preset(name).replace, _GPU, "a100:memory=40GiB")
-    found: sim.GPU = made("gpu", text, {plain(name): form})
+    found: sim.GPU = parse_spec("gpu", text, {plain(name): form})
     return found
 
 
-def on_gpus(
+def apply_gpu_option(
     text: str | None, model: sim.ComputeModel | None, network: sim.NetworkModel | None, backend: str
 ) -> sim.ComputeModel | None:
-    """Return the compute model of ``--gpu``; ``--compute`` still gives the steps their time."""
+    """Return the compute model of ``--gpu``; ``--compute``, if given, sets the step time."""
     if text is None:
         return model
     if backend not in ("sim", "sim-processes"):
@@ -173,7 +175,7 @@ def on_gpus(
     if model is not None and model.needs_work:
         raise ArgumentError("--gpu and --compute flop_rate both time operators; omit one of them")
     if plain(text) != "cluster":
-        return OnGPUs(model, [gpu(text)]) if model else gpu(text)
+        return OnGPUs(model, [parse_gpu(text)]) if model else parse_gpu(text)
     if not isinstance(network, sim.Fabric) or not (gpus := network._gpus()):
         raise ArgumentError(
             '--gpu cluster needs a --network that names its GPUs; add gpu = "a100" to the cluster '
@@ -182,18 +184,18 @@ def on_gpus(
     return OnGPUs(model or gpus[0], gpus)
 
 
-def partition(text: str, seed: int) -> cuts.Partitioner:
-    """Return the partitioner that a text describes.
+def parse_partition(text: str, seed: int) -> cuts.Partitioner:
+    """Parse a partitioner specification.
 
     Example:
-        >>> partition("dirichlet:0.1", seed=3)
+        >>> parse_partition("dirichlet:0.1", seed=3)
         Dirichlet(alpha=0.1, seed=3, min_samples=1, allow_empty=False)
     """
-    cut: cuts.Partitioner = made("partition", text, _PARTITIONS, {"seed": seed})
+    cut: cuts.Partitioner = parse_spec("partition", text, _PARTITIONS, {"seed": seed})
     return cut
 
 
-def _per_rank(text: str, rest: str) -> sim.PerRank:
+def _parse_per_rank(text: str, rest: str) -> sim.PerRank:
     pairs, _, base = re.sub(r"\bbase\s*=", "base=", rest, count=1, flags=re.I).partition("base=")
     factors: dict[int, float] = {}
     try:
@@ -201,14 +203,14 @@ def _per_rank(text: str, rest: str) -> sim.PerRank:
             name, equals, factor = pair.partition("=")
             if pair.strip() and not equals:
                 raise ArgumentError(f"{pair!r} must be RANK=FACTOR; use a decimal point")
-            rank = whole(name)
+            rank = parse_int(name)
             if rank in factors:
                 raise ArgumentError(f"rank {rank} is given twice")
-            factors[rank] = real(factor)
+            factors[rank] = parse_float(factor)
     except ArgumentError as error:
         example = "per_rank:3=10,base=constant:1e-3"
         raise ArgumentError(f"compute {text!r}: {error} (example: {example})") from None
-    return sim.PerRank(factors, compute(base or None))
+    return sim.PerRank(factors, parse_compute(base or None))
 
 
 def _ethernet(gigabits: float, latency: float = 5e-5) -> sim.AlphaBeta:
@@ -218,16 +220,18 @@ def _ethernet(gigabits: float, latency: float = 5e-5) -> sim.AlphaBeta:
 
 
 _SHAPE: dict[str, Convert] = {
-    **dict.fromkeys(("nodes", "ranks_per_node", "nics_per_node", "nodes_per_switch"), whole),
-    "oversubscription": real,
-    "collective_efficiency": real,
+    **dict.fromkeys(("nodes", "ranks_per_node", "nics_per_node", "nodes_per_switch"), parse_int),
+    "oversubscription": parse_float,
+    "collective_efficiency": parse_float,
     "bucket_overhead": units.seconds,
 }
 _GPU: dict[str, Convert] = {
     "memory": units.size,
     "bandwidth": units.rate,
     "launch": units.seconds,
-    **dict.fromkeys(("compute_efficiency", "memory_efficiency", "interference", "jitter"), real),
+    **dict.fromkeys(
+        ("compute_efficiency", "memory_efficiency", "interference", "jitter"), parse_float
+    ),
 }
 _NETWORKS = {
     "alphabeta": Form(
@@ -261,30 +265,30 @@ _COMPUTES = {
     ),
     "log_normal": Form(
         sim.LogNormal,
-        {"median": units.seconds, "sigma": real},
+        {"median": units.seconds, "sigma": parse_float},
         "log_normal:median=1e-3,sigma=0.5",
         ("median", "sigma"),
     ),
     "pareto": Form(
         sim.Pareto,
-        {"minimum": units.seconds, "shape": real},
+        {"minimum": units.seconds, "shape": parse_float},
         "pareto:minimum=1e-3,shape=3",
         ("minimum", "shape"),
     ),
     "flop_rate": Form(sim.FlopRate, {"rate": units.operations}, "flop_rate:1e9", ("rate",)),
-    # Parsed by _per_rank; listed here for the suggestions in messages.
+    # Parsed by _parse_per_rank; listed here for the suggestions in messages.
     "per_rank": Form(sim.PerRank, {}, "per_rank:3=10,base=constant:1e-3"),
 }
-_EMPTY: dict[str, Convert] = {"allow_empty": yes_or_no}
+_EMPTY: dict[str, Convert] = {"allow_empty": parse_bool}
 _PARTITIONS = {
     "contiguous": Form(cuts.Contiguous, _EMPTY, "contiguous"),
     "shuffled": Form(
-        cuts.Shuffled, {"seed": whole, **_EMPTY}, "shuffled:seed=1", context=("seed",)
+        cuts.Shuffled, {"seed": parse_int, **_EMPTY}, "shuffled:seed=1", context=("seed",)
     ),
-    "by_class": Form(cuts.ByClass, {"classes_per_rank": whole, **_EMPTY}, "by_class:2"),
+    "by_class": Form(cuts.ByClass, {"classes_per_rank": parse_int, **_EMPTY}, "by_class:2"),
     "dirichlet": Form(
         cuts.Dirichlet,
-        {"alpha": real, "seed": whole, **_EMPTY},
+        {"alpha": parse_float, "seed": parse_int, **_EMPTY},
         "dirichlet:0.1,allow_empty=true",
         context=("seed",),
     ),

@@ -10,19 +10,19 @@ from typing import Any
 from dectool import algorithms
 from dectool._utils import _spec, _units as units
 from dectool._utils._text import nearest
-from dectool.cli._forms import Convert, Form, made, plain, value
-from dectool.cli._graphs import topology
+from dectool.cli._forms import Convert, Form, parse_spec, parse_value, plain
+from dectool.cli._graphs import parse_topology
 from dectool.errors import ArgumentError
 
 _HALVES = ("fp16", "bf16")
 _SIZE = re.compile(r"[\d.]+\s*[kmg]i?b", re.IGNORECASE)
 
 
-def strategy(text: str, ranks: int, nodes: int) -> Any:
-    """Return the strategy, or else the algorithm, of a class name with its arguments.
+def parse_strategy(text: str, ranks: int, nodes: int) -> Any:
+    """Parse a strategy specification; a name that is not a strategy's selects an algorithm.
 
-    This reads what a plan prints as its ``options``. "ddp" is "allreduce". Without a key, "fp16"
-    and "bf16" are the compressor, and a size such as "25MB" is that of the buckets.
+    Accepts the ``options`` that a plan prints. "ddp" is an alias of "allreduce". Without a key,
+    "fp16" and "bf16" set the compressor, and a size such as "25MB" sets the bucket size.
 
     Args:
         text: Such as "diloco:every=50" or "pernode:awc,topology=ring"; case and underscores in the
@@ -50,31 +50,31 @@ def strategy(text: str, ranks: int, nodes: int) -> Any:
         raise ArgumentError(f"strategy {given!r} is unknown; {nearest(name, known)}")
     size = nodes if kinds[name] in (optim.PerNode, optim.Hierarchical) else ranks
     special: dict[str, Convert] = {
-        "between": functools.partial(strategy, ranks=nodes, nodes=nodes),
-        "topology": functools.partial(topology, n=size),
+        "between": functools.partial(parse_strategy, ranks=nodes, nodes=nodes),
+        "topology": functools.partial(parse_topology, n=size),
         "compressor": lambda spec: None if spec.lower() == "none" else spec.replace(";", ","),
         "bucket_bytes": lambda spec: round(units.size(spec)),
     }
     fields = [field for field in dataclasses.fields(kinds[name]) if field.init]
     missing = dataclasses.MISSING
     required = tuple(f.name for f in fields if f.default is missing is f.default_factory)
-    parameters = {field.name: special.get(field.name, _value) for field in fields}
+    parameters = {field.name: special.get(field.name, _parse_optional) for field in fields}
     form = Form(kinds[name], parameters, "diloco:every=50,lr=0.7", required, nests=True)
-    rest = ",".join(map(_with_key, _spec.split(rest, parameters)))
-    return made("strategy", f"{name}:{rest}" if rest else name, {name: form})
+    rest = ",".join(map(_add_implied_key, _spec.split(rest, parameters)))
+    return parse_spec("strategy", f"{name}:{rest}" if rest else name, {name: form})
 
 
-def with_topology(text: str, ranks: int, nodes: int) -> tuple[Any, Any]:
-    """Return the strategy of a text such as "awc@ring", and its topology or ``None``."""
+def parse_candidate(text: str, ranks: int, nodes: int) -> tuple[Any, Any]:
+    """Parse a specification such as "awc@ring" into a strategy and a topology or ``None``."""
     name, _, graph = text.partition("@")
-    return strategy(name, ranks, nodes), topology(graph, ranks) if graph else None
+    return parse_strategy(name, ranks, nodes), parse_topology(graph, ranks) if graph else None
 
 
-def _value(text: str) -> Any:
-    return None if text.lower() == "none" else value(text)
+def _parse_optional(text: str) -> Any:
+    return None if text.lower() == "none" else parse_value(text)
 
 
-def _with_key(item: str) -> str:
+def _add_implied_key(item: str) -> str:
     if item.lower() in _HALVES:
         return f"compressor={item}"
     return f"bucket_bytes={item}" if _SIZE.fullmatch(item) else item

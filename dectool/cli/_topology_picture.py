@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool.cli._measures import Row
-from dectool.cli._output import new_figure, number, size
+from dectool.cli._output import format_number, new_figure, size
 from dectool.plotting import draw_topology, literal
 from dectool.plotting._axes import show_bytes
 from dectool.plotting._looks import COLORS, shape
@@ -26,25 +26,25 @@ _BAR = 0.28
 
 
 def new_picture(many: int, path: Path) -> Figure:
-    """Return a figure with room for a number of graphs.
+    """Create a figure large enough for ``many`` graphs.
 
     Raises:
         MissingDependencyError: matplotlib is not installed.
         ArgumentError: matplotlib cannot write this format.
     """
-    return new_figure(path, _PANEL * _COLUMNS, _upper(many) + _PANEL * -(-many // _COLUMNS))
+    return new_figure(path, _PANEL * _COLUMNS, _upper_height(many) + _PANEL * -(-many // _COLUMNS))
 
 
 def draw(found: Sequence[tuple[Topology | Schedule, Row]], figure: Figure, to: float) -> None:
-    """Draw totals as bars, rounds against the cost of a round, and every graph.
+    """Plot the total costs, the cost per round against the rounds, and every graph.
 
     Args:
         found: The graphs and their rows.
         figure: The figure to draw on; see :func:`new_picture`.
-        to: The accuracy to reach.
+        to: Target consensus error.
     """
     lines = -(-len(found) // _COLUMNS)
-    heights = [_upper(len(found)), _PANEL * lines]
+    heights = [_upper_height(len(found)), _PANEL * lines]
     parts: Any = figure.subfigures(2, 1, height_ratios=heights)
     upper, lower = parts
     rows = [row for _, row in found]
@@ -58,19 +58,19 @@ def draw(found: Sequence[tuple[Topology | Schedule, Row]], figure: Figure, to: f
         draw_topology(graph, ax=panel)
 
 
-def _upper(many: int) -> float:
+def _upper_height(many: int) -> float:
     return max(5.0, _BAR * many + 1.5)
 
 
 def _draw_totals(rows: Sequence[Row], to: float, axes: Axes) -> None:
-    """Draw the total cost to the accuracy, one line per row."""
+    """Plot the total cost of reaching the target error, one line per row."""
     for place, row in enumerate(rows):
         total = row.rounds * _cost(row)
         if math.isfinite(total):
             color, mark = _style(rows, row)
             axes.plot([total], [place], color=color, marker=mark)
             axes.annotate(
-                f"  {number(total) if _timed(rows) else size(total)}",
+                f"  {format_number(total) if _has_times(rows) else size(total)}",
                 (total, place),
                 va="center",
                 fontsize="small",
@@ -86,13 +86,13 @@ def _draw_totals(rows: Sequence[Row], to: float, axes: Axes) -> None:
     axes.set_xlabel(f"{_unit(rows)} to {to:g}")
     if any(row.rounds * _cost(row) > 0.0 for row in rows):
         axes.set_xscale("log")
-    if not _timed(rows):
+    if not _has_times(rows):
         show_bytes(axes.xaxis)
     axes.margins(x=0.25)
 
 
 def _draw_costs(rows: Sequence[Row], to: float, axes: Axes) -> None:
-    """Draw the cost of a round over the number of rounds, with dotted lines of equal totals."""
+    """Plot the cost per round against the rounds, with dotted lines of equal total cost."""
     there = [row for row in rows if math.isfinite(row.rounds) and _cost(row) > 0.0]
     for row in there:
         color, mark = _style(rows, row)
@@ -102,7 +102,7 @@ def _draw_costs(rows: Sequence[Row], to: float, axes: Axes) -> None:
     axes.set_title("markers as on the left; totals are equal along a dotted line", fontsize="small")
     if there:
         axes.loglog()
-        if not _timed(rows):
+        if not _has_times(rows):
             show_bytes(axes.yaxis)
         axes.margins(0.15)
         _draw_equal_totals(axes)
@@ -123,10 +123,10 @@ def _cost(row: Row) -> float:
 
 
 def _unit(rows: Sequence[Row]) -> str:
-    return "seconds" if _timed(rows) else "bytes of the busiest rank"
+    return "seconds" if _has_times(rows) else "bytes of the busiest rank"
 
 
-def _timed(rows: Sequence[Row]) -> bool:
+def _has_times(rows: Sequence[Row]) -> bool:
     return not math.isnan(rows[0].seconds_per_round)
 
 
@@ -136,7 +136,7 @@ def _label(rows: Sequence[Row], row: Row) -> str:
 
 
 def _style(rows: Sequence[Row], row: Row) -> tuple[str, Any]:
-    """Return the color of the graph, and the marker of its weights; no two rows look alike."""
+    """Return a color for the graph and a marker for its weights, unique to the row."""
     graphs = list(dict.fromkeys(other.topology for other in rows))
     rules = list(dict.fromkeys(other.weights for other in rows))
     again, place = divmod(graphs.index(row.topology), len(COLORS))

@@ -1,4 +1,4 @@
-"""``dectool calibrate``: write the cluster file of a real cluster."""
+"""``dectool calibrate``: measure a cluster and write its cluster file."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import typer
 import dectool
 from dectool.calibrate import check_combination
 from dectool.cli import _options as options
-from dectool.cli._job import on_cluster
-from dectool.cli._output import check_apart, check_target, console, size
+from dectool.cli._job import run_on_cluster
+from dectool.cli._output import check_distinct_files, check_target, console, size
 from dectool.cli._tables import print_json
 
 if TYPE_CHECKING:
     from dectool.sim import Fabric
 
 
-def _count(text: str) -> Any:
+def _count_option(text: str) -> Any:
     return typer.Option(metavar="N", min=1, help=text, show_default=False)
 
 
@@ -48,8 +48,10 @@ def calibrate(
             show_default=False,
         ),
     ] = None,
-    ranks_per_node: Annotated[int | None, _count("Ranks per node, if the logs do not say.")] = None,
-    nics_per_node: Annotated[int | None, _count("NICs per node; logs do not say.")] = None,
+    ranks_per_node: Annotated[
+        int | None, _count_option("Ranks per node, if the logs do not say.")
+    ] = None,
+    nics_per_node: Annotated[int | None, _count_option("NICs per node; logs do not say.")] = None,
     as_json: options.Json = False,
     debug: options.Debug = False,
 ) -> None:
@@ -68,23 +70,23 @@ def calibrate(
     )
     check_target("--output", output)
     for log in logs or ():
-        check_apart(("LOG", log), ("--output", output))
+        check_distinct_files(("LOG", log), ("--output", output))
     if logs:
         fabric = dectool.calibrate(logs, ranks_per_node=ranks_per_node, nics_per_node=nics_per_node)
     else:
         arguments = checked_size("--max-size", max_size), True
-        result, reports = on_cluster(measure, arguments, n=n, hosts=hosts, launcher=launcher)
+        result, reports = run_on_cluster(measure, arguments, n=n, hosts=hosts, launcher=launcher)
         if not reports:
             return
         fabric = fit(result.values[0])
     if output is not None:
         fabric.save(output)
-    about = _about(fabric) | {"file": output and str(output)}
+    about = _summarize_fabric(fabric) | {"file": output and str(output)}
     (print_json if as_json else _show)(about)
 
 
-def _about(fabric: Fabric) -> dict[str, Any]:
-    """Return the content of the output as a dictionary."""
+def _summarize_fabric(fabric: Fabric) -> dict[str, Any]:
+    """Return the report as a dictionary, for printing or JSON output."""
     from dectool.sim import Link
 
     fits = []
@@ -115,7 +117,7 @@ def _about(fabric: Fabric) -> dict[str, Any]:
     }
 
 
-def _rate(value: float) -> str:
+def _format_rate(value: float) -> str:
     return f"{size(float(f'{value:.3g}'))}/s"
 
 
@@ -129,14 +131,16 @@ def _show(about: dict[str, Any]) -> None:
     for fit in about["fits"]:
         error = "-" if fit["error"] is None else f"{fit['error']:.1%}"
         latency = f"{fit['latency'] * 1e6:,.1f} us"
-        table.add_row(fit["name"], latency, _rate(fit["bandwidth"]), error, fit["source"])
+        table.add_row(fit["name"], latency, _format_rate(fit["bandwidth"]), error, fit["source"])
     out.print(table)
     lines = []
     if about["compressors"]:
-        speeds = (f"{name} {_rate(c['compress'])}" for name, c in about["compressors"].items())
+        speeds = (
+            f"{name} {_format_rate(c['compress'])}" for name, c in about["compressors"].items()
+        )
         lines += [
             f"overhead: {about['overhead'] * 1e6:.1f} us per send or receive",
-            f"sums: {_rate(about['sum_bandwidth'])}",
+            f"sums: {_format_rate(about['sum_bandwidth'])}",
             f"compression: {', '.join(speeds)}",
         ]
     if about["gpu"]:

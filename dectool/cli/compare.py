@@ -18,11 +18,11 @@ import typer
 import dectool
 from dectool._utils._optional import require
 from dectool.cli import _options as options, _specs as specs
-from dectool.cli._errors import FAILED, say
-from dectool.cli._faults import check_detection, faults
+from dectool.cli._errors import FAILED, print_message
+from dectool.cli._faults import check_detection, parse_faults
 from dectool.cli._output import check_target, new_figure, save_figure
 from dectool.cli._tables import print_json, save_table
-from dectool.cli.plan import _function, _option
+from dectool.cli.plan import _load_function, _option
 from dectool.errors import ArgumentError
 from dectool.run import DETECTION
 from dectool.studies._fingerprint import fingerprint
@@ -157,15 +157,15 @@ def compare(
     figure = None if plot is None else new_figure(plot, 7.0, 4.2)
     backends = list(dict.fromkeys(map(specs.plain, backend or ["sim"])))
     simulated = {"--network": network, "--gpu": gpu, "--compute": compute, "--fault": fault}
-    _check_needed("sim", backends, {**simulated, "--as-model": as_model})
-    _check_needed("mpi", backends, {"--hosts": hosts, "--launcher": launcher})
-    model = specs.network(network, n, ranks_per_node)
-    names, ranks = options.split_hosts(hosts, specs.ranks_of(model, _RANKS))
-    timed = specs.on_gpus(gpu, specs.compute(compute), model, "sim")
+    _check_backend_options("sim", backends, {**simulated, "--as-model": as_model})
+    _check_backend_options("mpi", backends, {"--hosts": hosts, "--launcher": launcher})
+    model = specs.parse_network(network, n, ranks_per_node)
+    names, ranks = options.split_hosts(hosts, specs.count_ranks(model, _RANKS))
+    timed = specs.apply_gpu_option(gpu, specs.parse_compute(compute), model, "sim")
     of_simulation = {
         "networks": {network or "ideal": model},
         "computes": {", ".join(filter(None, (gpu, compute))) or "none": timed},
-        "faults": faults(fault),
+        "faults": parse_faults(fault),
         "detection": detection,
         "missing": missing,
         "as_model": as_model,
@@ -176,9 +176,9 @@ def compare(
             stack.enter_context(redirect_stdout(sys.stderr))
         subject: Any = file
         common: dict[str, Any] = {
-            "topology": specs.topology(topology, n, default=ranks),
+            "topology": specs.parse_topology(topology, n, default=ranks),
             "seeds": range(seeds),
-            "sweep": _sweep(sweep or [], typed=".py:" in file),
+            "sweep": _parse_sweep(sweep or [], typed=".py:" in file),
             "metric": metric,
             "target": target,
             "maximize": maximize,
@@ -198,7 +198,7 @@ def compare(
         else:
             subject = _FromFile(os.path.abspath(file), stack)
         if executor is not None:
-            common["executor"] = _executor(executor, stack)
+            common["executor"] = _create_executor(executor, stack)
         real = {"hosts": names, "launcher": launcher}
         parts = [
             dectool.compare(
@@ -221,10 +221,12 @@ def compare(
 
 
 class _FromFile:
-    """The function of FILE:FUNCTION; a worker imports the file, which is no module on its path."""
+    """A function given as FILE:FUNCTION, pickled by path because workers cannot import it."""
 
     def __init__(self, text: str, stack: ExitStack) -> None:
-        self._function = functools.update_wrapper(self, _function(text, "train", stack)).__wrapped__
+        self._function = functools.update_wrapper(
+            self, _load_function(text, "train", stack)
+        ).__wrapped__
         self._arguments = text, fingerprint(self._function)
 
     def __call__(self, *args: Any, **named: Any) -> Any:
@@ -236,13 +238,13 @@ class _FromFile:
 
 @functools.cache
 def _import_function(text: str, key: str) -> Any:
-    """Return the function of a file; ``key`` makes its code part of a stored run's key."""
+    """Import FILE:FUNCTION; ``key`` makes the function's code part of a run's cache key."""
     sys.path.insert(0, os.path.dirname(text))  # for the imports in its body
     with ExitStack() as stack:
-        return _function(text, "train", stack)
+        return _load_function(text, "train", stack)
 
 
-def _check_needed(backend: str, backends: list[str], given: dict[str, Any]) -> None:
+def _check_backend_options(backend: str, backends: list[str], given: dict[str, Any]) -> None:
     for option, value in given.items():
         if value and not any(one.startswith(backend) for one in backends):
             both = " ".join(f"--backend {one}" for one in (*backends, backend))
@@ -252,21 +254,23 @@ def _check_needed(backend: str, backends: list[str], given: dict[str, Any]) -> N
             )
 
 
-def _sweep(texts: list[str], *, typed: bool) -> dict[str, list[Any]]:
-    """Return the swept values; a script gets them as they were written."""
+def _parse_sweep(texts: list[str], *, typed: bool) -> dict[str, list[Any]]:
+    """Parse the values of ``--sweep``; unless ``typed``, they stay strings, as scripts expect."""
     found: dict[str, list[Any]] = {}
     for text in texts:
         name, _, rest = text.partition("=")
         values = [one.strip() for one in rest.split(",")]
         if not all(values) or name in found:
             raise ArgumentError(f"--sweep {text!r} must be like lr=1e-3,3e-3, once for each name")
-        found[name] = [specs.value(one) for one in values] if typed else values
+        found[name] = [specs.parse_value(one) for one in values] if typed else values
     return found
 
 
-def _executor(text: str, stack: ExitStack) -> Any:
+def _create_executor(text: str, stack: ExitStack) -> Any:
     try:
-        make = _function(text, "executor", stack) if ".py" in text else pkgutil.resolve_name(text)
+        make = (
+            _load_function(text, "executor", stack) if ".py" in text else pkgutil.resolve_name(text)
+        )
     except (ImportError, AttributeError, ValueError) as error:
         raise ArgumentError(
             f"--executor {text}: {error}; expected MODULE:NAME or FILE.py:FUNCTION"
@@ -287,6 +291,8 @@ def _show(comparison: dectool.Comparison, output: Path | None, *, as_json: bool)
         comparison.to_csv(output / "runs.csv")
         save_table(ranking.to_records(), output / "ranking.csv")
         if find_spec("matplotlib") is None:
-            say("Warning", "the report needs matplotlib; pip install '.[plot]'", "bold yellow")
+            print_message(
+                "Warning", "the report needs matplotlib; pip install '.[plot]'", "bold yellow"
+            )
         else:
             typer.echo(f"\nreport: {comparison.to_html(output / 'report.html')}", err=as_json)

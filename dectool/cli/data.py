@@ -1,4 +1,4 @@
-"""``dectool data``: the content of a data file, and the format in which it is read."""
+"""``dectool data``: show the contents and detected format of a data file."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import typer
 
 from dectool import problems
 from dectool.cli import _data_options as data_options, _options as options
-from dectool.cli._output import console, number
+from dectool.cli._output import console, format_number
 from dectool.cli._problems import load
 from dectool.cli._tables import print_json
 
@@ -38,15 +38,15 @@ def data(
     """Show how a data FILE is parsed: its format, label and features."""
     form = data_options.FileOptions(label, features, delimiter, decimal, header, gaps, categories)
     found = load(file, form)
-    about = _about(found)
+    about = _summarize_dataset(found)
     if as_json:
         print_json(about)
         return
     _show(found, about)
 
 
-def _about(found: problems.Dataset) -> dict[str, Any]:
-    """Return the content of the output as a dictionary."""
+def _summarize_dataset(found: problems.Dataset) -> dict[str, Any]:
+    """Return the report as a dictionary, for printing or JSON output."""
     samples, width = found.X.shape
     classes, counts = np.unique(found.y, return_counts=True)
     few = bool(found.classes) or classes.size <= _SHOWN
@@ -114,13 +114,14 @@ def _show(found: problems.Dataset, about: dict[str, Any]) -> None:
         out.print(Text(f"labels {counts}"))
     else:
         low, high = about["labels"]
-        out.print(Text(f"labels from {number(low)} to {number(high)}"))
+        out.print(Text(f"labels from {format_number(low)} to {format_number(high)}"))
     table = Table()
     for title in ("feature", "min", "mean", "max"):
         table.add_column(title, justify="left" if title == "feature" else "right")
     for feature in about["features"][:_SHOWN]:
         table.add_row(
-            Text(feature["name"]), *(number(feature[k]) for k in ("least", "mean", "greatest"))
+            Text(feature["name"]),
+            *(format_number(feature[k]) for k in ("least", "mean", "greatest")),
         )
     out.print(table)
     if about["width"] > _SHOWN:

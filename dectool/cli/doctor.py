@@ -1,4 +1,4 @@
-"""``dectool doctor``: a check of installed packages and backends, with remedies."""
+"""``dectool doctor``: check the installed packages and backends, and suggest fixes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dectool.backends import names
 from dectool.cli import _options as options
 from dectool.cli._cluster_check import check_cluster
 from dectool.cli._errors import FAILED, describe
-from dectool.cli._gpus import about_fabric, about_gpus
+from dectool.cli._gpus import describe_gpus, describe_libfabric
 from dectool.cli._output import console
 from dectool.cli._tables import print_json
 from dectool.errors import ArgumentError
@@ -89,11 +89,11 @@ def doctor(
         raise ArgumentError("-n, --hosts and --launcher describe a job to check; add --cluster")
     with ThreadPoolExecutor(4) as pool:
         faults = dict(zip(PACKAGES, pool.map(fault, PACKAGES), strict=True))
-    backends = backend_faults([name for name in names() if name in _CORE or _installed(name)])
+    backends = backend_faults([name for name in names() if name in _CORE or _is_installed(name)])
     broken = any(wrong and package.extra is None for package, wrong in faults.items())
     broken = broken or any(backends[name] for name in _CORE)
     if as_json:
-        print_json(_about(faults, backends, not broken))
+        print_json(_summarize_checks(faults, backends, not broken))
     else:
         _show(faults, backends, not broken)
     if broken:
@@ -103,8 +103,10 @@ def doctor(
 _Faults = dict[Package, str | None]
 
 
-def _about(faults: _Faults, backends: dict[str, str | None], works: bool) -> dict[str, Any]:
-    """Return the content of the output as a dictionary."""
+def _summarize_checks(
+    faults: _Faults, backends: dict[str, str | None], works: bool
+) -> dict[str, Any]:
+    """Return the JSON output."""
     return {
         "dectool": dectool.__version__,
         "python": platform.python_version(),
@@ -121,8 +123,8 @@ def _about(faults: _Faults, backends: dict[str, str | None], works: bool) -> dic
             for package, wrong in faults.items()
         ],
         "backends": {name: wrong or "works" for name, wrong in backends.items()},
-        "gpus": about_gpus(),
-        "libfabric": about_fabric(),
+        "gpus": describe_gpus(),
+        "libfabric": describe_libfabric(),
         "core_works": works,
     }
 
@@ -142,8 +144,8 @@ def _show(faults: _Faults, backends: dict[str, str | None], works: bool) -> None
     out.print(table)
     for name, wrong in backends.items():
         out.print(f"backend {name}: {wrong or f'{_RANKS} ranks average correctly'}")
-    out.print(f"GPUs: {about_gpus()}", soft_wrap=True)
-    if fabric := about_fabric():
+    out.print(f"GPUs: {describe_gpus()}", soft_wrap=True)
+    if fabric := describe_libfabric():
         out.print(f"libfabric: {fabric}", soft_wrap=True)
     broken = [p for p, wrong in faults.items() if wrong]
     if broken:
@@ -171,11 +173,11 @@ def version(name: str) -> str | None:
 
 
 def fault(package: Package) -> str | None:
-    """Return the fault of a package: missing, or its import fails (in a process of its own)."""
+    """Return why a package is unusable, or ``None``; it is imported in a subprocess."""
     if version(package.name) is None:
         return "missing"
     code = f"import {package.module}"
-    if package.name == "mpi4py":  # as a run does
+    if package.name == "mpi4py":  # load MPI in the same way as a run
         code = "from dectool.backends.mpi.job._libfabric import load_mpi; load_mpi()"
     try:
         # An incompatible MPI aborts the process that imports it.
@@ -194,13 +196,13 @@ def fault(package: Package) -> str | None:
     return f"broken: {lines[-1] if lines else f'import exited with status {done.returncode}'}"
 
 
-def _installed(backend: str) -> bool:
+def _is_installed(backend: str) -> bool:
     needed = [p.name for p in PACKAGES if p.extra == backend]
     return bool(needed) and all(version(name) is not None for name in needed)
 
 
 def backend_faults(names: Sequence[str]) -> dict[str, str | None]:
-    """Return the fault of each backend, found by a program with a known result.
+    """Run a program with a known result on each backend; return its problem or ``None``.
 
     Example:
         >>> backend_faults(["stacked", "sim"])

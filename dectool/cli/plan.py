@@ -15,9 +15,9 @@ from dectool._utils._optional import require
 from dectool._utils._text import nearest
 from dectool._utils._units import seconds
 from dectool.cli import _options as options, _specs as specs, _strategies
-from dectool.cli._output import check_apart, check_target, new_figure, save_figure
+from dectool.cli._output import check_distinct_files, check_target, new_figure, save_figure
 from dectool.cli._tables import print_json
-from dectool.cli.run import _folder_on_path, _imported
+from dectool.cli.run import _extend_path, _import_file
 from dectool.errors import ArgumentError
 from dectool.integrations.script._source import parsed
 
@@ -49,7 +49,7 @@ def plan(
         _option(
             "TIME",
             "Step time on one GPU, such as 530ms. Default: derived from the GPU and the batch.",
-            parser=options.reads(seconds),
+            parser=options.make_parser(seconds),
         ),
     ] = None,
     gpu: Annotated[
@@ -140,19 +140,19 @@ def plan(
     from dectool.planning._candidates import workers
 
     files = {"--plot-scaling": plot_scaling, "--plot-winners": plot_winners}
-    check_apart(*files.items())
+    check_distinct_files(*files.items())
     for option, path in files.items():
         check_target(option, path)
     figures = {key: (path, new_figure(path, 7.0, 6.0)) for key, path in files.items() if path}
     if (train is None) != (target is None):
         raise ArgumentError("--train and --target go together, as --train f.py:train --target 0.5")
-    fabric = _fabric(network, ranks, ranks_per_node)
+    fabric = _parse_fabric(network, ranks, ranks_per_node)
     if shard and ranks_per_node is None and max(fabric.node_sizes) == 1 and ranks and not ranks % 8:
-        fabric = _fabric(network, ranks, 8)
-    slow = specs.assignments("--straggler", straggler or (), specs.real)
+        fabric = _parse_fabric(network, ranks, 8)
+    slow = specs.parse_assignments("--straggler", straggler or (), specs.parse_float)
     replicas = workers(fabric) if shard else fabric.size
     candidates = [
-        _strategies.with_topology(text, replicas, workers(fabric)) for text in strategy or ()
+        _strategies.parse_candidate(text, replicas, workers(fabric)) for text in strategy or ()
     ]
     with ExitStack() as stack:
         if json:  # the user's code may print
@@ -160,7 +160,7 @@ def plan(
         given: Any = model
         inputs = None
         if model.endswith(".py") or ".py:" in model:
-            build = _function(model, "model", stack)
+            build = _load_function(model, "model", stack)
             with torch.device("meta"):
                 given = build()
             if isinstance(given, tuple) and len(given) == 2:
@@ -171,7 +171,7 @@ def plan(
             step_time=step_time,
             candidates=candidates or None,
             inputs=inputs,
-            gpu=None if gpu is None else specs.gpu(gpu),
+            gpu=None if gpu is None else specs.parse_gpu(gpu),
             batch=batch,
             accumulate=accumulate,
             dtype=dtype,
@@ -186,7 +186,7 @@ def plan(
             restart_time=restart_time,
             detection=detection,
             checkpoint_time=checkpoint_time,
-            train=None if train is None else _function(train, "train", stack),
+            train=None if train is None else _load_function(train, "train", stack),
             target=target,
             seeds=seeds,
             steps=steps,
@@ -204,9 +204,9 @@ def plan(
         save_figure(figure, path)
 
 
-def _fabric(text: str, ranks: int | None, per_node: int | None) -> sim.Fabric:
-    """Return the fabric of a network specification; a latency and a bandwidth describe its NICs."""
-    model = specs.network(text, ranks, per_node)
+def _parse_fabric(text: str, ranks: int | None, per_node: int | None) -> sim.Fabric:
+    """Parse ``--network`` into a fabric; a latency and bandwidth model describes its NICs."""
+    model = specs.parse_network(text, ranks, per_node)
     if isinstance(model, sim.Fabric):
         return model
     per_node = 1 if per_node is None else per_node
@@ -219,13 +219,13 @@ def _fabric(text: str, ranks: int | None, per_node: int | None) -> sim.Fabric:
     return sim.Fabric(ranks // per_node, per_node, nic=nic)
 
 
-def _function(text: str, default: str, stack: ExitStack) -> Any:
-    """Return the function of FILE:FUNCTION, whose file may import its neighbors meanwhile."""
+def _load_function(text: str, default: str, stack: ExitStack) -> Any:
+    """Import FILE:FUNCTION; its directory stays on ``sys.path`` until ``stack`` closes."""
     file, name = (text, default) if text.endswith(".py") else text.rpartition(":")[::2]
     path = Path(file or text)
     parsed(path)
-    stack.enter_context(_folder_on_path(path))
-    functions = {key: one for key, one in vars(_imported(path)).items() if callable(one)}
+    stack.enter_context(_extend_path(path))
+    functions = {key: one for key, one in vars(_import_file(path)).items() if callable(one)}
     if name not in functions:
         raise ArgumentError(f"{path} has no function {name!r}; {nearest(name, functions)}")
     return functions[name]

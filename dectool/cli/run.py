@@ -19,8 +19,8 @@ import typer
 import dectool
 from dectool._utils._text import nearest
 from dectool.cli import _options as options, _script, _specs as specs
-from dectool.cli._faults import check_detection, faults
-from dectool.cli._output import check_apart, check_target, console, number
+from dectool.cli._faults import check_detection, parse_faults
+from dectool.cli._output import check_distinct_files, check_target, console, format_number
 from dectool.cli._tables import print_json
 from dectool.errors import ArgumentError, DataError, DectoolError
 from dectool.integrations.script import _source
@@ -126,16 +126,18 @@ def run(
     """
     check_detection(detection, fault)
     check_target("--trace", trace)
-    check_apart(("FILE", file), ("--trace", trace), ("--curve", curve))
+    check_distinct_files(("FILE", file), ("--trace", trace), ("--curve", curve))
     _script.check_curve(curve)
-    network_model = specs.network(network, n, ranks_per_node)
-    names, ranks = options.split_hosts(hosts, specs.ranks_of(network_model, _RANKS))
-    graph = specs.topology(topology, n, weights=weights, default=ranks)
+    network_model = specs.parse_network(network, n, ranks_per_node)
+    names, ranks = options.split_hosts(hosts, specs.count_ranks(network_model, _RANKS))
+    graph = specs.parse_topology(topology, n, weights=weights, default=ranks)
     settings = {
         "topology": graph,
         "network": network_model,
-        "compute": specs.on_gpus(gpu, specs.compute(compute), network_model, backend),
-        "faults": faults(fault),
+        "compute": specs.apply_gpu_option(
+            gpu, specs.parse_compute(compute), network_model, backend
+        ),
+        "faults": parse_faults(fault),
         "detection": detection,
         "missing": missing,
         "min_workers": min_workers,
@@ -151,7 +153,7 @@ def run(
     if module and function != "program":
         raise ArgumentError(f"-m runs {file} as a script; omit --function, or pass its file")
     args, report = tuple(arguments or ()), None
-    # Output of ranks is no JSON, so it goes to standard error.
+    # With --json, standard output must hold only JSON, so the ranks print to standard error.
     with redirect_stdout(sys.stderr) if as_json else nullcontext():
         if function == "program" and (module or compat or _source.is_script(tree)):
             script = Options(str(file), args, module, strategy or None, cuda_is_cpu, compat)
@@ -173,8 +175,8 @@ def run(
     if trace is not None and result.trace is not None:
         written = result.trace.to_chrome(trace)
     if as_json:
-        about = _about(result, written)
-        print_json(about if report is None else {**about, **_script.about(report)})
+        about = _summarize_result(result, written)
+        print_json(about if report is None else {**about, **_script.summarize_script(report)})
         return
     if report is not None:
         where = "simulated" if backend.startswith("sim") else backend
@@ -190,14 +192,14 @@ def run(
 def _call(
     file: Path, function: str, argv: tuple[str, ...], backend: str, settings: dict[str, Any]
 ) -> dectool.Result:
-    """Run a function of a file as the program."""
-    with _folder_on_path(file), _placed(file), _arguments(argv):
-        program = _with_arguments(_function(file, function), argv, backend)
+    """Run a function defined in a file on every rank."""
+    with _extend_path(file), _annotate_errors(file), _set_argv(argv):
+        program = _bind_argv(_find_function(file, function), argv, backend)
         return dectool.run(program, backend=backend, **settings)
 
 
-def _about(result: dectool.Result, trace: Path | None) -> dict[str, Any]:
-    """Return the content of the output as a dictionary, with the values of all ranks."""
+def _summarize_result(result: dectool.Result, trace: Path | None) -> dict[str, Any]:
+    """Return the JSON output, with the return values of all ranks."""
     return {
         "values": list(result.values),
         "seconds": result.times,
@@ -209,9 +211,9 @@ def _about(result: dectool.Result, trace: Path | None) -> dict[str, Any]:
     }
 
 
-def _function(file: Path, name: str) -> Callable[..., Any]:
-    """Import a file and return the function of a name."""
-    module = _imported(file)
+def _find_function(file: Path, name: str) -> Callable[..., Any]:
+    """Import a file and return its function with the given name."""
+    module = _import_file(file)
     found = getattr(module, name, None)
     if callable(found):
         return found  # type: ignore[no-any-return]
@@ -220,8 +222,9 @@ def _function(file: Path, name: str) -> Callable[..., Any]:
     raise ArgumentError(f"{file} has no function {name!r} (--function); {there}")
 
 
-def _imported(file: Path) -> ModuleType:
-    # A unique name, so that random.py hides no module; in sys.modules, where dataclasses look.
+def _import_file(file: Path) -> ModuleType:
+    # The prefix keeps a file such as random.py from shadowing a module. The module is registered
+    # before it runs, because dataclasses look it up in sys.modules.
     name = f"_dectool_run_{file.stem}"
     spec = importlib.util.spec_from_file_location(name, file)
     assert spec is not None
@@ -236,8 +239,8 @@ def _imported(file: Path) -> ModuleType:
 
 
 @contextmanager
-def _folder_on_path(file: Path) -> Iterator[None]:
-    """Allow the file to import its neighbors, as a script may, also while programs run."""
+def _extend_path(file: Path) -> Iterator[None]:
+    """Put the file's directory on ``sys.path``, so that it can import sibling modules."""
     folder = str(file.resolve().parent)
     sys.path.insert(0, folder)
     try:
@@ -247,7 +250,7 @@ def _folder_on_path(file: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _arguments(argv: tuple[str, ...]) -> Iterator[None]:
+def _set_argv(argv: tuple[str, ...]) -> Iterator[None]:
     """Set ``sys.argv`` within the block."""
     before, sys.argv = sys.argv, list(argv)
     try:
@@ -256,10 +259,10 @@ def _arguments(argv: tuple[str, ...]) -> Iterator[None]:
         sys.argv = before
 
 
-def _with_arguments(program: Callable[..., Any], argv: tuple[str, ...], backend: str) -> Any:
-    """Return a program that also has ``sys.argv`` in other processes."""
+def _bind_argv(program: Callable[..., Any], argv: tuple[str, ...], backend: str) -> Any:
+    """Wrap a program so that MPI worker processes see the same ``sys.argv``."""
 
-    @functools.wraps(program)  # its module decides how it is pickled
+    @functools.wraps(program)  # cloudpickle chooses by __module__ how to pickle it
     def call(comm: dectool.Communicator) -> Any:
         sys.argv = list(argv)
         return program(comm)
@@ -268,14 +271,14 @@ def _with_arguments(program: Callable[..., Any], argv: tuple[str, ...], backend:
 
 
 @contextmanager
-def _placed(file: Path) -> Iterator[None]:
-    """Add the last line reached in the file to errors that are not dectool's own."""
+def _annotate_errors(file: Path) -> Iterator[None]:
+    """Annotate errors from user code with the innermost traceback line in the file."""
     try:
         yield
     except DectoolError:
         raise
     except Exception as error:
-        text = "".join(traceback.format_exception(error))  # with that of a rank's process
+        text = "".join(traceback.format_exception(error))  # includes a worker's traceback
         frames = re.findall(r'File "(.+)", line (\d+), in ', text)
         lines = [int(line) for name, line in frames if Path(name).resolve() == file.resolve()]
         if lines:
@@ -295,18 +298,18 @@ def _show(result: dectool.Result, title: str) -> None:
     table.add_column("seconds", justify="right")
     with np.printoptions(threshold=8, edgeitems=3, precision=6):
         for rank in range(min(len(result.values), _SHOWN)):
-            seconds = number(float(result.times[rank]))
-            table.add_row(str(rank), _short(result.values[rank]), seconds)
+            seconds = format_number(float(result.times[rank]))
+            table.add_row(str(rank), _abbreviate(result.values[rank]), seconds)
     if len(result.values) > _SHOWN:
         table.add_row("...", f"({len(result.values)} ranks in total)", "")
     out = console()
     out.print(table)
     out.print(
-        f"time {number(result.time)} s, {number(result.messages)} messages, "
-        f"{number(result.bytes)} bytes"
+        f"time {format_number(result.time)} s, {format_number(result.messages)} messages, "
+        f"{format_number(result.bytes)} bytes"
     )
 
 
-def _short(value: Any) -> str:
+def _abbreviate(value: Any) -> str:
     text = " ".join(repr(value).split())
     return text if len(text) <= _WIDTH else f"{text[: _WIDTH - 4]} ..."

@@ -18,8 +18,15 @@ from dectool.cli import (
     _specs as specs,
 )
 from dectool.cli._errors import FAILED
-from dectool.cli._faults import check_detection, faults
-from dectool.cli._output import check_apart, check_target, console, new_figure, number, save_figure
+from dectool.cli._faults import check_detection, parse_faults
+from dectool.cli._output import (
+    check_distinct_files,
+    check_target,
+    console,
+    format_number,
+    new_figure,
+    save_figure,
+)
 from dectool.cli._tables import TABLES, print_json, save_table
 from dectool.errors import ArgumentError
 from dectool.plotting import literal
@@ -43,7 +50,7 @@ def solve(
             metavar="NUMBER",
             help="Learning rate (step size); default: 1 / (2 L_max), or the algorithm's "
             "suggestion.",
-            parser=options.reads(specs.real),
+            parser=options.make_parser(specs.parse_float),
             show_default=False,
         ),
     ] = None,
@@ -83,7 +90,7 @@ def solve(
             metavar="TIME",
             help="Run time, such as 500ms or 2 (seconds), instead of --steps (asynchronous "
             "algorithms only).",
-            parser=options.reads(seconds),
+            parser=options.make_parser(seconds),
             show_default=False,
         ),
     ] = None,
@@ -122,7 +129,7 @@ def solve(
         typer.Option(
             metavar="NUMBER",
             help="L2 regularization coefficient.",
-            parser=options.reads(specs.real),
+            parser=options.make_parser(specs.parse_float),
         ),
     ] = _UNSAID.l2,
     l1: Annotated[
@@ -130,7 +137,7 @@ def solve(
         typer.Option(
             metavar="NUMBER",
             help="L1 regularization coefficient (supported by PGEXTRA and NIDS).",
-            parser=options.reads(specs.real),
+            parser=options.make_parser(specs.parse_float),
         ),
     ] = 0.0,
     partition: Annotated[
@@ -172,7 +179,7 @@ def solve(
         typer.Option(
             metavar="TIME",
             help="Logging interval for --duration; default: 1/100 of the duration.",
-            parser=options.reads(seconds),
+            parser=options.make_parser(seconds),
             show_default=False,
         ),
     ] = None,
@@ -221,21 +228,21 @@ def solve(
     check_target("--save", save)
     check_target("--plot", plot)
     data = Path(problem) if problem is not None and Path(problem).is_file() else None
-    check_apart(("--problem", data), ("--save", save), ("--plot", plot))
-    check_apart(("--problem", data), ("--checkpoint", checkpoint), ("--plot", plot))
+    check_distinct_files(("--problem", data), ("--save", save), ("--plot", plot))
+    check_distinct_files(("--problem", data), ("--checkpoint", checkpoint), ("--plot", plot))
     figure = None if plot is None else new_figure(plot, 7, 5)
-    kind = _kind(algorithm)
-    network_model = specs.network(network, n, ranks_per_node)
+    kind = _find_algorithm(algorithm)
+    network_model = specs.parse_network(network, n, ranks_per_node)
     backend = default_backend(network_model) if backend is None else backend
-    names, ranks = options.split_hosts(hosts, specs.ranks_of(network_model, _RANKS))
-    graph = specs.topology(topology, n, weights=weights, default=ranks)
+    names, ranks = options.split_hosts(hosts, specs.count_ranks(network_model, _RANKS))
+    graph = specs.parse_topology(topology, n, weights=weights, default=ranks)
     form = data_options.FileOptions(label, features, delimiter, decimal, header, gaps, categories)
     choices = _problems.Choices(loss, l2, partition, objective, bias, standardize, seed, form)
     name = problem or ("breast_cancer" if kind.uses_gradient else "averaging")
     task = _problems.build(name, graph.size, choices)
     if l1:
         task = Composite(task, L1(l1))
-    chosen = _algorithm(kind, lr, settings or [], task, graph)
+    chosen = _build_algorithm(kind, lr, settings or [], task, graph)
     history = dectool.solve(
         chosen,
         task,
@@ -244,15 +251,15 @@ def solve(
         duration=duration,
         backend=backend,
         network=network_model,
-        compute=specs.compute(compute),
-        faults=faults(fault),
+        compute=specs.parse_compute(compute),
+        faults=parse_faults(fault),
         detection=detection,
         missing=missing,
         seed=seed,
         batch_size=batch_size,
         record_every=record_every,
         record_interval=record_interval,
-        stop=specs.assignments("--stop", stop, specs.real) if stop else None,
+        stop=specs.parse_assignments("--stop", stop, specs.parse_float) if stop else None,
         check=check,
         progress=progress,
         resume=resume,
@@ -264,7 +271,7 @@ def solve(
     )
     title = f"{chosen} on {graph.name}"
     if save is not None:
-        if _is_whole(save):
+        if _stores_full_history(save):
             history.save(save)
         else:
             save_table(_records(history), save)
@@ -292,8 +299,8 @@ def solve(
         raise typer.Exit(FAILED)
 
 
-def _is_whole(save: Path | None) -> bool:
-    """Return whether a file takes the whole history, not a table of its records."""
+def _stores_full_history(save: Path | None) -> bool:
+    """Return whether a path stores the full history rather than a table of its metrics."""
     return save is None or save.suffix.lower() not in TABLES
 
 
@@ -302,7 +309,7 @@ def _records(history: dectool.History) -> list[dict[str, Any]]:
     return [dict(zip(history.records, row, strict=True)) for row in zip(*columns, strict=True)]
 
 
-def _kind(name: str) -> type[algorithms.Algorithm]:
+def _find_algorithm(name: str) -> type[algorithms.Algorithm]:
     by_name = {known.lower(): kind for known, kind in algorithms.ALGORITHMS.items()}
     kind = by_name.get(specs.plain(name).replace("_", ""))
     if kind is None:
@@ -311,7 +318,7 @@ def _kind(name: str) -> type[algorithms.Algorithm]:
     return kind
 
 
-def _algorithm(
+def _build_algorithm(
     kind: type[algorithms.Algorithm],
     lr: float | None,
     settings: list[str],
@@ -319,7 +326,7 @@ def _algorithm(
     graph: Topology | Schedule,
 ) -> algorithms.Algorithm:
     """Return the algorithm, with suggested values for parameters that were not given."""
-    parameters: dict[str, Any] = specs.assignments("--set", settings, specs.value)
+    parameters: dict[str, Any] = specs.parse_assignments("--set", settings, specs.parse_value)
     if lr is not None:
         if "lr" in parameters:
             raise ArgumentError(
@@ -346,17 +353,17 @@ def _show(history: dectool.History, title: str, problem: str) -> None:
     rank = int(last["worst_rank"])
     rows = {
         "status": history.status,
-        "step": number(history.step),
-        "time": f"{number(last['time'])} s",
-        "messages": number(int(last["messages"])),
-        "bytes": number(int(last["bytes"])),
-        "objective": number(last["objective"]),
-        "gap": number(last["gap"]),
-        "gradient norm": number(last["grad_norm"]),
-        "consensus error": number(last["consensus_error"]),
-        "distance to x*": number(last["distance"]),
-        "worst rank": f"{rank}, at {number(last['worst_distance'])} from x*",
-        "rate per step": number(history.rate()),
+        "step": format_number(history.step),
+        "time": f"{format_number(last['time'])} s",
+        "messages": format_number(int(last["messages"])),
+        "bytes": format_number(int(last["bytes"])),
+        "objective": format_number(last["objective"]),
+        "gap": format_number(last["gap"]),
+        "gradient norm": format_number(last["grad_norm"]),
+        "consensus error": format_number(last["consensus_error"]),
+        "distance to x*": format_number(last["distance"]),
+        "worst rank": f"{rank}, at {format_number(last['worst_distance'])} from x*",
+        "rate per step": format_number(history.rate()),
     }
     table = Table(title=title, title_justify="left", show_header=False)
     table.add_column(style="bold")

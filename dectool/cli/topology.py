@@ -11,9 +11,9 @@ import typer
 from dectool import theory
 from dectool._utils._text import nearest
 from dectool.cli import _options as options, _specs as specs
-from dectool.cli._errors import say
+from dectool.cli._errors import print_message
 from dectool.cli._measures import ITEM, Row, measure, weights_of
-from dectool.cli._output import check_target, console, number, save_figure, size
+from dectool.cli._output import check_target, console, format_number, save_figure, size
 from dectool.cli._tables import check_table, print_json, save_table
 from dectool.cli._topology_picture import draw, new_picture
 from dectool.errors import ArgumentError, DectoolError
@@ -44,7 +44,7 @@ _DROPPED = (
 """Columns that a narrow terminal omits, in this order; files have all."""
 
 _TEXT_WIDTH = 24
-"""Width up to which names of weights stay on one line; only longer words are broken."""
+"""Maximum width of a text column; only longer words are broken across lines."""
 
 _TEXTS = ("topology", "weights")
 _BYTES = ("bytes_per_rank", "bytes_per_round")
@@ -70,7 +70,7 @@ def topology(
             "--numbers",
             metavar="D",
             help="Message size: a count of float64 elements, or a size such as 8MB.",
-            parser=options.reads(options.numbers),
+            parser=options.make_parser(options.parse_element_count),
         ),
     ] = 1000,
     network: options.Network = None,
@@ -101,9 +101,9 @@ def topology(
         raise ArgumentError(f"--to {to:g} must be above 0 and below 1, such as 1e-6")
     if numbers == 0 and network is not None:
         raise ArgumentError("--numbers 0 sends nothing over --network; use at least 1")
-    column = None if sort is None else _column(sort, network)
-    model = specs.network(network, n)
-    graphs, refused = _graphs(names, n, weights, specs.ranks_of(model, _RANKS))
+    column = None if sort is None else _find_column(sort, network)
+    model = specs.parse_network(network, n)
+    graphs, refused = _build_graphs(names, n, weights, specs.count_ranks(model, _RANKS))
     figure = None if plot is None else new_picture(len(graphs), plot)
     found = []
     for graph in graphs:
@@ -113,7 +113,7 @@ def topology(
             row = row._replace(seconds_per_round=seconds, seconds=seconds * row.rounds)
         found.append((graph, row))
     if column is not None:
-        found.sort(key=lambda pair: _place(pair[1], column))
+        found.sort(key=lambda pair: _sort_key(pair[1], column))
     rows = [row for _, row in found]
     about = {"numbers": numbers, "accuracy": to, "network": network or ""}
     entries = [{**row._asdict(), **about} for row in rows]
@@ -121,10 +121,10 @@ def topology(
     if as_json:
         print_json(entries)
         for line in refused:
-            say("Note", line, "bold")
+            print_message("Note", line, "bold")
     else:
-        out.print(_table(rows, numbers, network, to, out.width))
-        for line in (*_notes(rows), *refused):
+        out.print(_build_table(rows, numbers, network, to, out.width))
+        for line in (*_collect_notes(rows), *refused):
             out.print(line)
     if table is not None:
         save_table(entries, table)
@@ -136,13 +136,13 @@ def topology(
             out.print(f"{what}: {path}", soft_wrap=True)
 
 
-def _graphs(
+def _build_graphs(
     names: list[str] | None, n: int | None, rules: list[str] | None, default: int
 ) -> tuple[list[Topology | Schedule], list[str]]:
-    """Return each topology with each rule of weights, and reasons for omitted pairs.
+    """Build each topology with each weight rule; return them and notes on skipped pairs.
 
-    A pair may be omitted only among the default topologies or several rules, not if it was asked
-    for by itself. A name or rule without any pair left is an error.
+    An invalid pair is skipped only among the default topologies or among several rules. It is an
+    error if it was requested explicitly, or if a name or rule is left without any pair.
     """
     chosen: list[str | None] = list(dict.fromkeys(rules)) if rules else [None]
     # Different texts may describe the same topology.
@@ -154,7 +154,7 @@ def _graphs(
         own = chosen if specs.takes_weights(name) else [None]
         for rule in own:
             try:
-                graph = specs.topology(name, n, weights=rule, default=default)
+                graph = specs.parse_topology(name, n, weights=rule, default=default)
             except DectoolError as error:
                 if names and len(own) == 1:
                     raise
@@ -177,7 +177,7 @@ def _graphs(
     return list(made.values()), refused
 
 
-def _column(name: str, network: str | None) -> str:
+def _find_column(name: str, network: str | None) -> str:
     """Return the name of the column to sort by."""
     column = specs.plain(name).replace(" ", "_")
     if column not in Row._fields:
@@ -187,7 +187,7 @@ def _column(name: str, network: str | None) -> str:
     return column
 
 
-def _place(row: Row, column: str) -> tuple[bool, Any]:
+def _sort_key(row: Row, column: str) -> tuple[bool, Any]:
     """Return a sort key with the best value first and missing ones last."""
     value = getattr(row, column)
     if isinstance(value, str):
@@ -195,18 +195,20 @@ def _place(row: Row, column: str) -> tuple[bool, Any]:
     return math.isnan(value), -value if column == "gap" else value
 
 
-def _table(rows: list[Row], numbers: int, network: str | None, to: float, width: int) -> Table:
+def _build_table(
+    rows: list[Row], numbers: int, network: str | None, to: float, width: int
+) -> Table:
     from rich.table import Table
 
     where = "" if network is None else f" on {network}"
     table = Table(title=f"W for averaging {numbers} float64 to {to:g}{where}", title_justify="left")
     left_out = _IN_FILES | set(_TIMES if network is None else ())
     cells = {
-        column: [_cell(row, column) for row in rows]
+        column: [_format_cell(row, column) for row in rows]
         for column in Row._fields
         if column not in left_out
     }
-    _fit(cells, width)
+    _drop_columns(cells, width)
     for column in cells:
         if column in _TEXTS:
             # rich shrinks columns that may wrap, even those of single words, which cannot.
@@ -219,7 +221,7 @@ def _table(rows: list[Row], numbers: int, network: str | None, to: float, width:
     return table
 
 
-def _fit(cells: dict[str, list[str]], width: int) -> None:
+def _drop_columns(cells: dict[str, list[str]], width: int) -> None:
     """Remove columns until a line fits the terminal, if possible."""
     widths = {
         column: max(map(len, (*column.split("_"), *texts))) for column, texts in cells.items()
@@ -234,11 +236,11 @@ def _fit(cells: dict[str, list[str]], width: int) -> None:
 
 
 def _longest_word(texts: list[str]) -> int:
-    """Return the width that breaks lines between words alone, at most :data:`_TEXT_WIDTH`."""
+    """Return the width needed to wrap only between words, at most :data:`_TEXT_WIDTH`."""
     return min(_TEXT_WIDTH, max(len(word) for text in texts for word in text.split()))
 
 
-def _cell(row: Row, column: str) -> str:
+def _format_cell(row: Row, column: str) -> str:
     value = getattr(row, column)
     if isinstance(value, str):
         return value
@@ -253,10 +255,10 @@ def _cell(row: Row, column: str) -> str:
         return about + size(value)
     if column in _TIMES:
         return f"{about}{value:.4g}"
-    return about + number(0.0 if 0.0 < abs(value) < _ROUNDING else value)
+    return about + format_number(0.0 if 0.0 < abs(value) < _ROUNDING else value)
 
 
-def _notes(rows: list[Row]) -> list[str]:
+def _collect_notes(rows: list[Row]) -> list[str]:
     """Return the notes that explain cells of the table."""
     notes = []
     if any(row.sampled for row in rows):

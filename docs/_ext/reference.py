@@ -249,7 +249,7 @@ def _compressors(members: dict[str, Any]) -> Iterator[tuple[str, Table]]:
 def _graph(name: str) -> tuple[str, ...]:
     """Return the measured columns of a topology: neighbors, and how fast it averages."""
     text = command_line.TOPOLOGIES[name].example
-    made = command_line.topology(text, None, default=RANKS)
+    made = command_line.parse_topology(text, None, default=RANKS)
     steps = [made.at(k) for k in range(made.period or 64)] if _changes(made) else [made]
     most = max(int(step.in_degrees.max()) for step in steps)
     return f"``{text}``", str(made.size), str(most), _speed(made)

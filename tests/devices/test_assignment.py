@@ -23,7 +23,7 @@ from dectool.backends.devices._links import check_spread, transports
 from dectool.backends.mpi.job import _command, _pack
 from dectool.backends.mpi.job._variables import check_slurm_step, node_local_rank
 from dectool.cli import _cluster_check
-from dectool.cli._gpus import installation_faults
+from dectool.cli._gpus import diagnose_installation
 from dectool.errors import BackendError
 from tests.devices import fake_cupy
 
@@ -178,7 +178,7 @@ def test_the_doctor_notices_tcp_beside_a_fabric(
     (tmp_path / "libfabric.so.1").touch()
     monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
     monkeypatch.setattr(_cluster_check._libfabric, "find_clash", lambda: None)
-    faults = _cluster_check._network_faults(network, between_nodes=between_nodes)
+    faults = _cluster_check._diagnose_network(network, between_nodes=between_nodes)
     assert ("aws-ofi-nccl" in "".join(faults)) == fault
 
 
@@ -227,7 +227,7 @@ def test_the_doctor_notices_mixed_cuda_versions(monkeypatch, installed, words):
     monkeypatch.setattr(metadata, "distributions", lambda: packages)
     monkeypatch.setattr(metadata, "requires", lambda name: ["nvidia-nccl-cu13==2.29.7"])
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    faults = installation_faults()
+    faults = diagnose_installation()
     assert len(faults) == bool(words)
     assert words in "".join(faults)
 

@@ -12,7 +12,7 @@ import torch
 
 import dectool
 from dectool import compression, optim, topology
-from dectool.cli._gpus import about_gpus
+from dectool.cli._gpus import describe_gpus
 from dectool.errors import BackendError, ContractError, MissingDependencyError
 from dectool.testing import CHECKS, Check
 from tests.clusters import run_check
@@ -189,12 +189,12 @@ def test_a_dead_rank_is_named() -> None:
 
 def test_the_doctor_tells_the_transports(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    assert about_gpus() == "no NVIDIA GPU found"
+    assert describe_gpus() == "no NVIDIA GPU found"
     monkeypatch.setenv("DECTOOL_DEVICE", "checking:1")
-    head, first, second = about_gpus().splitlines()
+    head, first, second = describe_gpus().splitlines()
     assert (head, first[-8:], second[-8:]) == ("2 ranks average correctly", "to 1 ipc", "to 0 ipc")
     monkeypatch.setenv("DECTOOL_TRANSPORT", "fast")
-    assert "DECTOOL_TRANSPORT='fast' must be 'auto', 'torch' or 'staged'" in about_gpus()
+    assert "DECTOOL_TRANSPORT='fast' must be 'auto', 'torch' or 'staged'" in describe_gpus()
 
 
 def test_an_array_of_a_gpu_needs_cupy() -> None:

@@ -8,7 +8,7 @@ import torch
 
 import dectool
 from dectool import optim
-from dectool.cli._strategies import strategy as named
+from dectool.cli._strategies import parse_strategy as named
 from dectool.errors import ArgumentError
 
 

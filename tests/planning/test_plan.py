@@ -200,7 +200,10 @@ def test_the_lines_to_paste_build_the_candidates(plan):
     for found in (*plan, one(quantized), one(optim.PerNode(optim.AWC("minmax8")))):
         strategy = re.search(r"comm, (.*), model, sync", found.code)[1]
         names = {"optim": optim, "topology": topology}
-        for built in (eval(strategy, names), _strategies.strategy(found.options.split()[1], 8, 4)):
+        for built in (
+            eval(strategy, names),
+            _strategies.parse_strategy(found.options.split()[1], 8, 4),
+        ):
             assert repr(vars(built)) == repr(vars(found.strategy))
         if found.topology is not None:
             assert (

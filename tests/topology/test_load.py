@@ -197,12 +197,12 @@ def test_what_is_no_graph_is_refused_by_name(content, message, tmp_path):
 
 def test_the_command_line_takes_paths(tmp_path):
     path = str(written(tmp_path / "my:graph=1 [2],3.csv", EDGES))
-    assert texts.topology(path, None).size == 4
+    assert texts.parse_topology(path, None).size == 4
     assert texts.takes_weights(path)
-    assert texts.topology(path, 4, weights="lazy").weights == "lazy"
+    assert texts.parse_topology(path, 4, weights="lazy").weights == "lazy"
     both = str(written(tmp_path / "both.npz", saved(np.savez, A=A, W=W)))
-    assert texts.topology(f"{both}:W", None).weights == "given"
+    assert texts.parse_topology(f"{both}:W", None).weights == "given"
     with pytest.raises(ArgumentError, match=r"has 4 ranks, but n=5"):
-        texts.topology(path, 5)
+        texts.parse_topology(path, 5)
     with pytest.raises(ArgumentError, match=r"'none.csv': there is no such file"):
-        texts.topology("none.csv", None)
+        texts.parse_topology("none.csv", None)
