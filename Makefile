@@ -34,7 +34,8 @@ SUBSET := $(if $(TESTS),$(TESTS) || [ $$? = 5 ])
 # are ignored because old releases trigger them in their own dependencies.
 OLDEST := .venv-oldest
 OLDEST_TESTS := dectool/topology dectool/problems dectool/cli dectool/*.py dectool/_io dectool/_utils dectool/_display \
-  --deselect dectool/problems/data/_bundled.py::dectool.problems.data._bundled.mnist --deselect dectool/plan.py \
+  dectool/_runtime dectool/_experiments/_compare.py dectool/_experiments/solving dectool/planning/calibration/_calibrate.py \
+  --deselect dectool/problems/data/_bundled.py::dectool.problems.data._bundled.mnist \
   --ignore dectool/problems/torch $(patsubst %,--ignore dectool/_utils/_%.py,torch_compat batch_norm cuda_rules meter meta_values) \
   tests/cli/test_app.py tests/cli/test_run.py tests/test_history.py tests/test_plotting.py
 # Every rank imports dectool; cached bytecode saves a third of its start-up time.

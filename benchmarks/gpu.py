@@ -22,8 +22,8 @@ import dectool
 from benchmarks._table import Row, compare, installed, main
 from benchmarks._training import DDP, images, mlp, step_with
 from dectool import compression, optim, topology
+from dectool._runtime._init import torchrun_variables
 from dectool.backends import devices
-from dectool.init import torchrun_variables
 
 NUMBERS, AVERAGED, BATCH = 1 << 27, 1 << 24, 8192
 KERNELS, AVERAGE, STEP = 0.7, 0.6, 1.05

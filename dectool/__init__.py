@@ -7,26 +7,27 @@ on simulated graphs (``backend="stacked"`` or ``"sim"``) and on processes (``"mp
 from __future__ import annotations
 
 import importlib as _importlib
+import sys as _sys
 from types import ModuleType as _ModuleType
 
 from dectool import topology as topology
-from dectool.calibrate import calibrate as calibrate
-from dectool.cluster import Cluster as Cluster
+from dectool._experiments._compare import compare as compare
+from dectool._experiments.solving._solve import solve as solve
+from dectool._runtime._cluster import Cluster as Cluster
+from dectool._runtime._init import init as init
+from dectool._runtime._run import Result as Result, run as run
 from dectool.communicator import (
     Communicator as Communicator,
     Request as Request,
     Window as Window,
 )
-from dectool.compare import compare as compare
 from dectool.comparison import Comparison as Comparison
 from dectool.errors import DeadlockError as DeadlockError, DectoolError as DectoolError
 from dectool.fault_report import FaultReport as FaultReport
 from dectool.history import History as History
-from dectool.init import init as init
 from dectool.integrations.script import run_script as run_script
-from dectool.plan import plan as plan
-from dectool.run import Result as Result, run as run
-from dectool.solve import solve as solve
+from dectool.planning._planner import plan as plan
+from dectool.planning.calibration._calibrate import calibrate as calibrate
 
 __version__ = "0.1.0"
 
@@ -52,15 +53,30 @@ __all__ = [
     "topology",
 ]
 
+# Released module paths. They are registered now, because an import that had to find one would
+# replace the function of the same name, such as dectool.run, by the module.
+_MOVED = {
+    "calibrate": "planning.calibration._calibrate",
+    "cluster": "_runtime._cluster",
+    "compare": "_experiments._compare",
+    "init": "_runtime._init",
+    "plan": "planning._planner",
+    "run": "_runtime._run",
+    "solve": "_experiments.solving._solve",
+}
+_sys.modules.update(
+    {f"dectool.{old}": _sys.modules[f"dectool.{new}"] for old, new in _MOVED.items()}
+)
+
 _LAZY = frozenset(
     {
         "algorithms",
+        "cluster",
         "compat",
         "compression",
         "fusion",
         "integrations",
         "optim",
-        "planning",
         "problems",
         "sim",
         "testing",

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from dectool.solving import _progress
-from dectool.solving._progress import progress_bar
+from dectool._display import _progress
+from dectool._display._progress import progress_bar
 
 
 class Kernel:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dectool import sim
+from dectool._runtime._run import DETECTION
 from dectool._utils._units import seconds
 from dectool.cli._specs import Form, parse_bool, parse_float, parse_int, parse_spec
 from dectool.errors import ArgumentError
-from dectool.run import DETECTION
 from dectool.sim import Fault
 
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import dectool
+from dectool._runtime._pool import TIMEOUT
 from dectool.cli._options import split_hosts
-from dectool.running._pool import TIMEOUT
 
 
 def run_on_cluster(

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 import dectool
-from dectool.calibrate import check_combination
 from dectool.cli import _options as options
 from dectool.cli._job import run_on_cluster
 from dectool.cli._output import check_distinct_files, check_target, console, size
 from dectool.cli._tables import print_json
+from dectool.planning.calibration._calibrate import check_combination
 
 if TYPE_CHECKING:
     from dectool.sim import Fabric

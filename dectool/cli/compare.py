@@ -16,6 +16,8 @@ from typing import Annotated, Any
 import typer
 
 import dectool
+from dectool._experiments.studies._fingerprint import fingerprint
+from dectool._runtime._run import DETECTION
 from dectool._utils._optional import require
 from dectool.cli import _options as options, _specs as specs
 from dectool.cli._errors import FAILED, print_message
@@ -24,8 +26,6 @@ from dectool.cli._output import check_target, new_figure, save_figure
 from dectool.cli._tables import print_json, save_table
 from dectool.cli.plan import _load_function, _option
 from dectool.errors import ArgumentError
-from dectool.run import DETECTION
-from dectool.studies._fingerprint import fingerprint
 
 _RANKS = 4
 

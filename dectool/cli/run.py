@@ -17,6 +17,7 @@ from typing import Annotated, Any
 import typer
 
 import dectool
+from dectool._runtime._run import DETECTION
 from dectool._utils._text import nearest
 from dectool.cli import _options as options, _script, _specs as specs
 from dectool.cli._faults import check_detection, parse_faults
@@ -26,7 +27,6 @@ from dectool.errors import ArgumentError, DataError, DectoolError
 from dectool.integrations.script import _source
 from dectool.integrations.script._launch import launch
 from dectool.integrations.script._state import Options
-from dectool.run import DETECTION
 
 _RANKS = 4
 _SHOWN = 16

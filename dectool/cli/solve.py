@@ -9,6 +9,8 @@ import typer
 
 import dectool
 from dectool import algorithms
+from dectool._runtime._arguments import default_backend
+from dectool._runtime._run import DETECTION
 from dectool._utils._text import nearest
 from dectool._utils._units import seconds
 from dectool.cli import (
@@ -31,8 +33,6 @@ from dectool.cli._tables import TABLES, print_json, save_table
 from dectool.errors import ArgumentError
 from dectool.plotting import literal
 from dectool.problems import L1, Averaging, Composite, Problem
-from dectool.run import DETECTION
-from dectool.running._arguments import default_backend
 from dectool.topology import Schedule, Topology
 
 _RANKS = 16

@@ -17,8 +17,8 @@ import torch
 from lightning.pytorch.strategies import DDPStrategy
 
 from dectool import optim
+from dectool._runtime._init import init
 from dectool.communicator import Communicator
-from dectool.init import init
 from dectool.integrations import _framework
 from dectool.optim._checkpoint._storage import digest
 from dectool.optim._engine._serialization import KEY

@@ -13,9 +13,9 @@ require("transformers", extra="transformers", purpose="dectool.integrations.tran
 import transformers
 
 from dectool import optim
+from dectool._runtime._init import init
 from dectool.communicator import Communicator
 from dectool.errors import UnsupportedOperation
-from dectool.init import init
 from dectool.integrations import _framework
 from dectool.optim._strategy import averages_gradients
 

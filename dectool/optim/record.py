@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Self, final
 import numpy as np
 
 from dectool._display._html import display, panel, picture_of, table_of
+from dectool._display._progress import progress_bar
 from dectool._io._archive import read_archive, write_archive
 from dectool._utils._optional import require
 from dectool._utils._text import nearest
@@ -19,7 +20,6 @@ from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.optim._checkpoint._together import Group
 from dectool.optim._params._timing import costs_of
-from dectool.solving._progress import progress_bar
 
 if TYPE_CHECKING:
     import pandas as pd

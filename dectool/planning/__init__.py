@@ -1,6 +1,19 @@
 """Calibrate a cluster, and predict which training strategy is fastest on it."""
 
-from dectool.planning._plan import Plan as Plan
-from dectool.planning._result import Prediction as Prediction
+import importlib as _importlib
+import typing as _typing
 
 __all__ = ["Plan", "Prediction"]
+
+if _typing.TYPE_CHECKING:
+    from dectool.planning._plan import Plan as Plan
+    from dectool.planning._result import Prediction as Prediction
+else:
+    # `import dectool` loads this package for plan() and calibrate(), and must stay fast.
+    def __getattr__(name):
+        if name in __all__:
+            return getattr(_importlib.import_module("dectool.planning._plan"), name)
+        raise AttributeError(f"module 'dectool.planning' has no attribute {name!r}")
+
+    def __dir__():
+        return [*globals(), *__all__]

@@ -11,12 +11,12 @@ from typing import Any
 
 import torch
 
+from dectool._runtime._arguments import checked_whole
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.planning._goodput import Failures
 from dectool.planning._model import Model, Precision
 from dectool.planning._step import OPTIMIZERS, Factory
-from dectool.running._arguments import checked_whole
 from dectool.sim import Fabric, _values as values
 
 _DTYPES = {name: getattr(torch, name) for name in ("float32", "bfloat16", "float16", "float64")}

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 
 from dectool import optim, sim
+from dectool._runtime._run import run
 from dectool._utils._meter import Meter
 from dectool._utils._work import Operator
 from dectool.communicator import Communicator
@@ -24,7 +25,6 @@ from dectool.optim.strategies._from_algorithm import as_strategy
 from dectool.planning._candidates import Candidate
 from dectool.planning._model import Model
 from dectool.planning._step import Factory
-from dectool.run import run
 
 _SIDE, _LAYERS = 64, 8
 _ELEMENTS = _LAYERS * (_SIDE + 1) * _SIDE

@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, final
 
 from dectool._display._html import display
+from dectool._display._progress import progress_bar
 from dectool._utils._optional import require
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, DectoolError
 from dectool.planning import _plots, _report
 from dectool.planning._result import GROUPS, NOTHING, TIE, Prediction
 from dectool.sim import Fabric, Link
-from dectool.solving._progress import progress_bar
 
 if TYPE_CHECKING:
     import pandas as pd

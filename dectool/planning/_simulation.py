@@ -13,6 +13,7 @@ import numpy as np
 import torch
 
 from dectool import algorithms, optim, sim
+from dectool._runtime._arguments import checked_local_size
 from dectool.communicator import Communicator, Settings
 from dectool.communicator.operations._collectives import FAMILIES
 from dectool.communicator.operations._rounds import SMALL
@@ -35,7 +36,6 @@ from dectool.planning._step import (
     step_without_values,
     time_steps,
 )
-from dectool.running._arguments import checked_local_size
 from dectool.sim._mirror import is_uniform, one_rail, run_timed
 from dectool.sim.compute import ComputeTimes
 from dectool.sim.gpu._gpu import OnGPUs

@@ -9,15 +9,15 @@ from typing import Any
 import numpy as np
 
 from dectool import sim
+from dectool._experiments.studies._execution import Execution
+from dectool._experiments.studies._function import Function
+from dectool._experiments.studies._training import Entry, Place, Study
 from dectool._utils._text import duration, size
 from dectool.errors import ArgumentError
 from dectool.planning import _arguments
 from dectool.planning._candidates import Candidate
 from dectool.planning._model import describe
 from dectool.planning._simulation import Scenario
-from dectool.studies._execution import Execution
-from dectool.studies._function import Function
-from dectool.studies._training import Entry, Place, Study
 
 
 def steps_to(

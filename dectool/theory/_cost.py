@@ -17,12 +17,12 @@ from typing import Any, Literal, final
 
 import numpy as np
 
+from dectool._experiments.solving._solve import solve
 from dectool.algorithms import Algorithm
 from dectool.communicator.operations._rounds import choose_allreduce
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.history import History
 from dectool.problems import Averaging, Problem, Quadratic
-from dectool.solve import solve
 from dectool.theory._arguments import check_algorithm, check_int, check_problem, check_real
 from dectool.theory._predict import Prediction, predict
 from dectool.theory._round_time import ITEM, check_network, rounds_to_time

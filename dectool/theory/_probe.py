@@ -19,12 +19,12 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._experiments.solving._oracle import Oracle
+from dectool._runtime._run import run
 from dectool.algorithms import Algorithm, State
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Quadratic
-from dectool.run import run
-from dectool.solving._oracle import Oracle
 from dectool.theory._arguments import Floats
 from dectool.theory._split import BasisChange, choose_basis
 from dectool.topology import Schedule

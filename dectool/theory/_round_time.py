@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 
+from dectool._runtime._run import run
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentTypeError
-from dectool.run import run
 from dectool.theory._arguments import check_int
 from dectool.topology import Schedule, Topology, as_schedule
 

@@ -90,7 +90,8 @@ def _row(cells: Iterable[str], widths: Iterable[int]) -> str:
 def exports(module: str) -> dict[str, Any]:
     """Return the classes and functions that a module exports, in the order of its imports."""
     found = importlib.import_module(module)
-    listed = {name: value for name, value in vars(found).items() if name in found.__all__}
+    names = [*vars(found), *found.__all__]  # a lazily imported name is only in the second
+    listed = {name: getattr(found, name) for name in names if name in found.__all__}
     return {
         name: value
         for name, value in listed.items()

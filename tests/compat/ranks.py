@@ -7,8 +7,8 @@ import pytest
 import torch
 
 import dectool
+from dectool._runtime._init import torchrun_variables
 from dectool.communicator import _ambient
-from dectool.init import torchrun_variables
 
 SIZES = [1, 2, pytest.param(4, marks=pytest.mark.slow)]
 

@@ -38,7 +38,7 @@ from tests.conformance.fused_mutations import FUSED_MUTATIONS
 from tests.conformance.planting import Mutation, Patch, instead, last_first, replace
 from tests.conformance.window_mutations import WINDOW_MUTATIONS
 
-run_module = importlib.import_module("dectool.run")
+run_module = importlib.import_module("dectool._runtime._run")
 
 
 def deaf_to_topology(original: Any) -> Any:

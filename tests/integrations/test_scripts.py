@@ -10,9 +10,9 @@ import torch
 
 import dectool
 from dectool import optim, sim
+from dectool._runtime._nodes import Nodes
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _source
-from dectool.running._nodes import Nodes
 from tests.integrations.launch import DECTOOL, ENV, SCRIPTS, call, written
 
 slow = pytest.mark.slow

@@ -15,10 +15,10 @@ import numpy as np
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from dectool._experiments.studies._logs import Log
 from dectool._utils._torch_compat import roots_of_backward, wrap_backward
 from dectool.integrations.script import _clock, _state
 from dectool.optim._params._timing import Spent, costs_of
-from dectool.studies._logs import Log
 
 _PENDING = 256
 """Steps after which losses are read from a GPU, which waits for it."""

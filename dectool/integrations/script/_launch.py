@@ -11,15 +11,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dectool._runtime._arguments import checked_size
+from dectool._runtime._init import TIMEOUT
+from dectool._runtime._nodes import Nodes
+from dectool._runtime._run import run
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.init import TIMEOUT
 from dectool.integrations.script import _source
 from dectool.integrations.script._findings import findings
 from dectool.integrations.script._report import ScriptReport
 from dectool.integrations.script._state import Options
-from dectool.run import run
-from dectool.running._arguments import checked_size
-from dectool.running._nodes import Nodes
 
 if TYPE_CHECKING:
     from dectool.algorithms import Algorithm

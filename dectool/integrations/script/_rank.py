@@ -10,16 +10,16 @@ from collections import Counter
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from dectool._runtime._init import torchrun_variables
+from dectool._runtime._nodes import Nodes
 from dectool.communicator import Communicator, _ambient, when_imported
 from dectool.compat import install
 from dectool.errors import BackendError, ContractError
-from dectool.init import torchrun_variables
 from dectool.integrations.script import _clock, _source, _state
 from dectool.integrations.script._findings import Observed, Replicas
 from dectool.integrations.script._lines import explain
 from dectool.integrations.script._report import CallSite, RankReport
 from dectool.integrations.script._state import Options, Rank
-from dectool.running._nodes import Nodes
 
 _patched = False
 """Whether PyTorch has been imported and patched."""

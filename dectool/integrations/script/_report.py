@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import mean
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dectool.run import Result
+from dectool._runtime._run import Result
 
 if TYPE_CHECKING:
     from dectool.optim import Curves
@@ -91,7 +91,7 @@ class ScriptReport:
     @property
     def curves(self) -> Curves | None:
         """With ``curve=True``, the "loss" of each step, and "exposed" communication so far [s]."""
-        from dectool.studies._logs import curves_of
+        from dectool._experiments.studies._logs import curves_of
 
         logs = [one.log for one in self._observed if one and one.log]
         return curves_of(logs, "training") if logs else None

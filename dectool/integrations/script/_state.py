@@ -11,9 +11,9 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from dectool._runtime._nodes import Nodes
 from dectool.communicator import Communicator
 from dectool.errors import UnsupportedOperation
-from dectool.running._nodes import Nodes
 
 GRADIENTS = "gradient allreduce"
 """Name under which the non-blocking all-reduces of a backward pass are counted."""

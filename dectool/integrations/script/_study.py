@@ -15,6 +15,10 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._experiments.studies._arguments import filled, placeholders
+from dectool._experiments.studies._execution import Outcome, digest
+from dectool._experiments.studies._logs import Log, curves_of, records_of
+from dectool._experiments.studies._training import Trainer
 from dectool._utils._text import listing
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError, ContractError
@@ -23,10 +27,6 @@ from dectool.integrations.script._apart import call_in_new_process
 from dectool.integrations.script._launch import launch
 from dectool.integrations.script._state import Options, Private
 from dectool.integrations.script._workspace import mirrored
-from dectool.studies._arguments import filled, placeholders
-from dectool.studies._execution import Outcome, digest
-from dectool.studies._logs import Log, curves_of, records_of
-from dectool.studies._training import Trainer
 
 _NUMBER = re.compile(
     r"[-+]?(([1-9]\d{0,2}(,\d{3})+(?!\d)|\d+)\.?\d*|\.\d+)(e[-+]?\d+)?|(?<![a-z])[-+]?(nan|inf)",

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any, final
 
 from dectool._display._tracebacks import LIBRARIES
+from dectool._experiments.studies._execution import MARKER
 from dectool.sim._code import is_user_module
-from dectool.studies._execution import MARKER
 
 _ENTRIES, _BUDGET = 1000, 10_000
 """Entries above which a directory is linked as a whole, and the most that are recreated in all."""

@@ -1,4 +1,4 @@
-"""The internals of :func:`dectool.calibrate`.
+""":func:`dectool.calibrate` and its internals.
 
 ``_measure``, ``_nccl`` and ``_iperf`` produce the records of ``_records``, and ``_fit`` turns
 those into a fabric.

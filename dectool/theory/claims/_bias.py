@@ -8,11 +8,11 @@ from typing import Any
 import numpy as np
 
 from dectool import algorithms
+from dectool._experiments.solving._solve import solve
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError, TopologyError
 from dectool.history import History
 from dectool.problems import Problem, Quadratic
-from dectool.solve import solve
 from dectool.theory._arguments import Floats, check_int
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate

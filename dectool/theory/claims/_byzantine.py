@@ -11,11 +11,11 @@ from typing import Any
 
 import numpy as np
 
+from dectool._runtime._run import run
 from dectool.algorithms import ATC, Algorithm, ClippedGossipSGD
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Quadratic
-from dectool.run import run
 from dectool.theory._arguments import Floats, check_int
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import check_positive

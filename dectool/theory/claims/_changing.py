@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from dectool._experiments.solving._solve import solve
 from dectool.algorithms import ATC, Gossip
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Averaging, Problem
-from dectool.solve import solve
 from dectool.theory._arguments import Floats, check_int
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate

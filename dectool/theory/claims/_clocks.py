@@ -10,6 +10,8 @@ import numpy as np
 import scipy.linalg
 from scipy import stats
 
+from dectool._experiments.solving._solve import solve
+from dectool._runtime._run import run
 from dectool.algorithms import (
     ADPSGD,
     Algorithm,
@@ -20,8 +22,6 @@ from dectool.algorithms import (
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentTypeError, TopologyError
 from dectool.problems import Averaging, Quadratic
-from dectool.run import run
-from dectool.solve import solve
 from dectool.theory._arguments import Floats, check_int
 from dectool.theory._evidence import Check, Evidence
 from dectool.theory.claims._given import check_positive, resolve_topology

@@ -6,9 +6,9 @@ import math
 
 import numpy as np
 
+from dectool._experiments.solving._solve import solve
 from dectool.algorithms import Gossip
 from dectool.problems import Averaging
-from dectool.solve import solve
 from dectool.theory._arguments import Floats, check_int
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import resolve_topology

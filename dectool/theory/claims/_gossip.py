@@ -8,10 +8,10 @@ from typing import NamedTuple
 import numpy as np
 from scipy.special import eval_chebyt, eval_chebyu
 
+from dectool._experiments.solving._solve import solve
 from dectool.algorithms import Algorithm, ChebyshevGossip, Gossip, ShiftRegisterGossip
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Averaging
-from dectool.solve import solve
 from dectool.theory._arguments import Floats, check_int
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import resolve_topology

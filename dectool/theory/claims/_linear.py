@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from dectool._experiments.solving._solve import solve
 from dectool.algorithms import Algorithm
 from dectool.problems import Quadratic
-from dectool.solve import solve
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve
 from dectool.theory._iteration import rate

@@ -8,11 +8,11 @@ from typing import Any
 import numpy as np
 
 from dectool import algorithms
+from dectool._runtime._run import run
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Quadratic
-from dectool.run import run
 from dectool.theory._arguments import Floats, check_int
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._noise import steady_state

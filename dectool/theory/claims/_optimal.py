@@ -10,10 +10,10 @@ from typing import NamedTuple
 import numpy as np
 from scipy.optimize import brentq
 
+from dectool._experiments.solving._solve import solve
 from dectool.algorithms import MSDA, OPAPC, SSDA, Algorithm
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Quadratic
-from dectool.solve import solve
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import check_positive, resolve_topologies

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from dectool._experiments.solving._solve import solve
 from dectool.algorithms import ATC, Algorithm, GossipPGA, LocalSGD
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Problem, Quadratic
-from dectool.solve import solve
 from dectool.theory._arguments import Floats, check_int
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate

@@ -5,10 +5,10 @@ from __future__ import annotations
 import networkx as nx
 import numpy as np
 
+from dectool._experiments.solving._solve import solve
 from dectool.algorithms import PushSum
 from dectool.errors import TopologyError
 from dectool.problems import Averaging
-from dectool.solve import solve
 from dectool.theory._arguments import check_int
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import resolve_topology

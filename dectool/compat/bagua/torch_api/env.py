@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 import os
 
+from dectool._runtime._init import init as _join
 from dectool.communicator import Communicator
 from dectool.compat import _common
-from dectool.init import init as _join
 
 _by_machines = functools.lru_cache(maxsize=1)(_common.by_machines)
 

@@ -10,12 +10,12 @@ from typing import Any
 
 import torch
 
+from dectool._runtime._init import init as _join
 from dectool.compat import _common
 from dectool.compat.bluefog.common.topology_util import ExponentialGraph
 from dectool.compat.bluefog.torch import _session
 from dectool.compat.bluefog.torch._session import Graph as _Graph, current as _current
 from dectool.errors import ArgumentError
-from dectool.init import init as _join
 
 
 def init(topology_fn: Callable[[int], Any] | None = None, is_weighted: bool = False) -> None:

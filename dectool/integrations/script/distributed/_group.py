@@ -11,10 +11,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from dectool._runtime._init import TIMEOUT
 from dectool._utils._torch_compat import at_end_of_backward, in_backward_node
 from dectool.communicator import Communicator, Request
 from dectool.errors import ArgumentError, DeadlockError, UnsupportedOperation
-from dectool.init import TIMEOUT
 from dectool.integrations.script import _clock, _state
 from dectool.integrations.script._lines import calling_line
 from dectool.integrations.script.distributed._replay import replay_broadcast

@@ -10,8 +10,8 @@ from typing import Any
 
 import torch.distributed as dist
 
+from dectool._runtime._init import TIMEOUT
 from dectool.compat._common import broadcast_object
-from dectool.init import TIMEOUT
 from dectool.integrations.script import _clock, _state
 
 _dist: Any = dist

@@ -6,8 +6,8 @@ import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from dectool._runtime._run import run
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.run import run
 
 if TYPE_CHECKING:
     from dectool._io._source import FilePath

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool import optim
+from dectool._experiments.studies._arguments import shown
+from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._utils._text import nearest
 from dectool.algorithms import State
 from dectool.comparison import Comparison, Run, _run
 from dectool.errors import ArgumentError, DectoolError
-from dectool.studies._arguments import shown
-from dectool.studies._execution import Execution, Outcome, Trial
 
 _HELD_OUT = re.compile(r"val|test|held", re.IGNORECASE)
 

@@ -10,16 +10,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from dectool._experiments.solving._solve import check_numbers, solve, stop_rule, usual_interval
+from dectool._experiments.studies._arguments import Sweep, combinations, named, shown
+from dectool._experiments.studies._execution import Execution, Outcome, Trial
+from dectool._runtime._run import checked_faults
 from dectool._utils._text import nearest
 from dectool.backends import backend_of
 from dectool.comparison import Comparison, Run
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
 from dectool.metrics import KNOWN, check_known
 from dectool.problems import Problem
-from dectool.run import checked_faults
-from dectool.solve import check_numbers, solve, stop_rule, usual_interval
-from dectool.studies._arguments import Sweep, combinations, named, shown
-from dectool.studies._execution import Execution, Outcome, Trial
 
 
 def compare_algorithms(

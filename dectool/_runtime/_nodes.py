@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
+from dectool._runtime._arguments import checked_whole
 from dectool.backends._hosts import checked_hosts
 from dectool.communicator import Communicator
-from dectool.running._arguments import checked_whole
 
 
 @dataclass(frozen=True)

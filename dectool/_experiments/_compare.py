@@ -13,21 +13,27 @@ from typing import TYPE_CHECKING, Any
 
 from dectool._display._html import shortened
 from dectool._display._tracebacks import UsersTraceback
+from dectool._experiments.solving._solve import Stop
+from dectool._experiments.studies._arguments import (
+    Sweep,
+    checked_seeds,
+    checked_sweep,
+    named,
+    placeholders,
+)
+from dectool._runtime._arguments import checked_model, default_backend
+from dectool._runtime._nodes import Nodes
+from dectool._runtime._run import DETECTION, run
 from dectool._utils._optional import require
 from dectool._utils._text import listing, nearest
 from dectool.comparison import Comparison as Comparison
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Problem
-from dectool.run import DETECTION, run
-from dectool.running._arguments import checked_model, default_backend
-from dectool.running._nodes import Nodes
-from dectool.solve import Stop
-from dectool.studies._arguments import Sweep, checked_seeds, checked_sweep, named, placeholders
 from dectool.topology import Schedule, Topology
 
 if TYPE_CHECKING:
+    from dectool._experiments.studies._training import Place, Study
     from dectool.sim import ComputeModel, Fault, NetworkModel
-    from dectool.studies._training import Place, Study
 
 Graph = Topology | Schedule
 
@@ -141,7 +147,7 @@ def compare(
         >>> [(run.algorithm, run.reached is not None) for run in c]
         [('DGD', False), ('EXTRA', True)]
     """
-    from dectool.studies._execution import Execution
+    from dectool._experiments.studies._execution import Execution
 
     execution = Execution(processes, executor, progress, directory)
     places = {
@@ -163,7 +169,7 @@ def compare(
         study = replace(study, seeds=checked_seeds(seeds), execution=execution)
         with UsersTraceback():
             return _train(study, places, settings, judging, as_model, batch)
-    from dectool.studies._algorithms import compare_algorithms
+    from dectool._experiments.studies._algorithms import compare_algorithms
 
     _refuse(
         "training", {**judging, "control": control or None, "as_model": as_model, "batch": batch}
@@ -233,13 +239,13 @@ def _study(
     settings: dict[str, Any],
 ) -> Study:
     """Return what is to be trained; leave the arguments of ``run`` in ``settings``, with ``n``."""
+    from dectool._experiments.studies._execution import Execution
+    from dectool._experiments.studies._function import Function
+    from dectool._experiments.studies._strategies import entries
+    from dectool._experiments.studies._training import Study
     from dectool.cli._strategies import parse_candidate
     from dectool.integrations.script._launch import _size, checked_options
     from dectool.integrations.script._study import Metrics, Script
-    from dectool.studies._execution import Execution
-    from dectool.studies._function import Function
-    from dectool.studies._strategies import entries
-    from dectool.studies._training import Study
 
     known = inspect.signature(run).parameters.keys() - {"program", "seed", "args", "trace"}
     _check_known(settings, [*known, *(() if callable(subject) else _OF_SCRIPTS)])
@@ -278,9 +284,9 @@ def _train(
     batch: Any,
 ) -> Comparison:
     """Train in all places, and note what their times rest on."""
+    from dectool._experiments.studies._function import Function
+    from dectool._experiments.studies._training import Place
     from dectool.backends import backend_of
-    from dectool.studies._function import Function
-    from dectool.studies._training import Place
 
     backend, target = backend_of(settings["backend"]).name, judging["target"]
     if backend == "stacked":

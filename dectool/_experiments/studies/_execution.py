@@ -17,14 +17,14 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from dectool._display._progress import _in_notebook, progress_bar
 from dectool._display._tracebacks import UsersTraceback
+from dectool._experiments.studies._fingerprint import fingerprint
+from dectool._experiments.studies._workers import dumps, here, in_processes, on_executor
 from dectool._io._atomic import written_whole
 from dectool.backends._cores import usable_cores
 from dectool.comparison._run import Run, decoded, encoded, label
 from dectool.errors import ArgumentError
-from dectool.solving._progress import _in_notebook, progress_bar
-from dectool.studies._fingerprint import fingerprint
-from dectool.studies._workers import dumps, here, in_processes, on_executor
 
 Outcome = Mapping[str, Any]
 """Numbers, text, arrays and dicts of them. "inputs" has the :func:`digest` of files by path."""

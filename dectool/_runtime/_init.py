@@ -12,12 +12,12 @@ from typing import Any
 
 import numpy as np
 
+from dectool._runtime._arguments import checked_seconds, checked_size, checked_whole
+from dectool._runtime._nodes import Nodes
+from dectool._runtime._pool import STALL_TIMEOUT
 from dectool._utils._optional import require
 from dectool.communicator import Communicator, Settings, _ambient
 from dectool.errors import ArgumentError, BackendError
-from dectool.running._arguments import checked_seconds, checked_size, checked_whole
-from dectool.running._nodes import Nodes
-from dectool.running._pool import STALL_TIMEOUT
 from dectool.topology import Schedule, Topology
 
 TIMEOUT = 1800.0

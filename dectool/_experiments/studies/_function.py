@@ -13,14 +13,14 @@ import numpy as np
 import torch
 
 from dectool import optim
+from dectool._experiments.studies._execution import Outcome
+from dectool._experiments.studies._logs import Log, curves_of, records_of, since_start
+from dectool._experiments.studies._training import Trainer
+from dectool._runtime._run import run
 from dectool.communicator import Communicator
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError
 from dectool.optim._params._timing import Spent, costs_of
-from dectool.run import run
-from dectool.studies._execution import Outcome
-from dectool.studies._logs import Log, curves_of, records_of, since_start
-from dectool.studies._training import Trainer
 
 
 @final

@@ -8,14 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from dectool._display._html import display, outline, panel, picture_of, table_of
 from dectool._display._tracebacks import UsersTraceback
-from dectool._utils._text import listing
-from dectool.backends import backend_of, names
-from dectool.backends._hosts import Host, check_slots, checked_hosts, checked_launcher, slots_of
-from dectool.communicator import EARLY, Observer, Outcome, Settings, describe_channel
-from dectool.communicator.operations._missing import checked_policy
-from dectool.errors import ArgumentError, ContractError
-from dectool.fault_report import FaultReport
-from dectool.running._arguments import (
+from dectool._runtime._arguments import (
     check_program,
     checked_detection,
     checked_faults as checked_faults,
@@ -26,7 +19,14 @@ from dectool.running._arguments import (
     checked_variables,
     checked_whole,
 )
-from dectool.running._pool import STALL_TIMEOUT, TIMEOUT, BaseCluster
+from dectool._runtime._pool import STALL_TIMEOUT, TIMEOUT, BaseCluster
+from dectool._utils._text import listing
+from dectool.backends import backend_of, names
+from dectool.backends._hosts import Host, check_slots, checked_hosts, checked_launcher, slots_of
+from dectool.communicator import EARLY, Observer, Outcome, Settings, describe_channel
+from dectool.communicator.operations._missing import checked_policy
+from dectool.errors import ArgumentError, ContractError
+from dectool.fault_report import FaultReport
 from dectool.topology import Schedule, Topology
 
 BACKENDS = names()

@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from dectool import optim
+from dectool._experiments.studies._arguments import Sweep, combinations, filled, named, placeholders
+from dectool._experiments.studies._training import Entry, Trainer
 from dectool._utils._text import listing
 from dectool.algorithms import Algorithm
 from dectool.comparison._ranking import CONTROL
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim.strategies._from_algorithm import as_strategy
-from dectool.studies._arguments import Sweep, combinations, filled, named, placeholders
-from dectool.studies._training import Entry, Trainer
 from dectool.topology import Schedule, Topology
 
 _NEVER = 10**15

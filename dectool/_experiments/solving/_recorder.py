@@ -9,13 +9,13 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._experiments.solving._checkpoint import Checkpoint
 from dectool.communicator import Observation
 from dectool.fault_report import FaultReport
 from dectool.history import UNFINISHED, History
 from dectool.metrics import KNOWN, measure
 from dectool.problems import Problem
 from dectool.problems.objectives._among import among
-from dectool.solving._checkpoint import Checkpoint
 
 _Array = np.ndarray[Any, Any]
 

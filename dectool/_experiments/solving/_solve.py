@@ -9,22 +9,27 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dectool._display._progress import progress_bar
 from dectool._display._tracebacks import UsersTraceback
+from dectool._experiments.solving._checkpoint import (
+    check_nodes,
+    checked_checkpoint,
+    checked_resume,
+    nodes_of,
+)
+from dectool._experiments.solving._oracle import Oracle, check_oracle
+from dectool._experiments.solving._pace import by_steps, by_time, check_pace, checked_duration
+from dectool._experiments.solving._recorder import Recorder
+from dectool._runtime._arguments import default_backend
+from dectool._runtime._cluster import TIMEOUT, Cluster
+from dectool._runtime._run import DETECTION, start as start_run
 from dectool._utils._text import nearest
-from dectool.cluster import TIMEOUT, Cluster
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 from dectool.history import History
 from dectool.metrics import KNOWN, check_known
 from dectool.problems import Problem
 from dectool.problems._sampling import Sampled
-from dectool.run import DETECTION, start as start_run
-from dectool.running._arguments import default_backend
-from dectool.solving._checkpoint import check_nodes, checked_checkpoint, checked_resume, nodes_of
-from dectool.solving._oracle import Oracle, check_oracle
-from dectool.solving._pace import by_steps, by_time, check_pace, checked_duration
-from dectool.solving._progress import progress_bar
-from dectool.solving._recorder import Recorder
 from dectool.topology import Schedule, Topology, as_schedule, ring
 
 if TYPE_CHECKING:

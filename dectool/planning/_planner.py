@@ -6,8 +6,8 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from dectool._runtime._arguments import checked_whole
 from dectool._utils._optional import require
-from dectool.running._arguments import checked_whole
 
 if TYPE_CHECKING:
     from dectool.planning import Plan

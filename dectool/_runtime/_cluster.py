@@ -9,17 +9,17 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Self, final
 
 from dectool._display._tracebacks import UsersTraceback
+from dectool._runtime._arguments import (
+    checked_seconds as checked_seconds,
+    checked_variables as checked_variables,
+)
+from dectool._runtime._pool import STALL_TIMEOUT as STALL_TIMEOUT, TIMEOUT as TIMEOUT, BaseCluster
+from dectool._runtime._run import Result, run
 from dectool._utils._optional import require
 from dectool.backends import backend_of, names
 from dectool.backends._hosts import check_slots, checked_hosts, checked_launcher, slots_of
 from dectool.communicator import Outcome, Settings
 from dectool.errors import ArgumentError, BackendError
-from dectool.run import Result, run
-from dectool.running._arguments import (
-    checked_seconds as checked_seconds,
-    checked_variables as checked_variables,
-)
-from dectool.running._pool import STALL_TIMEOUT as STALL_TIMEOUT, TIMEOUT as TIMEOUT, BaseCluster
 
 if TYPE_CHECKING:
     from dectool.backends.mpi import Processes

@@ -1,0 +1,3 @@
+"""Experiments: :func:`dectool.solve` and :func:`dectool.compare`."""
+
+__all__: list[str] = []

@@ -1,0 +1,3 @@
+"""Starting ranks: :func:`dectool.run`, :func:`dectool.init` and :class:`dectool.Cluster`."""
+
+__all__: list[str] = []

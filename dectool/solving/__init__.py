@@ -1,3 +1,0 @@
-"""Parts of :func:`dectool.solve`: its pace, its records, its checkpoints."""
-
-__all__: list[str] = []
