@@ -1,8 +1,8 @@
 """Figures of histories, comparisons, evidence, topologies and traces.
 
-Objects draw themselves, as in ``comparison.plot("gap", "bytes")`` and ``topology.plot()``. Figures
-that dectool opens embed TrueType fonts in PDF and PostScript files, as journals ask for.
-:func:`style` gives the same to figures of your own, in the size of a column:
+Plots are usually made with a method, as in ``comparison.plot("gap", "bytes")`` or
+``topology.plot()``. Figures created by dectool embed TrueType fonts in PDF and PostScript files, as
+journals require. :func:`style` does the same for your own figures, and sizes them to a column:
 
 .. code-block:: python
 

@@ -26,9 +26,9 @@ _LABELS = {
 
 
 def literal(text: str) -> str:
-    r"""Return a text that matplotlib draws literally.
+    r"""Escape a string so that matplotlib draws it literally.
 
-    A dollar starts no formula, and a leading underscore does not hide a label.
+    Dollar signs then do not start math text, and a leading underscore does not hide a legend entry.
 
     Example:
         >>> literal("lr$x$"), literal("_mine")
@@ -38,7 +38,7 @@ def literal(text: str) -> str:
 
 
 def new_axes() -> Axes:
-    """Return fresh axes, in a figure whose PDF files embed TrueType fonts.
+    """Create axes in a new figure whose PDF files embed TrueType fonts.
 
     Raises:
         MissingDependencyError: matplotlib is not installed.
@@ -51,7 +51,7 @@ def new_axes() -> Axes:
     return axes
 
 
-def name_axes(axes: Axes, x: str, y: str) -> None:
+def label_axes(axes: Axes, x: str, y: str) -> None:
     """Label both axes with the columns of a history that they show."""
     axes.set_xlabel(_LABELS.get(x, literal(x)))
     axes.set_ylabel(_LABELS.get(y, literal(y)))
@@ -62,7 +62,7 @@ def name_axes(axes: Axes, x: str, y: str) -> None:
 
 
 def show_bytes(axis: Any) -> None:
-    """Write the numbers of an axis, whose scale is set, as kB, MB and so on."""
+    """Label the ticks of an axis in kB, MB and so on; call this after setting its scale."""
     from matplotlib.ticker import EngFormatter
 
     from dectool.plotting._ticks import LogBytes
@@ -71,6 +71,6 @@ def show_bytes(axis: Any) -> None:
         axis.set_major_formatter(LogBytes())
         axis.set_minor_formatter(LogBytes(minor_thresholds=(1.5, 0.6)))
     else:
-        # With units the numbers are wider than matplotlib expects.
+        # Labels with units are wider than matplotlib expects, so use fewer ticks.
         axis.get_major_locator().set_params(nbins=5)
         axis.set_major_formatter(EngFormatter(unit="B"))

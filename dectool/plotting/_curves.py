@@ -10,10 +10,10 @@ import numpy as np
 from dectool._utils._columns import AGAINST_OPTIMUM, KEYS, KNOWN, main_column
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError
-from dectool.plotting._axes import literal, name_axes, new_axes
+from dectool.plotting._axes import label_axes, literal, new_axes
 from dectool.plotting._data import ComparisonData, HistoryData, TrainingData
-from dectool.plotting._key import Part, draw_key, labelled, wrapped
-from dectool.plotting._looks import Looks
+from dectool.plotting._key import LegendSection, collect_labels, draw_legend, wrap_label
+from dectool.plotting._looks import CurveStyles
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -22,18 +22,18 @@ _Names = tuple[str, ...]
 _Array = np.ndarray[Any, np.dtype[np.float64]]
 
 COSTS = ("step", "time", "bytes", "messages")
-"""Columns that grow in every run."""
+"""Cumulative columns, which increase in every run."""
 _BEYOND = 30.0
-"""How far above all others a diverged curve is drawn, as a factor."""
+"""Diverged curves are cut off at this multiple of the largest other value."""
 _CROWD = 12
-"""Curves above which each has half as many markers."""
+"""With more curves than this, each gets half as many markers."""
 
 
 def draw_history(
     history: HistoryData, y: str, x: str, ax: Axes | None, line: dict[str, Any]
 ) -> Axes:
-    """Draw one column of a history over another; see :meth:`dectool.History.plot`."""
-    y, x = _columns(y, x)
+    """Plot one column of a history against another; see :meth:`dectool.History.plot`."""
+    y, x = _resolve_columns(y, x)
     _check_known(y, [history.records])
     _check_clock(y, x, [history.records], "this run")
     values, along = history[y].astype(float), history[x].astype(float)
@@ -41,28 +41,32 @@ def draw_history(
     name = f"{history.about['algorithm']}, {history.about['topology']}"
     axes = new_axes() if ax is None else ax
     axes.set_yscale("linear" if y == "accuracy" else "log")
-    name_axes(axes, x, y)
+    label_axes(axes, x, y)
     draw_line(axes, along[above], values[above], name, line)
     return axes
 
 
 def draw_line(axes: Axes, along: _Array, values: _Array, name: str, line: dict[str, Any]) -> None:
     """Draw one curve in a style that the axes do not use yet, and update the legend."""
-    drawn = _drawn_before(axes)
-    look = {**Looks(first=drawn).of(), "markevery": _every(drawn), "label": wrapped(axes, name)}
-    axes.plot(along, values, **{**look, **_normal(line)})
-    draw_key(axes, [labelled(axes)])
+    drawn = _count_styles(axes)
+    look = {
+        **CurveStyles(first=drawn).of(),
+        "markevery": _space_markers(drawn),
+        "label": wrap_label(axes, name),
+    }
+    axes.plot(along, values, **{**look, **_normalize_line(line)})
+    draw_legend(axes, [collect_labels(axes)])
 
 
 def draw_training(
     curves: TrainingData, y: str, x: str, ax: Axes | None, line: dict[str, Any]
 ) -> Axes:
-    """Draw one column of a training run over another; see :meth:`dectool.optim.Curves.plot`."""
+    """Plot one training metric against another; see :meth:`dectool.optim.Curves.plot`."""
     x = "time" if x == "seconds" else x
     along, values = curves[x], curves[y]
     _check_clock(y, x, [curves.records], "this run")
     axes = new_axes() if ax is None else ax
-    name_axes(axes, x, y)
+    label_axes(axes, x, y)
     logged = ~np.isnan(values)
     draw_line(axes, along[logged], values[logged], curves.name, line)
     return axes
@@ -71,8 +75,8 @@ def draw_training(
 def draw_comparison(
     comparison: ComparisonData, y: str, x: str, ax: Axes | None, line: dict[str, Any]
 ) -> Axes:
-    """Draw every combination of a comparison; see :meth:`dectool.Comparison.plot`."""
-    y, x = _columns(y, x)
+    """Plot every configuration of a comparison; see :meth:`dectool.Comparison.plot`."""
+    y, x = _resolve_columns(y, x)
     groups = {}
     for key, runs in comparison.groups().items():
         tables = [run.records for run in runs if run.records]
@@ -81,30 +85,36 @@ def draw_comparison(
             _check_clock(y, x, tables, f"the run {', '.join(key)}")
     _check_known(y, [table for tables in groups.values() for table in tables])
     axes = new_axes() if ax is None else ax
-    before, drawn = labelled(axes), _drawn_before(axes)
-    line, ways = _normal(line), _ways(list(groups))
-    values = [list(dict.fromkeys(_values(key, way) for key in groups)) for way in ways]
+    before, drawn = collect_labels(axes), _count_styles(axes)
+    line, ways = _normalize_line(line), _assign_styles(list(groups))
+    values = [list(dict.fromkeys(_select_fields(key, way) for key in groups)) for way in ways]
     colored, dashed, marked, *_ = (*map(len, values), 1, 1, 1)
-    looks = Looks(colored, dashed, marked, first=drawn)
-    top = _top(comparison, y)
+    looks = CurveStyles(colored, dashed, marked, first=drawn)
+    top = _find_cutoff(comparison, y)
     for number, (key, tables) in enumerate(groups.items()):
         along, low, middle, high = _quartiles(tables, y, x, top)
-        places = [known.index(_values(key, way)) for known, way in zip(values, ways, strict=True)]
+        places = [
+            known.index(_select_fields(key, way)) for known, way in zip(values, ways, strict=True)
+        ]
         names = [key[0], key[1], *(key[i] for way in ways for i in way if i > 1)]
-        look = {**looks.of(*places), "markevery": _every(number, len(groups))}
+        look = {**looks.of(*places), "markevery": _space_markers(number, len(groups))}
         look = {**look, "label": literal(", ".join(names)), **line}
         axes.plot(along, middle, **look)
         if len(tables) > 1:
             _draw_band(axes, (along, low, high), look, len(groups))
     axes.set_yscale("linear" if y == "accuracy" else "log")
-    name_axes(axes, x, y)
+    label_axes(axes, x, y)
     shown = {name: value for name, value in line.items() if name != "label"}
-    parts = [before, *_parts(axes, looks, ways, values, shown)] if ways else [labelled(axes)]
-    draw_key(axes, parts)
+    parts = (
+        [before, *_build_legend(axes, looks, ways, values, shown)]
+        if ways
+        else [collect_labels(axes)]
+    )
+    draw_legend(axes, parts)
     return axes
 
 
-def _top(comparison: ComparisonData, y: str) -> float:
+def _find_cutoff(comparison: ComparisonData, y: str) -> float:
     """Return the value up to which curves are drawn, so that diverged ones do not hide others."""
     lost = [run.status == "diverged" for run in comparison if run.records]
     if y in COSTS or not any(lost):
@@ -117,7 +127,7 @@ def _top(comparison: ComparisonData, y: str) -> float:
 def _quartiles(tables: Sequence[Mapping[str, Any]], y: str, x: str, top: float) -> _Array:
     """Return x, and the quartiles of y over the seeds, up to the shortest run; shape (4, records).
 
-    Records with a value that a logarithmic axis does not have are left out.
+    Records that a logarithmic axis cannot show (non-positive or non-finite) are dropped.
     """
     length = min(len(table[y]) for table in tables)
     found = np.array([table[y][:length] for table in tables], dtype=np.float64)
@@ -128,38 +138,38 @@ def _quartiles(tables: Sequence[Mapping[str, Any]], y: str, x: str, top: float) 
     return drawn[:, drawn[2] <= top]
 
 
-def _ways(keys: list[_Names]) -> list[tuple[int, ...]]:
-    """Return the indices of names that differ: by color, by dash, and all others by marker."""
+def _assign_styles(keys: list[_Names]) -> list[tuple[int, ...]]:
+    """Assign the varying key fields to styles: first color, then line style, then marker."""
     varied = [i for i in range(len(KEYS)) if len({key[i] for key in keys}) > 1]
     ways: list[tuple[int, ...]] = [(i,) for i in varied[:2]]
     return [*ways, tuple(varied[2:])] if varied[2:] else ways
 
 
-def _values(key: _Names, way: tuple[int, ...]) -> _Names:
+def _select_fields(key: _Names, way: tuple[int, ...]) -> _Names:
     return tuple(key[i] for i in way)
 
 
-def _parts(
+def _build_legend(
     axes: Axes,
-    looks: Looks,
+    looks: CurveStyles,
     ways: list[tuple[int, ...]],
     values: list[list[_Names]],
     line: dict[str, Any],
-) -> list[Part]:
-    """Return the legend for colors, dashes and markers."""
+) -> list[LegendSection]:
+    """Return the legend sections for colors, line styles and markers."""
     from matplotlib.lines import Line2D
 
     parts = []
     for way, known, look in zip(ways, values, (looks.color, looks.dash, looks.mark), strict=False):
         handles = [Line2D([], [], **{**look(number), **line}) for number in range(len(known))]
-        texts = [wrapped(axes, ", ".join(names)) for names in known]
+        texts = [wrap_label(axes, ", ".join(names)) for names in known]
         title = ", ".join(KEYS[i] for i in way)
-        parts.append(Part(title, list(zip(handles, texts, strict=True))))
+        parts.append(LegendSection(title, list(zip(handles, texts, strict=True))))
     return parts
 
 
 def _draw_band(axes: Axes, band: tuple[Any, Any, Any], look: dict[str, Any], many: int) -> None:
-    """Draw the range over the seeds, with edges as dashed as the curve."""
+    """Shade the range over the seeds, with edges in the curve's line style."""
     from matplotlib.colors import to_rgba
 
     axes.fill_between(
@@ -171,32 +181,32 @@ def _draw_band(axes: Axes, band: tuple[Any, Any, Any], look: dict[str, Any], man
     )
 
 
-def _normal(line: Mapping[str, Any]) -> dict[str, Any]:
-    """Return arguments of a line by their long names, so that ``c`` replaces ``color``."""
+def _normalize_line(line: Mapping[str, Any]) -> dict[str, Any]:
+    """Expand aliases in line arguments, so that ``c`` overrides the default ``color``."""
     from matplotlib.cbook import normalize_kwargs
     from matplotlib.lines import Line2D
 
     given = dict(normalize_kwargs(dict(line), Line2D))
-    # A marker that is asked for stands at every record.
+    # An explicit marker is drawn at every point.
     return {"markevery": None, **given} if "marker" in given else given
 
 
-def _drawn_before(axes: Axes) -> int:
-    """Return how many looks the axes have already."""
+def _count_styles(axes: Axes) -> int:
+    """Return the number of distinct styles already used on the axes."""
     return len({(str(line.get_color()), str(line.get_marker())) for line in axes.lines})
 
 
-def _every(number: int, many: int = 1) -> tuple[float, float]:
-    """Return where a curve has markers, as parts of the axes' diagonal.
+def _space_markers(number: int, many: int = 1) -> tuple[float, float]:
+    """Return a curve's ``markevery``: offset and spacing, as fractions of the axes' diagonal.
 
-    Curves that coincide have them at different places.
+    The offsets follow the golden ratio, so that the markers of coinciding curves do not overlap.
     """
     apart = 0.34 if many > _CROWD else 0.17
     return (apart * (0.05 + 0.618 * number % 1.0), apart)
 
 
-def _columns(*names: str) -> tuple[str, ...]:
-    """Return the columns that are asked for; "seconds" are those of "time"."""
+def _resolve_columns(*names: str) -> tuple[str, ...]:
+    """Validate column names, and resolve the alias "seconds" to "time"."""
     for name in names:
         if name not in (*KNOWN, "seconds"):
             hint = nearest(name, KNOWN)
@@ -206,7 +216,7 @@ def _columns(*names: str) -> tuple[str, ...]:
 
 
 def _check_known(y: str, tables: Sequence[Mapping[str, Any]]) -> None:
-    """Raise for a metric that the problem does not have."""
+    """Raise if the problem does not provide the metric ``y``."""
     if not tables or (y in tables[0] and (y not in AGAINST_OPTIMUM or not len(tables[0][y]))):
         return
     if y not in tables[0] or all(np.isnan(table[y]).all() for table in tables):
@@ -217,7 +227,7 @@ def _check_known(y: str, tables: Sequence[Mapping[str, Any]]) -> None:
 
 
 def _check_clock(y: str, x: str, tables: Sequence[Mapping[str, Any]], whose: str) -> None:
-    """Raise for a time axis if the run has no clock."""
+    """Raise if an axis shows time but the run has no timing."""
     if "time" in (x, y) and not all(np.max(table["time"]) > 0.0 for table in tables):
         name = "x" if x == "time" else "y"
         raise ArgumentError(

@@ -15,11 +15,11 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 _LABELED = 24
-"""Number of nodes, or of switches, up to which they are labeled."""
+"""Maximum number of nodes, or of switches, that are labeled."""
 _CLASSES = 4
 """Number of bandwidth ranges in the legend."""
 _FORCE_DIRECTED = 200
-"""Number of inner vertices up to which the layout is force-directed."""
+"""Maximum number of non-leaf vertices for a force-directed layout."""
 
 
 def draw_fabric(
@@ -30,7 +30,7 @@ def draw_fabric(
     Args:
         ranks: Number of ranks on each vertex; 0 for a switch.
         edges: Both ends and the bandwidth [byte/s] of each link; the slower direction is drawn.
-        ax: Axes to draw on; default: new ones.
+        ax: Axes to draw on; by default, new axes are created.
     """
     axes = new_axes() if ax is None else ax
     import networkx as nx
@@ -40,9 +40,15 @@ def draw_fabric(
     graph.add_nodes_from(ranks)
     graph.add_weighted_edges_from(sorted(edges, key=lambda edge: -edge[2]), weight="rate")
     at = _layout(graph)
-    for k, (low, high) in enumerate(_ranges({rate for *_, rate in graph.edges(data="rate")})):
+    for k, (low, high) in enumerate(
+        _group_bandwidths({rate for *_, rate in graph.edges(data="rate")})
+    ):
         lines = [(at[a], at[b]) for a, b, rate in graph.edges(data="rate") if low <= rate <= high]
-        label = _rate(low) if low == high else f"{_rate(low)} to {_rate(high)}"
+        label = (
+            _format_bit_rate(low)
+            if low == high
+            else f"{_format_bit_rate(low)} to {_format_bit_rate(high)}"
+        )
         look: dict[str, Any] = {"colors": COLORS[k + 1], "linewidths": 0.7 + 0.5 * k, "zorder": 1}
         axes.add_collection(LineCollection(lines, label=label, **look))
     nodes = [name for name in ranks if ranks[name]]
@@ -88,14 +94,14 @@ def _layout(graph: Any) -> dict[str, Any]:
     return {vertex: at.get(vertex, np.zeros(2)) for vertex in graph}
 
 
-def _ranges(rates: set[float]) -> list[tuple[float, float]]:
+def _group_bandwidths(rates: set[float]) -> list[tuple[float, float]]:
     """Split the bandwidths into ranges at the largest ratios between neighbors."""
     ordered = np.sort(list(rates))
     cuts = np.sort(np.argsort(ordered[:-1] / ordered[1:])[: _CLASSES - 1]) + 1
     return [(part[0], part[-1]) for part in np.split(ordered, cuts) if len(part)]
 
 
-def _rate(rate: float) -> str:
+def _format_bit_rate(rate: float) -> str:
     from matplotlib.ticker import EngFormatter
 
     return "unlimited" if math.isinf(rate) else EngFormatter("bit/s")(float(f"{8 * rate:.3g}"))

@@ -1,4 +1,4 @@
-"""The figure that dectool opens; this module imports matplotlib."""
+"""The figure class of dectool's plots; importing this module imports matplotlib."""
 
 from __future__ import annotations
 

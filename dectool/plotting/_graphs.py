@@ -20,28 +20,32 @@ _STEPS = 64
 _LABELLED = 64
 _EDGE = "0.55"
 _LARGEST = 20.0
-"""Largest diameter of a rank's dot [point]."""
+"""Maximum diameter of a rank's marker [point]."""
 _STUB = 0.6
-"""Length of an edge that runs around a grid, on each side, in distances of ranks."""
+"""Length of each of the two stubs of a wraparound edge, in units of the grid spacing."""
 
 
 def draw_topology(topology: TopologyData | ScheduleData, ax: Axes | None = None) -> Axes:
-    """Draw the graph of a topology, with edges as wide as their weights.
+    """Draw the graph of a topology, with edge widths that grow with the weights.
 
-    Grids, tori, hypercubes and trees are drawn as such, other graphs on a circle. Edges of a torus
-    that run around leave the grid at one side and come back at the other. Arrows of directed graphs
+    Grids, tori, hypercubes and trees have their own layouts; other graphs are drawn on a circle.
+    Wraparound edges of a torus are shown as stubs on both sides. Arrows of directed graphs
     point to the receiver. For a schedule, all edges of a period are drawn with their mean weights;
     without a period, those of the first 64 steps.
 
     Args:
-        topology: The topology to draw; up to some hundred ranks are readable.
-        ax: Axes to draw on; default: new ones.
+        topology: The topology to draw; the plot is readable up to a few hundred ranks.
+        ax: Axes to draw on; by default, new axes are created.
 
     Raises:
         MissingDependencyError: matplotlib is not installed.
     """
     axes = new_axes() if ax is None else ax
-    W, text = _union(topology) if isinstance(topology, ScheduleData) else _one(topology)
+    W, text = (
+        _describe_schedule(topology)
+        if isinstance(topology, ScheduleData)
+        else _describe_topology(topology)
+    )
     n = W.shape[0]
     weights = {(i, j): abs(w) for (i, j), w in W.todok().items() if w and i != j}
     pairs = np.array([sorted(edge) for edge in weights], np.int64)
@@ -72,7 +76,7 @@ def draw_topology(topology: TopologyData | ScheduleData, ax: Axes | None = None)
 
 
 def _diameter(axes: Axes, at: Floats) -> float:
-    """Return the diameter of a rank's dot [point], so that neighbors in the plot stay apart."""
+    """Return a marker diameter [point] at which adjacent ranks do not overlap."""
     from scipy.spatial import cKDTree
 
     if len(at) < 2:
@@ -102,7 +106,7 @@ def _draw_lines(axes: Axes, W: _Weights, at: Floats, edges: list[_Edge]) -> None
 
 
 def _draw_arrows(axes: Axes, W: _Weights, at: Floats, edges: list[_Edge], side: float) -> None:
-    """Draw an arrow to each receiver; two that are opposite, or run around a grid, are bent."""
+    """Draw an arrow to each receiver; opposite pairs and wraparound edges are curved."""
     from matplotlib.patches import FancyArrowPatch
 
     for i, j, around in edges:
@@ -122,7 +126,7 @@ def _draw_arrows(axes: Axes, W: _Weights, at: Floats, edges: list[_Edge], side: 
                     color=_EDGE,
                     zorder=1,
                 )
-                # Limits are set already, and to measure arrows takes as long as to draw them.
+                # The limits are set explicitly, and an arrow's layout costs as much as its drawing.
                 arrow.set_in_layout(False)
                 axes.add_artist(arrow)
 
@@ -131,11 +135,11 @@ def _width(weight: float) -> float:
     return 4.0 * weight + 0.3
 
 
-def _one(topology: TopologyData) -> tuple[Any, str]:
+def _describe_topology(topology: TopologyData) -> tuple[Any, str]:
     return topology.W, f"{topology.weights}, spectral gap {topology.spectral_gap:.4g}"
 
 
-def _union(schedule: ScheduleData) -> tuple[Any, str]:
+def _describe_schedule(schedule: ScheduleData) -> tuple[Any, str]:
     """Return the mean mixing matrix of a schedule, and a description of the steps it covers."""
     steps = schedule.period or _STEPS
     matrices = [schedule.at(k).W for k in range(steps)]

@@ -1,7 +1,7 @@
-"""The key of a figure: what each color, dash and marker means, below the axes.
+"""Legends below the axes that explain each color, line style and marker.
 
-It hangs from the axes, so that layouts of matplotlib make room for it, and is measured once: its
-letters get smaller, and its lines more, until it is no wider than the picture.
+The legend is anchored to the axes, so that matplotlib's layout engines reserve space for it. Its
+labels are measured once; rows are then added and the font is reduced until it fits the figure.
 """
 
 from __future__ import annotations
@@ -17,80 +17,80 @@ if TYPE_CHECKING:
     from matplotlib.legend import Legend
 
 _NARROW = 5.0
-"""Width [inch] of a figure below which letters are smaller."""
+"""Figures narrower than this [inch] skip the largest font size."""
 _SIZES = (8.0, 7.0, 6.0, 5.0)
-"""Heights of the letters [point], of which the first is taken that leaves room for the curves."""
+"""Candidate font sizes [point]; the first that leaves enough space for the curves is used."""
 _SHARE = 0.3
-"""Part of the figure's height that the key may take."""
+"""Maximum fraction of the figure's height for the legend."""
 _GAP = 0.04
-"""Room [inch] between the axis and the key."""
+"""Gap between the axis labels and the legend [inch]."""
 _HANDLE, _BESIDE, _BETWEEN, _ABOVE = 3.0, 0.6, 1.2, 0.3
-"""Length of a handle, and room beside it, between columns and above a line, in letters' heights."""
+"""Handle length, handle-to-text padding, column spacing and row spacing, in font-size units."""
 _LETTER = 0.55
-"""Width of a letter, in heights."""
+"""Average character width, in font-size units."""
 
 
-class Part(NamedTuple):
-    """What one way to differ means: a title, and pairs of a handle and its text."""
+class LegendSection(NamedTuple):
+    """A section of a legend: a title, and pairs of a handle and its label."""
 
     title: str
     entries: Sequence[tuple[Any, str]]
 
 
-def labelled(axes: Axes) -> Part:
-    """Return the curves that have a label."""
+def collect_labels(axes: Axes) -> LegendSection:
+    """Return the labeled curves of the axes as an untitled legend section."""
     handles, labels = axes.get_legend_handles_labels()
-    return Part("", list(zip(handles, labels, strict=True)))
+    return LegendSection("", list(zip(handles, labels, strict=True)))
 
 
-def draw_key(axes: Axes, parts: Sequence[Part]) -> None:
-    """Draw the parts side by side below the axes, in as few lines as the figure is wide.
+def draw_legend(axes: Axes, parts: Sequence[LegendSection]) -> None:
+    """Draw the sections side by side below the axes, in as few rows as the width allows.
 
-    The figure gets a constrained layout unless it has one of its own, so that all of the key is in
-    the picture. Axes that were placed by hand have the key inside.
+    A figure without a layout engine gets the constrained layout, so that the legend is not clipped.
+    Manually positioned axes get the legend inside.
     """
     parts = [part for part in parts if part.entries]
     if not parts:
         return
     figure: Any = axes.figure
     if axes.get_subplotspec() is None:
-        _legend(axes, _columns(parts, 99), _SIZES[0]).set_loc("best")
+        _create_legend(axes, _arrange_columns(parts, 99), _SIZES[0]).set_loc("best")
         return
     if figure.get_layout_engine() is None:
-        _root(figure).set_layout_engine("constrained")
-    around = _Around.of(axes)
+        _find_root_figure(figure).set_layout_engine("constrained")
+    around = _Margins.of(axes)
     wide, high = around.free * 72.0, _SHARE * figure.bbox.height / figure.dpi * 72.0
-    widths, heights = _measured(axes, parts)
+    widths, heights = _measure_labels(axes, parts)
     most = max(len(part.entries) for part in parts)
     narrow = figure.bbox.width < figure.dpi * _NARROW
     for size in _SIZES[int(narrow) :]:
         for lines in range(1, most + 1):
-            columns = _columns(parts, lines)
-            if _wide(columns, widths) * size <= wide:
+            columns = _arrange_columns(parts, lines)
+            if _legend_width(columns, widths) * size <= wide:
                 break
-        if (lines + _titled(parts)) * (heights + _ABOVE) * size <= high:
+        if (lines + _has_titles(parts)) * (heights + _ABOVE) * size <= high:
             break
-    legend = _legend(axes, columns, size)
-    centered = _wide(columns, widths) * size <= wide - 72.0 * around.left
+    legend = _create_legend(axes, columns, size)
+    centered = _legend_width(columns, widths) * size <= wide - 72.0 * around.left
     _place(axes, legend, around.below, centered=centered)
 
 
-def wrapped(axes: Axes, name: str) -> str:
-    """Return a name as matplotlib draws it letter by letter, in lines that fit below the axes."""
-    wide = 72.0 * _slot(axes) / _SIZES[1] - _HANDLE - _BESIDE
+def wrap_label(axes: Axes, name: str) -> str:
+    """Escape a label and wrap it to fit below the axes."""
+    wide = 72.0 * _cell_width(axes) / _SIZES[1] - _HANDLE - _BESIDE
     lines = textwrap.wrap(name, max(20, int(0.9 * wide / _LETTER)))
     return "\n".join(map(literal, lines)) or literal(name)
 
 
-class _Around(NamedTuple):
-    """Room [inch] that is free for a key, taken left of the axes, and taken below them."""
+class _Margins(NamedTuple):
+    """Width available for the legend, and margins left of and below the axes [inch]."""
 
     free: float
     left: float
     below: float
 
     @classmethod
-    def of(cls, axes: Axes) -> _Around:
+    def of(cls, axes: Axes) -> _Margins:
         from matplotlib.layout_engine import TightLayoutEngine
 
         figure: Any = axes.figure
@@ -100,11 +100,11 @@ class _Around(NamedTuple):
         right = 0.0 if across is None else across.x1 - axes.bbox.x1
         left = 0.0 if up is None else axes.bbox.x0 - up.x0
         left, right, below = (max(0.0, length) / figure.dpi for length in (left, right, below))
-        return cls(_slot(axes) - right - (0.32 if tight else 0.12), left, below)
+        return cls(_cell_width(axes) - right - (0.32 if tight else 0.12), left, below)
 
 
-def _slot(axes: Axes) -> float:
-    """Return the width [inch] of the axes' part of the figure."""
+def _cell_width(axes: Axes) -> float:
+    """Return the width of the axes' cell in the subplot grid [inch]."""
     place, figure = axes.get_subplotspec(), axes.figure
     if place is None:
         return float(axes.bbox.width / figure.dpi)
@@ -112,7 +112,7 @@ def _slot(axes: Axes) -> float:
     return float(share * figure.bbox.width / figure.dpi)
 
 
-def _root(figure: Any) -> Any:
+def _find_root_figure(figure: Any) -> Any:
     while figure.figure is not figure and figure.figure is not None:
         figure = figure.figure
     return figure
@@ -121,28 +121,28 @@ def _root(figure: Any) -> Any:
 _Column = list[tuple[Any, str]]
 
 
-def _titled(parts: Sequence[Part]) -> bool:
+def _has_titles(parts: Sequence[LegendSection]) -> bool:
     return len(parts) > 1 and any(part.title for part in parts)
 
 
-def _columns(parts: Sequence[Part], lines: int) -> list[_Column]:
-    """Return columns of so many lines, and of a title if several parts have one.
+def _arrange_columns(parts: Sequence[LegendSection], lines: int) -> list[_Column]:
+    """Arrange the entries in columns of ``lines`` rows, below a title row if there are titles.
 
-    What has no handle is a title, or fills a column.
+    Entries without a handle are titles or padding.
     """
     columns = []
     for part in parts:
         for start in range(0, len(part.entries), lines):
             column = list(part.entries[start : start + lines])
-            if _titled(parts):
+            if _has_titles(parts):
                 column.insert(0, (None, "" if start else part.title))
             columns.append(column)
     longest = max(map(len, columns))
     return [[*column, *[(None, "")] * (longest - len(column))] for column in columns]
 
 
-def _measured(axes: Axes, parts: Sequence[Part]) -> tuple[dict[str, float], float]:
-    """Return the widths of all texts, and the height of the highest, in heights of letters."""
+def _measure_labels(axes: Axes, parts: Sequence[LegendSection]) -> tuple[dict[str, float], float]:
+    """Return the width of each label and the maximum height, in font-size units."""
     size = 10.0
     boxes = {}
     probe = axes.text(0.0, 0.0, "", fontsize=size, transform=axes.transAxes)
@@ -155,13 +155,13 @@ def _measured(axes: Axes, parts: Sequence[Part]) -> tuple[dict[str, float], floa
     return widths, max(1.0, *(box.height * scale for text, box in boxes.items() if text))
 
 
-def _wide(columns: Sequence[_Column], widths: dict[str, float]) -> float:
-    """Return the width of a legend in heights of letters."""
+def _legend_width(columns: Sequence[_Column], widths: dict[str, float]) -> float:
+    """Return the width of a legend, in font-size units."""
     texts = sum(max(widths[text] for _, text in column) for column in columns)
     return texts + len(columns) * (_HANDLE + _BESIDE + _BETWEEN) - _BETWEEN
 
 
-def _legend(axes: Axes, columns: Sequence[_Column], size: float) -> Legend:
+def _create_legend(axes: Axes, columns: Sequence[_Column], size: float) -> Legend:
     from matplotlib.lines import Line2D
 
     entries = [entry for column in columns for entry in column]
@@ -187,9 +187,9 @@ def _legend(axes: Axes, columns: Sequence[_Column], size: float) -> Legend:
 
 
 def _place(axes: Axes, legend: Legend, below: float, *, centered: bool) -> None:
-    """Put the legend under what is written at the horizontal axis, or to the right end of it.
+    """Anchor the legend below the x-axis labels, centered or right-aligned.
 
-    From there a wide one also takes the room under the labels of the vertical axis.
+    Right alignment lets a wide legend extend under the y-axis labels.
     """
     from matplotlib.transforms import ScaledTranslation
 

@@ -1,4 +1,4 @@
-"""Colors, dashes and markers that tell curves apart, however many there are."""
+"""Colors, line styles and markers that distinguish any number of curves."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#00
 """The palette of Okabe and Ito without its yellow, which is hard to see on white."""
 
 INK = "0.25"
-"""Gray of what a key shows without a color of its own."""
+"""Neutral gray for annotations, and for legend handles that show only a line style or marker."""
 
 _DASHES: tuple[Any, ...] = (
     "-",
@@ -24,7 +24,7 @@ _FILLS = ("full", "none", "left", "top", "right", "bottom")
 
 
 def dash(number: int) -> Any:
-    """Return a line style of matplotlib; those after the first six have ever more dots.
+    """Return a matplotlib line style; after the first six, each has one more dot.
 
     Example:
         >>> dash(0), dash(7) == dash(8)
@@ -37,7 +37,7 @@ def dash(number: int) -> Any:
 
 
 def shape(number: int) -> Any:
-    """Return a marker of matplotlib; those after the first twelve are stars with ever more rays.
+    """Return a matplotlib marker; after the first twelve, each is a star with one more point.
 
     Example:
         >>> shape(0), shape(12)
@@ -48,21 +48,21 @@ def shape(number: int) -> Any:
 
 @final
 @dataclass(frozen=True)
-class Looks:
-    """Looks of curves that differ in up to three ways: by color, by dash and by marker.
+class CurveStyles:
+    """Styles for curves that vary in up to three factors: color, line style and marker.
 
-    No two triples of numbers look alike. Where colors run out they come again with other markers
-    (with other fillings of them, if markers have a meaning of their own), and so do dashes. Curves
-    that differ by color alone have different dashes too.
+    Every triple of indices gets a distinct style. When the colors or line styles run out, they
+    repeat with other markers (or other marker fills, if markers encode a factor). If only the color
+    varies, the line style varies with it.
 
     Args:
-        colored: How many values have a color.
-        dashed: How many have a dash.
-        marked: How many have a marker.
-        first: Number of colored values that are drawn already.
+        colored: Number of values encoded by color.
+        dashed: Number of values encoded by line style.
+        marked: Number of values encoded by marker.
+        first: Number of colors already used on the axes.
 
     Example:
-        >>> looks = Looks(colored=8, dashed=1, marked=1)
+        >>> looks = CurveStyles(colored=8, dashed=1, marked=1)
         >>> looks.of(0)["color"] == looks.of(7)["color"]
         True
         >>> looks.of(0)["marker"], looks.of(7)["marker"]
@@ -75,16 +75,16 @@ class Looks:
     first: int = 0
 
     def of(self, color: int = 0, dashes: int = 0, mark: int = 0) -> dict[str, Any]:
-        """Return the look of a curve, as arguments of matplotlib's ``plot``."""
+        """Return the style of a curve, as keyword arguments of matplotlib's ``plot``."""
         again, place = divmod(self.first + color, len(COLORS))
         repeats = self.first + self.colored > len(COLORS)
         if self.dashed == self.marked == 1:
-            # Dashes let curves be seen below others, and in print without colors.
+            # Line styles keep overlapping curves visible, also in grayscale print.
             dashes = (self.first + color) % len(_DASHES)
         look: dict[str, Any] = {"color": COLORS[place], "fillstyle": "full", "markersize": 4.0}
         if self.marked > 1:
             more, filling = divmod(again, len(_FILLS))
-            # The first of several is bare, unless its filling has something to say.
+            # The first value has no marker, unless the fill is needed to tell colors apart.
             number = mark + self.marked * more if repeats else mark - 1
             look.update(marker=_marker(number), fillstyle=_FILLS[filling], linestyle=dash(dashes))
         elif repeats:
@@ -95,19 +95,19 @@ class Looks:
         return look
 
     def color(self, number: int) -> dict[str, Any]:
-        """Return what the key shows for a color."""
+        """Return the style of the legend handle for a color."""
         look = self.of(color=number)
         bare = self.marked > 1 and self.first + self.colored <= len(COLORS)
         return {**look, "marker": ""} if bare else look
 
     def dash(self, number: int) -> dict[str, Any]:
-        """Return what the key shows for a dash."""
+        """Return the style of the legend handle for a line style."""
         look = self.of(dashes=number)
         bare = self.marked > 1 or self.first + self.colored > len(COLORS)
         return {**look, "color": INK, **({"marker": ""} if bare else {})}
 
     def mark(self, number: int) -> dict[str, Any]:
-        """Return what the key shows for a marker."""
+        """Return the style of the legend handle for a marker."""
         return {**self.of(mark=number), "color": INK, "fillstyle": "full"}
 
 

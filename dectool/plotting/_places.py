@@ -1,4 +1,4 @@
-"""Positions of the ranks in the picture of a graph, by the kind of graph."""
+"""Layouts for drawing graphs: grid, hypercube, tree and circle."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ _Bools = np.ndarray[Any, np.dtype[np.bool_]]
 _CUBE = 6
 """Largest dimension of a hypercube whose projection is readable."""
 _AXES = ((1.0, 0.0), (0.0, 1.0), (0.37, 0.26), (1.75, 0.5), (0.45, 1.8), (3.9, 0.8))
-"""Where the picture of a hypercube goes along each of its dimensions."""
+"""2-D projection of each axis of a hypercube."""
 
 
-class Places(NamedTuple):
-    """Positions of the ranks, shape (n, 2), and which edges run around the border of a grid."""
+class GraphLayout(NamedTuple):
+    """Positions of the ranks, shape (n, 2), and a mask of the wraparound edges of a grid."""
 
     at: Floats
     around: _Bools
 
 
-def arrange(size: int, first: _Ints, second: _Ints) -> Places:
-    """Place the ranks of a graph, whose undirected edges are given once each.
+def arrange(size: int, first: _Ints, second: _Ints) -> GraphLayout:
+    """Lay out a graph whose undirected edges are listed once each.
 
     Grids and tori are drawn as grids, hypercubes in projection, trees from their center outward,
     and other graphs on a circle, from the top clockwise.
@@ -36,20 +36,20 @@ def arrange(size: int, first: _Ints, second: _Ints) -> Places:
         >>> square.at.tolist()
         [[0.0, 0.0], [1.0, 0.0], [0.0, -1.0], [1.0, -1.0]]
     """
-    found = _as_grid(size, first, second)
+    found = _lay_out_grid(size, first, second)
     if found is not None:
         return found
-    at = _as_cube(size, first, second)
+    at = _lay_out_cube(size, first, second)
     if at is None:
-        at = _as_tree(size, first, second)
+        at = _lay_out_tree(size, first, second)
     if at is None:
         angle = np.pi / 2 - 2 * np.pi * np.arange(size) / size
         at = np.stack([np.cos(angle), np.sin(angle)], axis=1)
-    return Places(at, np.zeros(len(first), bool))
+    return GraphLayout(at, np.zeros(len(first), bool))
 
 
-def _as_grid(size: int, first: _Ints, second: _Ints) -> Places | None:
-    """Return places if every edge joins neighbors of a grid in row-major order, and none lacks."""
+def _lay_out_grid(size: int, first: _Ints, second: _Ints) -> GraphLayout | None:
+    """Return a grid layout if the graph is a complete grid or torus in row-major order."""
     for rows in range(math.isqrt(size), 1, -1):
         if size % rows == 0:
             for high, wide in ((rows, size // rows), (size // rows, rows)):
@@ -62,11 +62,11 @@ def _as_grid(size: int, first: _Ints, second: _Ints) -> Places | None:
                 if complete and (inside | around).all():
                     rank = np.arange(size)
                     at = np.stack([rank % wide, -(rank // wide)], axis=1).astype(np.float64)
-                    return Places(at, around)
+                    return GraphLayout(at, around)
     return None
 
 
-def _as_cube(size: int, first: _Ints, second: _Ints) -> Floats | None:
+def _lay_out_cube(size: int, first: _Ints, second: _Ints) -> Floats | None:
     """Return the projection of a hypercube, in which neighbors differ in one bit."""
     dimension = size.bit_length() - 1
     flipped = first ^ second
@@ -82,8 +82,8 @@ def _as_cube(size: int, first: _Ints, second: _Ints) -> Floats | None:
     return np.asarray(bits @ np.array(_AXES[:dimension]), dtype=np.float64)
 
 
-def _as_tree(size: int, first: _Ints, second: _Ints) -> Floats | None:
-    """Return a tree around its center, each leaf with an equal angle; ``None`` for a path."""
+def _lay_out_tree(size: int, first: _Ints, second: _Ints) -> Floats | None:
+    """Return a radial layout with evenly spaced leaves; ``None`` for a path or a non-tree."""
     import networkx as nx
 
     if len(first) != size - 1 or np.bincount(np.concatenate([first, second])).max(initial=0) < 3:
@@ -91,6 +91,7 @@ def _as_tree(size: int, first: _Ints, second: _Ints) -> Floats | None:
     graph: nx.Graph[int] = nx.Graph(list(zip(first.tolist(), second.tolist(), strict=True)))
     if graph.number_of_nodes() < size or not nx.is_connected(graph):
         return None
+    # Two breadth-first searches find a longest path, whose midpoint is the tree's center.
     one_end = list(nx.bfs_tree(graph, 0))[-1]
     longest = nx.single_source_shortest_path(graph, one_end)
     middle = max(longest.values(), key=len)

@@ -7,21 +7,21 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool.plotting._axes import literal, name_axes, new_axes
-from dectool.plotting._curves import _drawn_before, _every, _normal
-from dectool.plotting._key import Part, draw_key, labelled, wrapped
-from dectool.plotting._looks import INK, Looks
+from dectool.plotting._axes import label_axes, literal, new_axes
+from dectool.plotting._curves import _count_styles, _normalize_line, _space_markers
+from dectool.plotting._key import LegendSection, collect_labels, draw_legend, wrap_label
+from dectool.plotting._looks import INK, CurveStyles
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 Names = tuple[str, str]
-"""What a curve's color stands for, and what its dashes do."""
+"""The labels encoded by a curve's color and by its line style."""
 
 _WIDE = 10.0
-"""Ratio of the longest to the shortest run above which their costs have a logarithmic axis."""
+"""The cost axis is logarithmic if the longest run exceeds the shortest by more than this factor."""
 _START = 10
-"""The first of so many parts of a run may leave the figure, so that its end can be seen."""
+"""The first 1/_START of a run is ignored for the y limits, so that its end is readable."""
 
 
 def draw_seeds(
@@ -34,13 +34,13 @@ def draw_seeds(
 ) -> Axes:
     """Draw the median and the range of each group of records, and a line at the target."""
     axes = new_axes() if ax is None else ax
-    key, ends, seen = _Key(axes, list(groups), line), [], []
+    key, ends, seen = _Legend(axes, list(groups), line), [], []
     for number, (names, tables) in enumerate(groups.items()):
         length = min(len(table[y]) for table in tables)
         along, values = (np.array([table[name][:length] for table in tables]) for name in (x, y))
         along, middle = np.median(along, axis=0), np.median(values, axis=0)
         shown = np.isfinite(middle)
-        look = {"markevery": _every(number, len(groups)), **key.look(names)}
+        look = {"markevery": _space_markers(number, len(groups)), **key.look(names)}
         if x != "step" and length and not along.any():  # it sends nothing, or takes no time
             axes.axhline(middle[-1], **{**look, "marker": ""})
         else:
@@ -65,7 +65,7 @@ def draw_seeds(
     if x != "step" and ends and max(ends) > _WIDE * min(ends) > 0:
         axes.set_xscale("log", nonpositive="mask")
         axes.set_xlim(left=min(ends) / (2 * _START))
-    name_axes(axes, x, y)
+    label_axes(axes, x, y)
     key.draw()
     return axes
 
@@ -79,7 +79,7 @@ def draw_sweep(
 ) -> Axes:
     """Draw the median and the range of final values by hyperparameter; NaN as a cross on top."""
     axes = new_axes() if ax is None else ax
-    key = _Key(axes, list(groups), line)
+    key = _Legend(axes, list(groups), line)
     swept = list(dict.fromkeys(value for finals in groups.values() for value in finals))
     numeric = all(type(value) in (int, float) for value in swept)
     places = {value: value if numeric else k for k, value in enumerate(swept)}
@@ -103,33 +103,36 @@ def draw_sweep(
     return axes
 
 
-class _Key:
-    """The looks of curves, and their legend."""
+class _Legend:
+    """The styles of the curves, and their legend."""
 
     def __init__(self, axes: Axes, names: Sequence[Names], line: Mapping[str, Any]) -> None:
-        self._axes, self._line, self.before = axes, _normal(line), labelled(axes)
+        self._axes, self._line, self.before = axes, _normalize_line(line), collect_labels(axes)
         self._colored, self._dashed = ([*dict.fromkeys(one[k] for one in names)] for k in (0, 1))
-        self._looks = Looks(len(self._colored), len(self._dashed), first=_drawn_before(axes))
+        self._looks = CurveStyles(len(self._colored), len(self._dashed), first=_count_styles(axes))
 
     def look(self, names: Names) -> dict[str, Any]:
         look = self._looks.of(self._colored.index(names[0]), self._dashed.index(names[1]))
         text = ", ".join(names) if len(self._dashed) > 1 else names[0]
-        return {**look, "label": wrapped(self._axes, text), **self._line}
+        return {**look, "label": wrap_label(self._axes, text), **self._line}
 
     def draw(self) -> None:
         from matplotlib.lines import Line2D
 
         if len(self._dashed) < 2:
-            draw_key(self._axes, [labelled(self._axes)])
+            draw_legend(self._axes, [collect_labels(self._axes)])
             return
         parts = [
-            Part(
+            LegendSection(
                 "",
-                [(Line2D([], [], **look(k)), wrapped(self._axes, n)) for k, n in enumerate(names)],
+                [
+                    (Line2D([], [], **look(k)), wrap_label(self._axes, n))
+                    for k, n in enumerate(names)
+                ],
             )
             for look, names in (
                 (self._looks.color, self._colored),
                 (self._looks.dash, self._dashed),
             )
         ]
-        draw_key(self._axes, [self.before, *parts])
+        draw_legend(self._axes, [self.before, *parts])

@@ -1,4 +1,4 @@
-"""Settings for figures that stand in a column of a paper."""
+"""Matplotlib settings for figures that fit a column of a paper."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from dectool.plotting._looks import COLORS
 
 
 def style(width: float = 3.4, height: float | None = None) -> AbstractContextManager[None]:
-    """Return a context in which new figures have the size and the fonts of a paper's column.
+    """Return a context manager that gives new figures the size and fonts of a paper's column.
 
-    Text is 8 points high, files embed TrueType fonts, and colors are those of dectool's figures.
-    Outside of the context matplotlib's settings are as before.
+    The font size is 8 points, saved files embed TrueType fonts, and the color cycle is dectool's
+    palette. Matplotlib's previous settings are restored on exit.
 
     Args:
         width: Width of new figures [inch].
-        height: Their height [inch]; default: three quarters of the width.
+        height: Height of new figures [inch]; default: three quarters of the width.
 
     Raises:
-        ArgumentError: A length is not above 0.
+        ArgumentError: ``width`` or ``height`` is not positive.
         MissingDependencyError: matplotlib is not installed.
 
     Example:

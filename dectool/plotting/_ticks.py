@@ -1,4 +1,4 @@
-"""Sizes at logarithmic axes; this module imports matplotlib."""
+"""Byte labels for logarithmic axes; importing this module imports matplotlib."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from matplotlib.ticker import EngFormatter, LogFormatter
 
 @final
 class LogBytes(LogFormatter):
-    """Writes kB, MB and so on at those ticks that a logarithmic axis has numbers at."""
+    """Formats in kB, MB and so on the ticks that ``LogFormatter`` would label."""
 
     def __call__(self, x: float, pos: int | None = None) -> str:
-        """Return the text at a tick, which may be empty."""
+        """Return the label of a tick, which may be empty."""
         return EngFormatter(unit="B")(x, pos) if super().__call__(x, pos) else ""

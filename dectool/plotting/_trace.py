@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool.errors import ArgumentTypeError
 from dectool.plotting._axes import literal, new_axes
-from dectool.plotting._key import Part, draw_key
+from dectool.plotting._key import LegendSection, draw_legend
 from dectool.plotting._looks import COLORS, INK
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ _READABLE = 150
 """Maximum number of messages whose lines are opaque."""
 
 
-class Recorded(Protocol):
+class TraceData(Protocol):
     """The data of a :class:`dectool.sim.Trace` that are drawn."""
 
     size: int
@@ -43,13 +43,13 @@ class Recorded(Protocol):
         """Return for each rank the (start, end) intervals of each activity."""
 
 
-def draw_trace(trace: Recorded | Mapping[str, Recorded], ax: Axes | None = None) -> Axes:
+def draw_trace(trace: TraceData | Mapping[str, TraceData], ax: Axes | None = None) -> Axes:
     """Draw the activities of each rank over time, and messages from sender to receiver.
 
     Args:
         trace: The trace of a run, ``dectool.run(..., trace=True).trace``; or several by name, such
             as ``{"simulated": a, "measured": b}``, which are drawn on one time axis.
-        ax: Axes to draw on; default: new ones. ``set_xlim`` shows a part of a long run.
+        ax: Axes to draw on; by default, new axes are created. Use ``set_xlim`` to zoom in.
 
     Raises:
         ArgumentTypeError: ``trace`` is neither a trace nor a non-empty dict of traces.
@@ -85,11 +85,11 @@ def draw_trace(trace: Recorded | Mapping[str, Recorded], ax: Axes | None = None)
         axes.yaxis.set_major_locator(MaxNLocator(integer=True))
     axes.set(xlabel="time [s]", ylabel="rank")
     entries = [(legend[kind], kind) for kind in (*_KINDS, "message") if kind in legend]
-    draw_key(axes, [Part("", entries)])
+    draw_legend(axes, [LegendSection("", entries)])
     return axes
 
 
-def _draw_timeline(axes: Axes, trace: Recorded, top: float) -> dict[str, Any]:
+def _draw_timeline(axes: Axes, trace: TraceData, top: float) -> dict[str, Any]:
     """Draw one trace with rank 0 at height ``top``; return the legend handles by label."""
     from matplotlib.collections import LineCollection, PolyCollection
     from matplotlib.lines import Line2D
@@ -124,7 +124,7 @@ def draw_links(links: Sequence[Any], duration: float, ax: Axes | None = None) ->
         links: Each with ``name``, ``bandwidth``, ``utilization``, and the step function ``times``,
             ``rates``.
         duration: End of the time axis [s].
-        ax: Axes to draw on; default: new ones.
+        ax: Axes to draw on; by default, new axes are created.
     """
     axes = new_axes() if ax is None else ax
     color, height = _KINDS["communication"]

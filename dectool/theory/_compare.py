@@ -55,14 +55,14 @@ class Agreement:
         """
         if y not in COLUMNS:
             raise ArgumentError(f"{y!r} is not predicted; expected one of {', '.join(COLUMNS)}")
-        from dectool.plotting._key import draw_key, labelled
+        from dectool.plotting._key import collect_labels, draw_legend
 
         axes = self.history.plot(y, ax=ax, **line)
         steps, values = _predict_column(self.history, self.prediction, y)
         above = values > 0.0
         label = f"predicted, rate {self.prediction.rate:.6g}"
         axes.plot(steps[above], values[above], "k--", linewidth=1.0, label=label)
-        draw_key(axes, [labelled(axes)])
+        draw_legend(axes, [collect_labels(axes)])
         return axes
 
 
