@@ -14,7 +14,7 @@ import pytest
 import dectool
 from dectool import algorithms, problems, topology
 from dectool._display._tracebacks import UsersTraceback
-from dectool.backends.mpi.job._failure import error_of, failure_of
+from dectool.backends._jobs._failure import error_of, failure_of
 from dectool.errors import ContractError
 
 RING = topology.ring(4)

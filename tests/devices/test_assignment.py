@@ -17,10 +17,11 @@ import numpy as np
 import pytest
 
 from dectool.backends._hosts import Host
+from dectool.backends._jobs import _pack
 from dectool.backends.devices import _choice, _driver, _nccl, _nccl_settings
 from dectool.backends.devices._device import Identity
 from dectool.backends.devices._links import check_spread, transports
-from dectool.backends.mpi.job import _command, _pack
+from dectool.backends.mpi.job import _command
 from dectool.backends.mpi.job._variables import check_slurm_step, node_local_rank
 from dectool.cli import _cluster_check
 from dectool.cli._gpus import diagnose_installation

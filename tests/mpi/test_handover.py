@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import dectool
+from dectool.backends._jobs._pack import dumps, unpack_values
 from dectool.backends.mpi.job import _handover, _processes
-from dectool.backends.mpi.job._pack import dumps, unpack_values
 
 pytestmark = pytest.mark.slow
 

@@ -9,8 +9,7 @@ import numpy as np
 import pytest
 
 import dectool
-from dectool.backends.mpi.job._trace import merged_trace
-from dectool.backends.mpi.messages._recorder import Recorder
+from dectool.backends._jobs._trace import Recorder, merged_trace
 
 
 def program(comm):

@@ -10,20 +10,20 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dectool.backends._cores import core_numbers
+from dectool.backends._jobs._endings import FAILED, RETURNED, STOPPED, Ended
+from dectool.backends._jobs._pack import pack_value
+from dectool.backends._jobs._report import waiting
+from dectool.backends._jobs._trace import Recorder, merged_trace
 from dectool.backends.devices import Session, has_device, own_device
 from dectool.backends.devices._choice import assign_gpu
-from dectool.backends.mpi.job._pack import pack_value
-from dectool.backends.mpi.job._report import waiting
-from dectool.backends.mpi.job._trace import merged_trace, start_recording
+from dectool.backends.mpi.job._trace import start_recording
 from dectool.backends.mpi.job._variables import node_local_rank
 from dectool.backends.mpi.memory._rendezvous import Rendezvous, open_rendezvous
 from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
 from dectool.backends.mpi.messages._beside import Beside, threads_may_call
 from dectool.backends.mpi.messages._courier import Courier
-from dectool.backends.mpi.messages._endings import FAILED, RETURNED, STOPPED, Ended
 from dectool.backends.mpi.messages._engine import Engine
 from dectool.backends.mpi.messages._objects import gather, post_object, receive_objects
-from dectool.backends.mpi.messages._recorder import Recorder
 from dectool.backends.mpi.messages._records import Record, Records, observation
 from dectool.backends.mpi.operations._ledger import mismatches
 from dectool.backends.mpi.operations._operations import MPIClock, MPIOperations

@@ -16,6 +16,7 @@ import time
 from collections.abc import Mapping
 from typing import NoReturn
 
+from dectool.backends._jobs._sigterm import RELAYS, SAVE_TIMEOUT
 from dectool.backends.mpi.job._pipes import (
     CHUNK,
     ERR,
@@ -29,7 +30,6 @@ from dectool.backends.mpi.job._pipes import (
     widen,
     write_some,
 )
-from dectool.backends.mpi.job._sigterm import RELAYS, SAVE_TIMEOUT
 from dectool.backends.mpi.job._variables import told_size
 
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGCHLD, *RELAYS.values())

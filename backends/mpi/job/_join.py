@@ -10,12 +10,12 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from dectool.backends._jobs._endings import StalledError, Unsettled
+from dectool.backends._jobs._failure import Failure, error_of, failure_of
+from dectool.backends._jobs._pack import dumps, values_on_demand
 from dectool.backends.mpi.job._execute import Terms, execute
-from dectool.backends.mpi.job._failure import Failure, error_of, failure_of
-from dectool.backends.mpi.job._pack import dumps, values_on_demand
 from dectool.backends.mpi.job._variables import mpiexec, told_size
 from dectool.backends.mpi.job._watch import Witness
-from dectool.backends.mpi.messages._endings import StalledError, Unsettled
 from dectool.backends.mpi.messages._objects import broadcast
 from dectool.communicator import Outcome, Settings
 from dectool.errors import ArgumentError, BackendError

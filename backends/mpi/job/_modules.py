@@ -34,8 +34,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool.backends._jobs._pack import dumps
 from dectool.backends.mpi.job._fingerprints import fingerprint
-from dectool.backends.mpi.job._pack import dumps
 
 Place = tuple[str, ...]
 """A qualified name: the module, then a variable, or a class and its attribute."""

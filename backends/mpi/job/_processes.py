@@ -15,18 +15,18 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from dectool.backends._hosts import Host
+from dectool.backends._jobs._endings import GRACE
+from dectool.backends._jobs._failure import Failure, error_of, line_of_stack
+from dectool.backends._jobs._pack import pack_job, source_of, unpack_values
+from dectool.backends._jobs._sigterm import SAVE_TIMEOUT, deferred_sigterm
 from dectool.backends.mpi.job._command import CANNOT_START, check_hosts, command, sigterm_relay
 from dectool.backends.mpi.job._execute import Terms
-from dectool.backends.mpi.job._failure import Failure, error_of, line_of_stack
 from dectool.backends.mpi.job._handover import look
 from dectool.backends.mpi.job._modules import Place, changes, loaded, packed, warn_of_differences
-from dectool.backends.mpi.job._pack import pack_job, source_of, unpack_values
 from dectool.backends.mpi.job._pipes import CHUNK
-from dectool.backends.mpi.job._sigterm import SAVE_TIMEOUT, deferred_sigterm
 from dectool.backends.mpi.job._streams import Message, Streams
 from dectool.backends.mpi.job._watch import Watch
 from dectool.backends.mpi.job._worker import SIZE
-from dectool.backends.mpi.messages._endings import GRACE
 from dectool.communicator import Observer, Outcome, Settings
 from dectool.errors import BackendError
 

@@ -15,7 +15,7 @@ from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
 from typing import Any
 
-from dectool.backends.mpi.job._pack import dump_with_names, load_with_names, pickler_class
+from dectool.backends._jobs._pack import dump_with_names, load_with_names, pickler_class
 
 
 def send_definitions_to_children() -> None:

@@ -21,14 +21,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from dectool.backends._jobs._endings import Unsettled
+from dectool.backends._jobs._failure import failure_of
+from dectool.backends._jobs._pack import dumps, load_with_names
+from dectool.backends._jobs._sigterm import RELAYS
 from dectool.backends.devices._choice import assign_before_mpi
 from dectool.backends.mpi.job._execute import execute
-from dectool.backends.mpi.job._failure import failure_of
 from dectool.backends.mpi.job._guard import SIGNALS, Guard
 from dectool.backends.mpi.job._handover import LARGE, laid_out
 from dectool.backends.mpi.job._libfabric import load_mpi
 from dectool.backends.mpi.job._modules import apply, fingerprints
-from dectool.backends.mpi.job._pack import dumps, load_with_names
 from dectool.backends.mpi.job._pipes import (
     CHUNK,
     ERR,
@@ -40,10 +42,8 @@ from dectool.backends.mpi.job._pipes import (
     framed,
     write_all,
 )
-from dectool.backends.mpi.job._sigterm import RELAYS
 from dectool.backends.mpi.job._spawn import send_definitions_to_children
 from dectool.backends.mpi.job._variables import RANK_VARIABLES
-from dectool.backends.mpi.messages._endings import Unsettled
 from dectool.backends.mpi.messages._objects import broadcast
 from dectool.errors import ArgumentError
 

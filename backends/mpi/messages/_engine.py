@@ -24,17 +24,17 @@ import greenlet
 import numpy as np
 
 from dectool._utils._greenlets import create_greenlet
-from dectool.backends.mpi.memory._rendezvous import GIVES_WAY, Rendezvous
-from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
-from dectool.backends.mpi.messages import _wire
-from dectool.backends.mpi.messages._beside import Handed
-from dectool.backends.mpi.messages._endings import (
+from dectool.backends._jobs._endings import (
     GRACE,
     RETURNED,
     Ended,
     StalledError,
     Unsettled,
 )
+from dectool.backends.mpi.memory._rendezvous import GIVES_WAY, Rendezvous
+from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
+from dectool.backends.mpi.messages import _wire
+from dectool.backends.mpi.messages._beside import Handed
 from dectool.backends.mpi.messages._incoming import Incoming, begin
 from dectool.backends.mpi.messages._receipts import Receipt, Task, messages_of
 from dectool.communicator import Channel, Message
@@ -42,11 +42,11 @@ from dectool.communicator import Channel, Message
 if TYPE_CHECKING:
     from mpi4py import MPI
 
+    from dectool.backends._jobs._trace import Recorder
     from dectool.backends.devices import Session
     from dectool.backends.mpi.messages._beside import Beside
     from dectool.backends.mpi.messages._courier import Courier
     from dectool.backends.mpi.messages._outgoing import Outgoing
-    from dectool.backends.mpi.messages._recorder import Recorder
     from dectool.backends.mpi.operations._ledger import Ledger
     from dectool.backends.mpi.windows._service import WindowService
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool.backends._jobs._trace import Recorder
 from dectool.backends.mpi.memory._shared_buffers import (
     BUSY,
     DISAGREE,
@@ -24,7 +25,6 @@ from dectool.backends.mpi.memory._shared_buffers import (
 )
 from dectool.backends.mpi.messages._engine import Engine
 from dectool.backends.mpi.messages._receipts import Receipt
-from dectool.backends.mpi.messages._recorder import Recorder
 from dectool.communicator import Channel, Message, NeighborPlan
 from dectool.communicator.arrays._packing import Buffer, Layout
 

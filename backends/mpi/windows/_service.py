@@ -25,8 +25,8 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple, final
 
+from dectool.backends._jobs._endings import GRACE, Unsettled
 from dectool.backends.mpi.messages._beside import threads_may_call
-from dectool.backends.mpi.messages._endings import GRACE, Unsettled
 from dectool.backends.mpi.messages._engine import Engine
 from dectool.backends.mpi.messages._receipts import Receipt
 from dectool.backends.mpi.windows._cells import PATIENCE, Line, Part

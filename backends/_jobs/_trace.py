@@ -1,13 +1,17 @@
-"""Trace events of one process for ``run(..., trace=True)``, timed by ``time.perf_counter``."""
+"""Trace events of real processes, timed by ``time.perf_counter``, and the trace of all ranks."""
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from time import perf_counter
-from typing import Any, final
+from typing import TYPE_CHECKING, Any, final
 
-from dectool.backends.mpi.messages._receipts import Receipt
+from dectool.backends._jobs._report import Awaited
 from dectool.communicator import Channel
+
+if TYPE_CHECKING:
+    from dectool.sim.trace import Trace
 
 
 @final
@@ -45,7 +49,7 @@ class Recorder:
         self.spans.append(("wait", start, perf_counter(), label))
 
     def timed_wait(
-        self, done: Callable[[], bool], missing: Callable[[], Sequence[Receipt]]
+        self, done: Callable[[], bool], missing: Callable[[], Sequence[Awaited]]
     ) -> Callable[[], bool]:
         """Wrap the condition of a wait, which is recorded unless the condition holds at once."""
         start = perf_counter()
@@ -87,3 +91,48 @@ class Recorder:
     ) -> None:
         """Record a transfer from ``start`` until now."""
         self.transfers.append((source, dest, nbytes, start, perf_counter(), channel))
+
+
+def merged_trace(recorders: Sequence[Recorder]) -> Trace:
+    """Return the trace of all ranks; time 0 is the start of the first program."""
+    from dectool.sim.trace import Trace
+
+    trace = Trace(len(recorders))
+    zero = min(one.start + one.offset for one in recorders)
+    shifts = [one.offset - zero for one in recorders]
+    sends: dict[Any, deque[tuple[int | None, float]]] = defaultdict(deque)
+    for rank, (one, shift) in enumerate(zip(recorders, shifts, strict=True)):
+        for kind, start, end, label in _spans(one):
+            trace.span(rank, kind, start + shift, end + shift, label)
+        for dest, channel, nbytes, start in one.sends:
+            sends[rank, dest, channel].append((nbytes, start + shift))
+        for source, dest, nbytes, start, end, channel in one.transfers:
+            trace.message(source, dest, nbytes, start + shift, end + shift, channel)
+        for source, time, age, window in one.uses:
+            trace.use(rank, source, time + shift, age, window)
+    for rank, (one, shift) in enumerate(zip(recorders, shifts, strict=True)):
+        for sources, channel, end in one.arrivals:
+            found = {j: queue.popleft() for j in sources if (queue := sends[j, rank, channel])}
+            # Values that are summed in shared memory are read once the last has been written.
+            start = max((time for _, time in found.values()), default=0.0)
+            for source, (nbytes, _) in found.items():
+                if nbytes is not None:
+                    trace.message(source, rank, nbytes, start, max(start, end + shift), channel)
+    trace.messages.sort(key=lambda message: message.start)
+    return trace
+
+
+def _spans(recorder: Recorder) -> list[tuple[str, float, float, str]]:
+    """Return the spans of a program: nested waits as one, and "compute" between the waits."""
+    spans, now = [], recorder.start
+    for kind, start, end, label in sorted(recorder.spans, key=lambda span: span[1]):
+        if kind != "wait":
+            spans.append((kind, start, end, label))
+        elif end > now and start < recorder.end:
+            if start > now:
+                spans.append(("compute", now, start, "compute"))
+            spans.append((kind, max(start, now), end, label))
+            now = end
+    if recorder.end > now:
+        spans.append(("compute", now, recorder.end, "compute"))
+    return spans

@@ -5,19 +5,23 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from dectool._utils._text import listing
-from dectool.communicator import describe_channel, source_line
+from dectool.communicator import Channel, describe_channel, source_line
 
-if TYPE_CHECKING:
-    from dectool.backends.mpi.messages._receipts import Receipt
-
-_PACKAGE_DIR = Path(__file__).resolve().parents[2]
+_PACKAGE_DIR = Path(__file__).resolve().parents[1]
 _MOST = 16
 
 
-def waiting(rank: int, missing: Sequence[Receipt], ended: Sequence[int]) -> str:
+class Awaited(Protocol):
+    """A message that has not arrived; ``source`` is a rank of the whole run."""
+
+    source: int
+    channel: Channel
+
+
+def waiting(rank: int, missing: Sequence[Awaited], ended: Sequence[int]) -> str:
     """Return a line that names the peers, the operation and the source line that a rank waits at.
 
     Args:

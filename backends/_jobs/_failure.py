@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from dectool._display._tracebacks import Line, lines_of, mark
 from dectool._utils._text import listing
-from dectool.backends.mpi.job._pack import dumps
-from dectool.backends.mpi.job._report import deadlock
-from dectool.backends.mpi.messages._endings import Ended, StalledError
+from dectool.backends._jobs._endings import Ended, StalledError
+from dectool.backends._jobs._pack import dumps
+from dectool.backends._jobs._report import deadlock
 from dectool.communicator import left_by_exit
 from dectool.errors import BackendError, DeadlockError
 

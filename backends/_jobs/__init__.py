@@ -1,0 +1,1 @@
+"""What the backends on real processes share: shipping programs, failures, signals and traces."""
