@@ -10,8 +10,7 @@ from inspect import isabstract
 
 from dectool.compression._blocktopk import BlockTopK as BlockTopK
 from dectool.compression._cast import Cast as Cast
-from dectool.compression._compose import Compose as Compose
-from dectool.compression._compressor import Compressor as Compressor
+from dectool.compression._compressor import Compressor as Compressor, Payload as Payload
 from dectool.compression._difference import EF21 as EF21, Difference as Difference
 from dectool.compression._feedback import ErrorFeedback as ErrorFeedback
 from dectool.compression._identity import Identity as Identity
@@ -19,13 +18,12 @@ from dectool.compression._lowrank import LowRank as LowRank
 from dectool.compression._minmax8 import MinMax8 as MinMax8
 from dectool.compression._moniqua import Moniqua as Moniqua
 from dectool.compression._natural import Natural as Natural
-from dectool.compression._payload import Payload as Payload
 from dectool.compression._pertensor import PerTensor as PerTensor
 from dectool.compression._qsgd import QSGD as QSGD
 from dectool.compression._randomk import RandomK as RandomK
 from dectool.compression._registry import COMPRESSORS as COMPRESSORS, get as get
 from dectool.compression._sign import ScaledSign as ScaledSign
-from dectool.compression._sparsifier import Sparsifier as Sparsifier
+from dectool.compression._sparsifier import Compose as Compose, Sparsifier as Sparsifier
 from dectool.compression._stateful import (
     Memory as Memory,
     StatefulCompressor as StatefulCompressor,

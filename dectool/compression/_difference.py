@@ -6,8 +6,7 @@ import dataclasses
 from typing import Any, final
 
 from dectool.compression._checks import check_positive
-from dectool.compression._compressor import Compressor
-from dectool.compression._payload import Payload
+from dectool.compression._compressor import Compressor, Payload
 from dectool.compression._stateful import Memory, StatefulCompressor, as_stateful, zeros
 from dectool.compression._warm_start import WarmStart
 from dectool.errors import ArgumentError

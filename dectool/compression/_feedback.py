@@ -5,8 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, ClassVar, final
 
-from dectool.compression._compressor import Compressor
-from dectool.compression._payload import Payload
+from dectool.compression._compressor import Compressor, Payload
 from dectool.compression._stateful import Memory, StatefulCompressor, as_stateful, zeros
 from dectool.compression._warm_start import WarmStart
 

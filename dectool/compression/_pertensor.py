@@ -10,10 +10,9 @@ import dataclasses
 from typing import Any, ClassVar, final
 
 from dectool.communicator.arrays._arrays import Leaf, Phantom
-from dectool.compression._compressor import Compressor
+from dectool.compression._compressor import Compressor, Payload
 from dectool.compression._draw import Draw
 from dectool.compression._formats import Array
-from dectool.compression._payload import Payload
 from dectool.errors import ArgumentTypeError, ContractError
 
 

@@ -7,11 +7,11 @@ from typing import Any
 
 from dectool._utils import _spec
 from dectool._utils._text import nearest
-from dectool.compression._compressor import Compressor
+from dectool.compression._compressor import REGISTERED, Compressor
 from dectool.compression._stateful import StatefulCompressor
 from dectool.errors import ArgumentError, ArgumentTypeError
 
-COMPRESSORS: dict[str, type[Compressor] | type[StatefulCompressor]] = {}
+COMPRESSORS: dict[str, type[Compressor] | type[StatefulCompressor]] = REGISTERED
 """Compressor classes, keyed by their name in :func:`get`."""
 
 _ALIASES = {"fp16": "cast:float16", "bf16": "cast:bfloat16"}
@@ -119,30 +119,3 @@ def _parse_value(text: str) -> Any:
         except ValueError:
             continue
     return text
-
-
-def format_spec(compressor: Compressor | StatefulCompressor) -> str:
-    """Return the specification string from which :func:`get` creates the same compressor."""
-    kind = type(compressor)
-    name = next((key for key, known in COMPRESSORS.items() if known is kind), kind.__name__)
-    fields = dataclasses.fields(kind)
-    values = {field.name: getattr(compressor, field.name) for field in fields}
-    inner = values.pop("inner", None)
-    parts: list[str] = []
-    for position, (field, value) in enumerate(
-        (field, values[field.name]) for field in fields if field.name in values
-    ):
-        if value == field.default:
-            continue
-        positional = position == len(parts) and (inner is None)
-        parts.append(_format_value(value) if positional else f"{field.name}={_format_value(value)}")
-    text = ",".join(parts)
-    if inner is not None:
-        return f"{name}{f':[{text}]' if text else ''}:{inner.name}"
-    return f"{name}:{text}" if text else name
-
-
-def _format_value(value: Any) -> str:
-    if isinstance(value, tuple):
-        return "x".join(str(extent) for extent in value)
-    return str(value).lower() if value is None or isinstance(value, bool) else str(value)

@@ -9,8 +9,7 @@ from typing import Any, ClassVar, final
 import numpy as np
 
 from dectool.communicator.arrays._arrays import Phantom, close_array, open_array
-from dectool.compression._compressor import Compressor
-from dectool.compression._payload import Payload
+from dectool.compression._compressor import Compressor, Payload, format_spec
 from dectool.errors import ArgumentTypeError
 
 Memory = dict[str, Any]
@@ -64,8 +63,6 @@ class StatefulCompressor(abc.ABC):
     @property
     def name(self) -> str:
         """Specification string for :func:`get`, such as "ef:topk:0.01"."""
-        from dectool.compression._registry import format_spec
-
         return format_spec(self)
 
     def wire_bytes(self, count: int, dtype: str = "float32") -> int:

@@ -8,11 +8,10 @@ from typing import Any, ClassVar, final
 import numpy as np
 
 from dectool.communicator.arrays._arrays import Phantom, close_array
-from dectool.compression._compressor import Compressor
+from dectool.compression._compressor import Compressor, Payload, open_rows
 from dectool.compression._draw import Draw
 from dectool.compression._formats import Array, narrow, saturate, widen
 from dectool.compression._lowrank import LowRank
-from dectool.compression._payload import Payload, open_rows
 from dectool.compression._stateful import Memory, StatefulCompressor
 from dectool.errors import ArgumentTypeError
 
