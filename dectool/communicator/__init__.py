@@ -2,16 +2,6 @@
 
 from __future__ import annotations
 
-from dectool.communicator.operations import (
-    ByMessages as ByMessages,
-    Channel as Channel,
-    Clock as Clock,
-    NeighborPlan as NeighborPlan,
-    Operations as Operations,
-    Pending as Pending,
-)
-
-# isort: split
 from dectool.communicator._communicator import Communicator as Communicator
 from dectool.communicator._job import (
     Observer as Observer,
@@ -39,6 +29,14 @@ from dectool.communicator._report import (
 )
 from dectool.communicator._request import Request as Request
 from dectool.communicator.arrays._packing import Message as Message
+from dectool.communicator.operations import (
+    ByMessages as ByMessages,
+    Channel as Channel,
+    Clock as Clock,
+    NeighborPlan as NeighborPlan,
+    Operations as Operations,
+    Pending as Pending,
+)
 from dectool.communicator.windows._window import Window as Window
 
 __all__ = ["Communicator", "Request", "Window"]

@@ -42,8 +42,12 @@ from dectool.communicator.arrays._packing import (
     unpack,
 )
 from dectool.communicator.compressed._coded import is_payload
-from dectool.communicator.compressed._collectives import ALLREDUCE, BROADCAST, compressed_allreduce
 from dectool.communicator.compressed._encode import checked_compressor, compress
+from dectool.communicator.operations._coded_collectives import (
+    ALLREDUCE,
+    BROADCAST,
+    compressed_allreduce,
+)
 from dectool.communicator.operations._collectives import (
     FAMILIES,
     check_algorithm,
@@ -53,8 +57,9 @@ from dectool.communicator.operations._collectives import (
 from dectool.communicator.operations._hierarchical import HIERARCHICAL
 from dectool.communicator.operations._missing import checked_policy
 from dectool.communicator.operations._node_rounds import block_placement
-from dectool.communicator.operations._operations import Operations, Pending, Started
+from dectool.communicator.operations._operations import Operations
 from dectool.communicator.operations._plans import checked_peer
+from dectool.communicator.operations._types import Pending, Started
 from dectool.communicator.windows._opening import open_window
 from dectool.communicator.windows._window import Window
 from dectool.errors import (
@@ -1383,7 +1388,8 @@ class Communicator:
         """
         ops = self._operations
         if ops.survivors is not None:
-            yield from ops.survivors.steps(cast("Fallible", ops), stop, start)
+            fallible = cast("Fallible", ops)
+            yield from fallible.survivors.steps(fallible, stop, start)
             return
         enter = ops.enter
         step = enter(start) if start < stop else stop

@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, final
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, final
 
 if TYPE_CHECKING:
-    from dectool.communicator._communicator import Communicator
-    from dectool.communicator.operations import Pending
+    from dectool.communicator.operations import Operations, Pending
+
 
 T = TypeVar("T")
+
+
+class Owner(Protocol):
+    """The part of a :class:`Communicator` that its requests and windows use."""
+
+    _operations: Operations
+    _members: tuple[int, ...] | None
+    _windows: dict[str, Any]
+    _window_suffix: str
 
 
 @final
@@ -34,7 +43,7 @@ class Request(Generic[T]):
 
     def __init__(
         self,
-        comm: Communicator,
+        comm: Owner,
         pending: Sequence[Pending],
         finish: Callable[[Sequence[Any]], T],
     ) -> None:
@@ -72,7 +81,7 @@ class Request(Generic[T]):
 
 
 def together(
-    comm: Communicator, requests: Sequence[Request[Any]], finish: Callable[[list[Any]], T]
+    comm: Owner, requests: Sequence[Request[Any]], finish: Callable[[list[Any]], T]
 ) -> Request[T]:
     """Combine requests not yet waited for into one; ``finish`` receives their results."""
     parts = [tuple(request._pending or ()) for request in requests]

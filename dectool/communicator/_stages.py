@@ -16,9 +16,8 @@ from dectool.communicator._request import Request
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._devices import SUMMED, are_on_device, resident_with
 from dectool.communicator.arrays._packing import Layout, Scratch, unpack
-from dectool.communicator.compressed import _feedback
-from dectool.communicator.compressed._collectives import compressed_allreduce
-from dectool.communicator.operations import ByMessages, _hierarchical
+from dectool.communicator.operations import ByMessages, _error_feedback, _hierarchical
+from dectool.communicator.operations._coded_collectives import compressed_allreduce
 
 if TYPE_CHECKING:
     from dectool.communicator._communicator import Communicator
@@ -58,7 +57,7 @@ def mean_with_feedback(
     blocking: bool,
     owners: Sequence[int] | None = None,
 ) -> Request[list[Any]]:
-    """Start the mean of :mod:`.compressed._feedback`; return it and both errors.
+    """Start the mean of :mod:`.operations._error_feedback`; return it and both errors.
 
     ``mean_error`` is one of the blocks of the ``owners``, so other members start without it.
     """
@@ -68,8 +67,10 @@ def mean_with_feedback(
 
     def work(ops: ByMessages, data: Sequence[Any], ranks: Any = None) -> Sequence[Any]:
         fits = len(data) > 1 and (owners is None or ranks is None or tuple(ranks) == owners)
-        feedback = _feedback.Feedback(compressor, draws, data[1] if fits else None)
-        result, after = _feedback.mean(ops, data[0], layout, feedback, hierarchical=hierarchical)
+        feedback = _error_feedback.Feedback(compressor, draws, data[1] if fits else None)
+        result, after = _error_feedback.mean(
+            ops, data[0], layout, feedback, hierarchical=hierarchical
+        )
         return result, data[0], after
 
     return _start_mean(comm, work, buffers, layout, blocking)

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from dectool._utils._text import listing
-from dectool.communicator._request import Request
+from dectool.communicator._request import Owner, Request
 from dectool.communicator.arrays._packing import Buffer, Scratch, own
 from dectool.communicator.operations._survivors import Fallible
 from dectool.errors import PeerLostError
-
-if TYPE_CHECKING:
-    from dectool.communicator._communicator import Communicator
 
 T = TypeVar("T")
 
 
 def start(
-    comm: Communicator,
+    comm: Owner,
     work: Callable[[Any, Sequence[Buffer], Sequence[int]], Any],
     buffers: Sequence[Buffer],
     finish: Callable[[Any], T],

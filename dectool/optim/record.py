@@ -17,6 +17,7 @@ from dectool._io._archive import read_archive, write_archive
 from dectool._utils._optional import require
 from dectool._utils._text import nearest
 from dectool.communicator import Communicator
+from dectool.communicator.operations._survivors import Survivors
 from dectool.errors import ArgumentError
 from dectool.optim._checkpoint._together import Group
 from dectool.optim._params._timing import costs_of
@@ -24,6 +25,7 @@ from dectool.optim._params._timing import costs_of
 if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.axes import Axes
+
 
 _Array = np.ndarray[Any, np.dtype[np.float64]]
 _Mask = np.ndarray[Any, np.dtype[np.bool_]]
@@ -162,7 +164,8 @@ class Record:
     def _is_dry(self) -> bool:
         """Whether the loop is catching up after a restart, so its metrics are a later model's."""
         survivors = self._comm._operations.survivors
-        return survivors is not None and survivors.loop is not None and self._comm.rejoining
+        trains = isinstance(survivors, Survivors) and survivors.loop is not None
+        return trains and self._comm.rejoining
 
     def _numbers(self, values: Mapping[str, Any]) -> dict[str, float]:
         for name in values.keys() & {*_COSTS}:

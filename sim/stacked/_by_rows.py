@@ -11,12 +11,12 @@ import numpy as np
 from dectool.communicator import Channel, Operations, Pending
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, own, pack, row_bytes
 from dectool.communicator.compressed._coded import Coded
-from dectool.communicator.compressed._collectives import Shard
 from dectool.communicator.operations import Started, _collectives
 from dectool.communicator.operations._hierarchical import Coding
 from dectool.communicator.operations._node_rounds import block_placement
 from dectool.communicator.operations._plans import checked_peer, kept_plan
 from dectool.communicator.operations._rounds import Rounds, pairwise
+from dectool.communicator.operations._types import Shard
 from dectool.errors import ContractError, UnsupportedOperation
 from dectool.sim.stacked import _coded_collectives, _coded_neighbors, _hierarchy
 from dectool.sim.stacked._clock import RowsClock

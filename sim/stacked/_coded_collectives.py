@@ -10,16 +10,16 @@ import numpy as np
 from dectool.communicator import generator
 from dectool.communicator.arrays._arrays import Buffer, Phantom
 from dectool.communicator.arrays._packing import Layout, join, row_bytes
-from dectool.communicator.compressed._collectives import (
+from dectool.communicator.compressed._encode import encode, template
+from dectool.communicator.operations._coded_collectives import (
     ALLREDUCE,
     BROADCAST,
-    Shard,
     block_bytes,
     compressed_blocks,
     reduced_block,
     unsharded,
 )
-from dectool.communicator.compressed._encode import encode, template
+from dectool.communicator.operations._types import Shard
 from dectool.sim._random import StackedGenerator
 from dectool.sim.stacked._clocks import Edges
 from dectool.sim.stacked._done import one_row, repeated, take

@@ -12,8 +12,8 @@ from dectool.communicator.arrays._arrays import Buffer, Phantom, columns
 from dectool.communicator.arrays._layout import Layout, share_layout
 from dectool.communicator.arrays._packing import join, row_bytes
 from dectool.communicator.arrays._wide import narrowed, sum_dtypes, wide_vectors, widened
-from dectool.communicator.compressed._collectives import block_bytes
 from dectool.communicator.compressed._encode import encode
+from dectool.communicator.operations._coded_collectives import block_bytes
 from dectool.communicator.operations._hierarchical import HIERARCHICAL, Coding
 from dectool.communicator.operations._rounds import blocks
 from dectool.kernels import sparse_product

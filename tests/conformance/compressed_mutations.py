@@ -8,8 +8,12 @@ import numpy as np
 
 from dectool.communicator import ByMessages, Communicator, _communicator
 from dectool.communicator.arrays import _packing as _message
-from dectool.communicator.compressed import _coded, _collectives, _encode, _neighbors
-from dectool.communicator.operations import _hierarchical
+from dectool.communicator.compressed import _coded, _encode
+from dectool.communicator.operations import (
+    _coded_collectives as _collectives,
+    _coded_neighbors as _neighbors,
+    _hierarchical,
+)
 from dectool.compression import PerTensor
 from dectool.sim._operations import SimClock
 from tests.conformance.arithmetic_mutations import backwards

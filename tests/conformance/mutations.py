@@ -12,9 +12,9 @@ import numpy as np
 from dectool import topology
 from dectool.communicator import ByMessages, Communicator, Request, _communicator
 from dectool.communicator.arrays import _arrays, _layout, _packing as _message, _tree
-from dectool.communicator.compressed import _collectives as _coded_collectives
 from dectool.communicator.operations import (
     _by_messages,
+    _coded_collectives,
     _collectives,
     _group,
     _hierarchical,

@@ -10,7 +10,6 @@ import pytest
 
 from dectool.communicator import Communicator
 from dectool.communicator.windows import _cells, _opening as _window_opening
-from dectool.communicator.windows._base import WindowBase
 from dectool.communicator.windows._cells import Cell
 from dectool.communicator.windows._window import Window
 from dectool.sim import _window as sim_window
@@ -127,7 +126,7 @@ def half_of_it(original: Any) -> Any:
 
 WINDOW_MUTATIONS: dict[str, list[Mutation]] = {
     "puts_are_seen_by_updates": [
-        replace(WindowBase, "_terms", lambda o: lambda self, a, b: ((), (1.0,), 0)),
+        replace(Window, "_terms", lambda o: lambda self, a, b: ((), (1.0,), 0)),
         replace(Window, "fence", nothing),
     ],
     "weights_scale_what_is_put_and_kept": [
@@ -155,9 +154,9 @@ WINDOW_MUTATIONS: dict[str, list[Mutation]] = {
     "a_window_keeps_its_topology": [replace(Communicator, "window", default_topology)],
     "one_rank_at_a_time_holds_a_mutex": [replace(SimStore, "acquire", granted_at_once)],
     "wrong_windows_are_refused": [
-        replace(WindowBase, "_chosen", any_neighbor),
-        replace(WindowBase, "_check_open", nothing),
-        replace(WindowBase, "_buffers", lambda o: lambda self, x: self._ops.pack(x)[0]),
+        replace(Window, "_chosen", any_neighbor),
+        replace(Window, "_check_open", nothing),
+        replace(Window, "_buffers", lambda o: lambda self, x: self._ops.pack(x)[0]),
     ],
     "an_error_frees_windows": [replace(Window, "__exit__", fence_on_error)],
 }

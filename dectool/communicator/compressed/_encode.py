@@ -13,7 +13,7 @@ from dectool.communicator.compressed._coded import Coded, is_payload, vectors
 from dectool.errors import ArgumentError, ArgumentTypeError, ContractError
 
 if TYPE_CHECKING:
-    from dectool.communicator.operations import Operations
+    from dectool.communicator.operations._operations import Operations
     from dectool.compression import Compressor, Payload
 
 

@@ -10,15 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
-from dectool.communicator.arrays._arithmetic import scale
 from dectool.communicator.arrays._devices import are_on_device
 from dectool.communicator.arrays._packing import (
     Buffer,
     Layout,
     Message,
-    Phantom,
     average,
     empty_row,
     own,
@@ -27,27 +25,24 @@ from dectool.communicator.arrays._packing import (
     segment,
     stack,
 )
-from dectool.communicator.compressed import (
-    _collectives as coded_collectives,
-    _neighbors as coded_neighbors,
+from dectool.communicator.operations import (
+    _coded_collectives,
+    _coded_neighbors,
+    _collectives,
+    _hierarchical,
+    _rounds,
 )
-from dectool.communicator.operations import _collectives, _hierarchical, _rounds
 from dectool.communicator.operations._group import GroupMember
 from dectool.communicator.operations._missing import Missing, present_rows, present_terms
-from dectool.communicator.operations._operations import (
-    Channel,
-    Pending,
-    Started,
-)
 from dectool.communicator.operations._plans import (
     NeighborPlan,
 )
-from dectool.errors import ContractError
+from dectool.communicator.operations._types import Channel, Pending, Started
 from dectool.kernels._casts import is_half
 
 if TYPE_CHECKING:
     from dectool.communicator.compressed._coded import Coded
-    from dectool.communicator.compressed._collectives import Shard
+    from dectool.communicator.operations._types import Shard
     from dectool.topology import Topology
 
 
@@ -64,31 +59,6 @@ class ByMessages(GroupMember):
         clock: Clock of this rank.
         local_size: Ranks per node.
     """
-
-    loses: ClassVar[bool] = False
-    """Whether :meth:`wait` may return a :class:`Missing` instead of a message."""
-
-    def exchange(
-        self,
-        sends: Sequence[tuple[int, Message]],
-        likes: Sequence[tuple[int, Message]],
-        channel: Channel,
-        mine: Message,
-    ) -> list[Pending]:
-        """Send a message to each of some ranks; return the receipts of one from each of others.
-
-        Args:
-            sends: Destinations and their messages.
-            likes: Sources, each with a message of the sizes that it sends. Devices need these, as
-                they begin to send and to receive together.
-            channel: Channel of all.
-            mine: A message whose buffers are where those of all ranks are; by it a rank without
-                neighbors knows that devices are to be connected.
-        """
-        del mine
-        for dest, message in sends:
-            self.post(message, dest, channel)
-        return [self.expect(source, channel) for source, _ in likes]
 
     def tolerating(self, plan: NeighborPlan, missing: Any) -> NeighborPlan:
         """Return the plan with a policy for lost messages, if messages can be lost."""
@@ -151,15 +121,6 @@ class ByMessages(GroupMember):
         channel, number = self.next(operation, plan)
         message = Message(own(buffers), layout, number)
         return message, self.to_neighbors(message, plan, channel)
-
-    def to_neighbors(self, message: Message, plan: NeighborPlan, channel: Channel) -> list[Pending]:
-        """Send a message to all destinations, times their factors; return the receipts."""
-        factors = plan.factors or (None,) * len(plan.destinations)
-        sends = [
-            (dest, message if factor is None else _scaled(message, factor))
-            for dest, factor in zip(plan.destinations, factors, strict=True)
-        ]
-        return self.exchange(sends, [(j, message) for j in plan.sources], channel, message)
 
     def reduce(
         self, message: Message, received: Sequence[Any], plan: NeighborPlan
@@ -227,19 +188,6 @@ class ByMessages(GroupMember):
             for index, buffer in enumerate(like.buffers)
         ]
 
-    def check_rows(self, buffers: Sequence[Buffer], count: int, meaning: str) -> None:
-        """Raise unless arrays have one row per neighbor.
-
-        Raises:
-            ContractError: Names the rank and both numbers.
-        """
-        for buffer in buffers:
-            if buffer.shape[0] != count:
-                raise ContractError(
-                    f"rank {self.rank} has {count} {meaning}, but got an array with leading axis "
-                    f"{buffer.shape[0]}; it must have one row for each"
-                )
-
     def mix(
         self,
         edges: Sequence[Buffer],
@@ -272,7 +220,7 @@ class ByMessages(GroupMember):
         own: Sequence[Buffer] | None = None,
     ) -> Started:
         """Send payloads to all out-neighbors; return one decompressed row per in-neighbor."""
-        return coded_neighbors.start_gather(self, coded, plan, operation, own)
+        return _coded_neighbors.start_gather(self, coded, plan, operation, own)
 
     def start_coded_average(
         self, coded: Coded, plan: NeighborPlan, own: Sequence[Buffer] | None
@@ -281,7 +229,7 @@ class ByMessages(GroupMember):
         mine = coded.decompressed() if own is None else own
         # A total in half precision would be rounded after each term.
         if are_on_device(mine) and not any(map(is_half, coded.layout.dtypes)):
-            return coded_neighbors.start_fused_average(self, coded, plan, mine)
+            return _coded_neighbors.start_fused_average(self, coded, plan, mine)
         pending, finish = self.start_coded_gather(coded, plan, "neighbor_allreduce", mine)
         return pending, lambda received: self.mix(finish(received), coded.layout, plan, mine)
 
@@ -289,7 +237,7 @@ class ByMessages(GroupMember):
         self, buffers: Sequence[Buffer], layout: Layout, compressor: Any, plan: NeighborPlan
     ) -> Started:
         """Do :meth:`start_scatter` with each row compressed by itself."""
-        return coded_neighbors.start_scatter(self, buffers, layout, compressor, plan)
+        return _coded_neighbors.start_scatter(self, buffers, layout, compressor, plan)
 
     # -- collectives -----------------------------------------------------------------------------
 
@@ -377,7 +325,7 @@ class ByMessages(GroupMember):
         calls: tuple[int, int],
     ) -> Sequence[Buffer]:
         """All-reduce in two phases, each of which compresses what it sends."""
-        return coded_collectives.allreduce(self, buffers, layout, op, compressor, calls)
+        return _coded_collectives.allreduce(self, buffers, layout, op, compressor, calls)
 
     def coded_allreduce_shards(
         self,
@@ -389,13 +337,13 @@ class ByMessages(GroupMember):
         calls: tuple[int, int],
     ) -> None:
         """Do a :meth:`coded_allreduce` of each shard among its ranks, in place."""
-        coded_collectives.allreduce_shards(self, data, layout, shards, op, compressor, calls)
+        _coded_collectives.allreduce_shards(self, data, layout, shards, op, compressor, calls)
 
     def coded_broadcast(
         self, buffers: Sequence[Buffer], layout: Layout, root: int, compressor: Any, number: int
     ) -> Sequence[Buffer]:
         """Return the decompressed payload of ``root``, on ``root`` too."""
-        return coded_collectives.broadcast(self, buffers, layout, root, compressor, number)
+        return _coded_collectives.broadcast(self, buffers, layout, root, compressor, number)
 
     def hierarchical(
         self,
@@ -406,18 +354,6 @@ class ByMessages(GroupMember):
     ) -> Sequence[Buffer]:
         """Average within each node, then between nodes."""
         return _hierarchical.average_nodes(self, buffers, layout, topology, coding)
-
-
-def _scaled(message: Message, factor: float) -> Message:
-    dtypes = message.layout.dtypes if message.layout is not None else ("float64",)
-    return Message(
-        tuple(
-            b if isinstance(b, Phantom) else scale(b, factor, d)
-            for b, d in zip(message.buffers, dtypes, strict=True)
-        ),
-        message.layout,
-        message.sequence,
-    )
 
 
 FOR_SPEED = frozenset(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache, partial, reduce
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 import numpy as np
 
@@ -22,13 +22,10 @@ from dectool.communicator.arrays._packing import (
 )
 from dectool.communicator.arrays._wide import narrowed, sum_dtypes, widened
 from dectool.communicator.operations import _rounds
-from dectool.communicator.operations._node_rounds import Grid, grid_of
+from dectool.communicator.operations._node_rounds import Grid, Placement, grid_of
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.kernels import combine, empty
 from dectool.kernels._casts import is_half
-
-if TYPE_CHECKING:
-    from dectool.communicator.operations._operations import Operations
 
 _OPERATORS = ("mean", "sum", "max", "min", "prod")
 
@@ -36,8 +33,28 @@ FAMILIES = ("auto", "hierarchical", "flat")
 """Values of ``algorithm`` that only say whether an all-reduce is node-aware."""
 
 
+class RunsRounds(Protocol):
+    """The part of ``Operations`` from which it derives its collectives."""
+
+    size: int
+    lead: tuple[int, ...]
+    placement: Placement | None
+
+    def run_rounds(
+        self,
+        rounds: _rounds.Rounds,
+        buffers: Sequence[Buffer],
+        dtypes: Sequence[str],
+        op: str | None,
+        operation: str,
+        layout: Layout | None = None,
+        cuts: Sequence[Any] | None = None,
+    ) -> Sequence[Buffer]:
+        """Run a collective algorithm on copies of the buffers."""
+
+
 def allreduce(
-    ops: Operations, buffers: Sequence[Buffer], layout: Layout, op: str, algorithm: str
+    ops: RunsRounds, buffers: Sequence[Buffer], layout: Layout, op: str, algorithm: str
 ) -> Sequence[Buffer]:
     """Reduce over all ranks; half precision is summed as float32 and rounded once at the end."""
     dtypes = _partial_dtypes(layout.dtypes, op)
@@ -85,13 +102,13 @@ def _named(op: str, algorithm: str, nbytes: int, size: int, nodes: bool) -> tupl
     return name, f"allreduce({op}, {name})"
 
 
-def default_allreduce(ops: Operations, op: str, nbytes: int) -> str:
+def default_allreduce(ops: RunsRounds, op: str, nbytes: int) -> str:
     """Return the name of the operation that :func:`allreduce` runs for ``algorithm="auto"``."""
     return _named(op, "auto", nbytes, ops.size, ops.placement is not None)[1]
 
 
 def broadcast(
-    ops: Operations, buffers: Sequence[Buffer], layout: Layout, root: int
+    ops: RunsRounds, buffers: Sequence[Buffer], layout: Layout, root: int
 ) -> Sequence[Buffer]:
     """Send the value of ``root`` to all ranks: along a binomial tree, or once to each node."""
     rounds, operation = _rounds_from(root)
@@ -116,14 +133,14 @@ def _rounds_from(root: int) -> tuple[_rounds.Rounds, str]:
     return rounds, f"broadcast(root={root})"
 
 
-def barrier(ops: Operations) -> None:
+def barrier(ops: RunsRounds) -> None:
     """Wait until every rank has called this."""
     empty = (np.zeros((*ops.lead, 0), np.uint8),)
     ops.run_rounds(_rounds.dissemination, empty, ("uint8",), None, "barrier")
 
 
 def allgather(
-    ops: Operations, buffers: Sequence[Buffer], layout: Layout, rank: Any
+    ops: RunsRounds, buffers: Sequence[Buffer], layout: Layout, rank: Any
 ) -> Sequence[Buffer]:
     """Return buffers of shape (*lead, n, elements); ``rank`` is this rank, or the array of all."""
     rounds: _rounds.Rounds = _rounds.ring_allgather

@@ -6,21 +6,19 @@ import copy
 import itertools
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
+from dectool.communicator.arrays._arithmetic import scale
 from dectool.communicator.arrays._packing import (
     Buffer,
     Layout,
     Message,
+    Phantom,
     pack,
     same_layout,
 )
 from dectool.communicator.operations._node_rounds import block_placement
-from dectool.communicator.operations._operations import (
-    Channel,
-    Clock,
-    Operations,
-)
+from dectool.communicator.operations._operations import Operations
 from dectool.communicator.operations._plans import (
     NeighborPlan,
     given_plan,
@@ -28,17 +26,19 @@ from dectool.communicator.operations._plans import (
     pair_plan,
     plan_of,
 )
+from dectool.communicator.operations._types import Channel, Clock, Pending
 from dectool.errors import ContractError
 
 if TYPE_CHECKING:
     from dectool.topology import Topology
+
 
 PAIR = "pair_gossip"
 """Operation of only two ranks, whose messages are not numbered because others do not call it."""
 
 
 class GroupMember(Operations):
-    """The bookkeeping of :class:`ByMessages`, which adds the operations that move data.
+    """Groups, channels and the exchange of messages; :class:`ByMessages` adds the operations.
 
     Attributes:
         me: This rank in the whole run.
@@ -48,6 +48,9 @@ class GroupMember(Operations):
     """
 
     rank: int = 0
+
+    loses: ClassVar[bool] = False
+    """Whether :meth:`wait` may return a :class:`Missing` instead of a message."""
 
     def __init__(self, rank: int, size: int, clock: Clock, *, local_size: int = 1) -> None:
         self.me = rank
@@ -172,6 +175,50 @@ class GroupMember(Operations):
 
     # -- plans -----------------------------------------------------------------------------------
 
+    def exchange(
+        self,
+        sends: Sequence[tuple[int, Message]],
+        likes: Sequence[tuple[int, Message]],
+        channel: Channel,
+        mine: Message,
+    ) -> list[Pending]:
+        """Send a message to each of some ranks; return the receipts of one from each of others.
+
+        Args:
+            sends: Destinations and their messages.
+            likes: Sources, each with a message of the sizes that it sends. Devices need these, as
+                they begin to send and to receive together.
+            channel: Channel of all.
+            mine: A message whose buffers are where those of all ranks are; by it a rank without
+                neighbors knows that devices are to be connected.
+        """
+        del mine
+        for dest, message in sends:
+            self.post(message, dest, channel)
+        return [self.expect(source, channel) for source, _ in likes]
+
+    def to_neighbors(self, message: Message, plan: NeighborPlan, channel: Channel) -> list[Pending]:
+        """Send a message to all destinations, times their factors; return the receipts."""
+        factors = plan.factors or (None,) * len(plan.destinations)
+        sends = [
+            (dest, message if factor is None else _scaled(message, factor))
+            for dest, factor in zip(plan.destinations, factors, strict=True)
+        ]
+        return self.exchange(sends, [(j, message) for j in plan.sources], channel, message)
+
+    def check_rows(self, buffers: Sequence[Buffer], count: int, meaning: str) -> None:
+        """Raise unless arrays have one row per neighbor.
+
+        Raises:
+            ContractError: Names the rank and both numbers.
+        """
+        for buffer in buffers:
+            if buffer.shape[0] != count:
+                raise ContractError(
+                    f"rank {self.rank} has {count} {meaning}, but got an array with leading axis "
+                    f"{buffer.shape[0]}; it must have one row for each"
+                )
+
     def pack(self, x: Any, rows: int = 0) -> tuple[tuple[Buffer, ...], Layout]:
         """Return the flat buffers of ``x`` and their layout."""
         return pack(x, rows)
@@ -209,3 +256,15 @@ class GroupMember(Operations):
 def _shared_channel(context: Channel, operation: str) -> Channel:
     """Return one tuple object for all ranks, so that dict look-ups compare by identity."""
     return (*context, operation)
+
+
+def _scaled(message: Message, factor: float) -> Message:
+    dtypes = message.layout.dtypes if message.layout is not None else ("float64",)
+    return Message(
+        tuple(
+            b if isinstance(b, Phantom) else scale(b, factor, d)
+            for b, d in zip(message.buffers, dtypes, strict=True)
+        ),
+        message.layout,
+        message.sequence,
+    )

@@ -1,4 +1,7 @@
-"""Hierarchical neighbor average: within nodes, then between them."""
+"""Hierarchical neighbor average: within nodes, then between them.
+
+Only the shards sent between nodes are compressed, because bytes are cheap within a node.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,8 @@ from dectool.communicator.arrays._wide import (
 from dectool.communicator.compressed._encode import encode
 
 if TYPE_CHECKING:
-    from dectool.communicator.operations import ByMessages, NeighborPlan
+    from dectool.communicator.operations._group import GroupMember
+    from dectool.communicator.operations._plans import NeighborPlan
     from dectool.topology import Topology
 
 Coding = tuple[Any, int]
@@ -38,7 +42,7 @@ HIERARCHICAL = "compressed hierarchical"
 
 
 def average_nodes(
-    ops: ByMessages,
+    ops: GroupMember,
     buffers: Sequence[Buffer],
     layout: Layout,
     topology: Topology,
@@ -83,7 +87,7 @@ def average_nodes(
 
 
 def mixed_across(
-    ops: ByMessages,
+    ops: GroupMember,
     across: NeighborPlan,
     mean: Sequence[Buffer],
     block: Layout,

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, NoReturn, final
 
 from dectool.communicator.arrays._packing import Message
-from dectool.communicator.operations._operations import Channel
+from dectool.communicator.operations._types import Channel
 
 STEP = 1 << 20
 """Numbers reserved for the operations of each step."""

@@ -14,116 +14,21 @@ from __future__ import annotations
 
 import abc
 from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
-from dectool.communicator._random import NO_RANK, generator
 from dectool.communicator.arrays._packing import own
 from dectool.communicator.operations import _collectives
+from dectool.communicator.operations._types import Channel, Clock, Pending, Started
 from dectool.errors import UnsupportedOperation
 
 if TYPE_CHECKING:
     from dectool.communicator.arrays._packing import Buffer, Layout, Message
     from dectool.communicator.compressed._coded import Coded
-    from dectool.communicator.compressed._collectives import Shard
     from dectool.communicator.operations._node_rounds import Placement
     from dectool.communicator.operations._rounds import Rounds
-    from dectool.communicator.operations._survivors import Fallible, Survivors
+    from dectool.communicator.operations._types import Shard
     from dectool.communicator.windows._cells import Opening, Store
     from dectool.topology import Topology
-
-Channel = tuple[Any, ...]
-"""Key of a message besides its source: (context, operation, tag or number)."""
-
-
-class Pending:
-    """A message or background operation that a rank can wait for; created by a backend."""
-
-    __slots__ = ()
-
-
-Started = tuple[Sequence[Pending], Callable[[Sequence[Any]], Sequence["Buffer"]]]
-"""The receipts that an operation waits for, and the function that turns them into its result."""
-
-
-class Clock(abc.ABC):
-    """Time, counters and random generators of a rank, or of all ranks at once.
-
-    Args:
-        seed: Seed of the run.
-        rank: Rank in the whole run.
-    """
-
-    virtual: ClassVar[bool] = False
-    """Whether time is modeled, so that computations take none unless a model adds it."""
-
-    def __init__(self, seed: int, rank: int) -> None:
-        self.seed = seed
-        self._me = rank
-        self._generators: dict[str, Any] = {}
-
-    @abc.abstractmethod
-    def now(self) -> Any:
-        """Return the time since the start [s]; for all ranks at once, shape (n,)."""
-
-    @abc.abstractmethod
-    def elapse(self, seconds: Any) -> None:
-        """Advance by validated ``seconds`` of work."""
-
-    @abc.abstractmethod
-    def compute(self, flops: float | None) -> None:
-        """Advance by one computation, according to the run's compute model."""
-
-    def draw(self, flops: float | None) -> float:
-        """Return the seconds of one modeled computation, whose time passes by :meth:`elapse`."""
-        raise NotImplementedError(f"{type(self).__name__} has no virtual time")
-
-    def spend(self, what: str, nbytes: Any) -> None:  # noqa: B027 (real backends do nothing)
-        """Advance by the modeled time of compressing or decompressing.
-
-        Args:
-            what: "compress" or "decompress"; also "sum" if ``times_sums`` is set.
-            nbytes: Uncompressed size [byte]; for all ranks at once, shape (n,).
-        """
-
-    times_sums = False
-    """Whether adding received values takes modeled time."""
-
-    def spend_on(self, compressor: Any, what: str, nbytes: Any) -> None:
-        """Do :meth:`spend` for a compressor, which may have its own modeled speed."""
-        del compressor
-        self.spend(what, nbytes)
-
-    def rng(self, purpose: str, number: int | None = None) -> Any:
-        """Return the generator of (seed, rank, ``purpose``), or with ``number`` a fresh one."""
-        if number is not None:
-            return generator(self.seed, self._me, purpose, number)
-        if purpose not in self._generators:
-            self._generators[purpose] = generator(self.seed, self._me, purpose)
-        return self._generators[purpose]
-
-    def shared_rng(self, purpose: str, number: int | None = None) -> Any:
-        """Return the generator of (seed, ``purpose``), or with ``number`` a fresh one."""
-        name = f"(shared) {purpose}"  # checkpoints save it by this name, like a rank's own
-        if number is not None:
-            return generator(self.seed, NO_RANK, purpose, number)
-        if name not in self._generators:
-            self._generators[name] = generator(self.seed, NO_RANK, purpose)
-        return self._generators[name]
-
-    @property
-    @abc.abstractmethod
-    def bytes_sent(self) -> Any:
-        """Payload bytes sent so far; for all ranks at once, shape (n,)."""
-
-    @abc.abstractmethod
-    def observe(self, step: int, value: Any) -> None:
-        """Pass ``value`` of a step to the run's observer, without affecting time.
-
-        Clocks and counters do not change, and a simulated rank waits for no other.
-
-        Raises:
-            StopRun: The observer ends the run.
-        """
 
 
 class Operations(abc.ABC):
@@ -138,7 +43,7 @@ class Operations(abc.ABC):
         clock: Time, counters and random generators.
         missing: Policy of averages for lost messages: "error", "renormalize" or "self".
         network: Network model; ``None`` on a real backend.
-        survivors: The state of the agreement, on a backend whose ranks can fail.
+        survivors: The state of the agreement if these operations are ``Fallible``, else ``None``.
         survives: Whether the program's collectives run among the survivors.
     """
 
@@ -156,7 +61,7 @@ class Operations(abc.ABC):
     clock: Clock
     missing: str = "error"
     network: Any = None
-    survivors: Survivors | None = None
+    survivors: object | None = None
     survives: bool = False
 
     @property
@@ -229,9 +134,8 @@ class Operations(abc.ABC):
 
     def among_survivors(self, name: str, work: Callable[[Self, Sequence[int]], Any]) -> Any:
         """Return ``work(group, ranks)`` for the group of live ranks; all of them must call it."""
-        if self.survivors is None:
-            return work(self, range(self.size))
-        return self.survivors.run(cast("Fallible", self), name, work)[0]
+        del name
+        return work(self, range(self.size))
 
     # The next three are no longer called: :class:`Membership` has the operations of a rejoin.
 

@@ -32,7 +32,7 @@ from dectool.communicator.operations._missing import Missing
 from dectool.errors import MessageLostError, UnsupportedOperation
 
 if TYPE_CHECKING:
-    from dectool.communicator.operations._operations import Channel, Pending
+    from dectool.communicator.operations._types import Channel, Pending
 
 Work = Callable[[Any, Sequence[int]], Any]
 """Collectives on the operations of the members, given their ranks; it must be repeatable."""
@@ -60,6 +60,10 @@ class Fallible(ByMessages, Membership):
     def survives(self) -> bool:  # type: ignore[override]
         """Whether the program's collectives run among the survivors."""
         return self.missing != "error" and type(self.context[0]) is not Reliable
+
+    def among_survivors(self, name: str, work: Work) -> Any:
+        """Return ``work(group, ranks)`` for the group of live ranks; all of them must call it."""
+        return self.survivors.run(self, name, work)[0]
 
 
 class Loop(Protocol):

@@ -28,7 +28,8 @@ from dectool.communicator.arrays._packing import (
     Phantom,
     own as copied,
 )
-from dectool.communicator.operations import Missing, Pending
+from dectool.communicator.operations._missing import Missing
+from dectool.communicator.operations._types import Pending
 
 Kind = Literal["put", "accumulate", "add"]
 """Write a slot, add to a slot, or add to the target's own value."""

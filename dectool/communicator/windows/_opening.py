@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
+from dectool.communicator._request import Owner
 from dectool.communicator.arrays._arrays import Leaf
 from dectool.communicator.arrays._devices import SUMMED, resident_with
 from dectool.communicator.arrays._digest import digest
@@ -17,15 +18,12 @@ from dectool.communicator.windows._window import Window
 from dectool.errors import ArgumentError, ContractError
 from dectool.topology import Topology
 
-if TYPE_CHECKING:
-    from dectool.communicator._communicator import Communicator
-
 _TEXT = 160
 _GREETING = Layout((Leaf("numpy", "uint8", (256,)),), None)
 
 
 def open_window(
-    comm: Communicator,
+    comm: Owner,
     x: Any,
     name: str,
     topology: Topology,

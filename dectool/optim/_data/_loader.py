@@ -18,6 +18,7 @@ from numpy.typing import ArrayLike, NDArray
 from torch.utils.data import DataLoader, IterableDataset, Sampler, default_collate, get_worker_info
 
 from dectool.communicator import Communicator
+from dectool.communicator.operations._survivors import Survivors
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.optim._data import _rng
 from dectool.optim._data._stream import ShardedStream
@@ -156,7 +157,7 @@ def loader(
     # Without a generator, PyTorch draws the seed of its workers from the global one.
     result = Loader(samples, generator=torch.Generator(), **options)
     result._order = order
-    if (survivors := comm._operations.survivors) is not None:
+    if isinstance(survivors := comm._operations.survivors, Survivors):
         survivors.loaders.append(weakref.ref(result))
     return result
 

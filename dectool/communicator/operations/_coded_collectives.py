@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -28,24 +28,15 @@ from dectool.communicator.compressed._encode import checked_compressor, encode, 
 from dectool.communicator.operations import _rounds
 from dectool.communicator.operations._collectives import cuts_of
 from dectool.communicator.operations._node_rounds import ALIGNMENT, grid_of
+from dectool.communicator.operations._types import Shard
 
 if TYPE_CHECKING:
-    from dectool.communicator.operations import ByMessages, Operations
+    from dectool.communicator.operations._group import GroupMember
+    from dectool.communicator.operations._operations import Operations
+
 
 ALLREDUCE, BROADCAST = "compressed allreduce", "compressed broadcast"
 """Names under which calls are counted, and purposes of the compressors' random generators."""
-
-
-class Shard(NamedTuple):
-    """A range of each buffer that a group of ranks all-reduces in compressed form.
-
-    Attributes:
-        ranks: The ranks; the k-th reduces the k-th block.
-        cuts: For each buffer, the ``len(ranks) + 1`` boundaries of the blocks.
-    """
-
-    ranks: Sequence[int]
-    cuts: Sequence[Any]
 
 
 def unsharded(buffers: Sequence[Buffer], size: int) -> Shard:
@@ -162,7 +153,7 @@ def _node_mean(total: Buffer, size: int, nodes: int, dtype: str) -> Any:
 
 
 def allreduce_shards(
-    ops: ByMessages,
+    ops: GroupMember,
     data: Sequence[Buffer],
     layout: Layout,
     shards: Sequence[Shard],
@@ -177,7 +168,7 @@ def allreduce_shards(
 
 
 def allreduce(
-    ops: ByMessages,
+    ops: GroupMember,
     buffers: Sequence[Buffer],
     layout: Layout,
     op: str,
@@ -232,7 +223,7 @@ def block_bytes(buffers: Sequence[Buffer], cuts: Sequence[Any]) -> Any:
 
 
 def trade(
-    ops: ByMessages,
+    ops: GroupMember,
     ranks: Sequence[int],
     outgoing: Sequence[Coded],
     incoming: Sequence[Coded],
@@ -262,7 +253,7 @@ def trade(
 
 
 def broadcast(
-    ops: ByMessages,
+    ops: GroupMember,
     buffers: Sequence[Buffer],
     layout: Layout,
     root: int,

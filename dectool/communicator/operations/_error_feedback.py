@@ -20,11 +20,12 @@ from dectool.communicator.arrays._devices import device_arrays, is_on_device
 from dectool.communicator.arrays._layout import share_layout
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, room
 from dectool.communicator.compressed._coded import Coded
-from dectool.communicator.compressed._collectives import Shard, between_nodes, reduced_block, trade
 from dectool.communicator.compressed._encode import encode
+from dectool.communicator.operations._coded_collectives import between_nodes, reduced_block, trade
+from dectool.communicator.operations._types import Shard
 
 if TYPE_CHECKING:
-    from dectool.communicator.operations import ByMessages
+    from dectool.communicator.operations._group import GroupMember
     from dectool.compression import Compressor
 
 
@@ -43,7 +44,7 @@ class Feedback(NamedTuple):
 
 
 def mean(
-    ops: ByMessages, z: Any, layout: Layout, feedback: Feedback, *, hierarchical: bool
+    ops: GroupMember, z: Any, layout: Layout, feedback: Feedback, *, hierarchical: bool
 ) -> tuple[Any, Any]:
     """Replace z by its error; return the mean, and this rank's block of the mean's error."""
     number = ops.count("mean with feedback")
@@ -68,7 +69,7 @@ def mean(
 
 
 def _among(
-    ops: ByMessages,
+    ops: GroupMember,
     ranks: Sequence[int],
     z: Any,
     out: Any,

@@ -19,11 +19,13 @@ from dectool.communicator.operations._missing import present_rows
 
 if TYPE_CHECKING:
     from dectool.communicator.compressed._coded import Coded
-    from dectool.communicator.operations import ByMessages, NeighborPlan, Pending, Started
+    from dectool.communicator.operations._group import GroupMember
+    from dectool.communicator.operations._plans import NeighborPlan
+    from dectool.communicator.operations._types import Pending, Started
 
 
 def start_gather(
-    ops: ByMessages,
+    ops: GroupMember,
     coded: Coded,
     plan: NeighborPlan,
     operation: str,
@@ -54,7 +56,7 @@ def start_gather(
 
 
 def start_fused_average(
-    ops: ByMessages, coded: Coded, plan: NeighborPlan, own: Sequence[OnDevice]
+    ops: GroupMember, coded: Coded, plan: NeighborPlan, own: Sequence[OnDevice]
 ) -> Started:
     """Average on a device, where each payload is added while it is decompressed."""
     message, pending = _swap(ops, coded, plan, "neighbor_allreduce")
@@ -76,7 +78,7 @@ def start_fused_average(
 
 
 def _swap(
-    ops: ByMessages, coded: Coded, plan: NeighborPlan, operation: str
+    ops: GroupMember, coded: Coded, plan: NeighborPlan, operation: str
 ) -> tuple[Message, list[Pending]]:
     channel, number = ops.next(operation, plan)
     message = Message(coded.wire, coded.wire_layout, number)
@@ -84,7 +86,7 @@ def _swap(
 
 
 def start_scatter(
-    ops: ByMessages,
+    ops: GroupMember,
     buffers: Sequence[Buffer],
     layout: Layout,
     compressor: Any,

@@ -1,0 +1,116 @@
+"""Types in the contract of a backend: channels, receipts, shards and the clock."""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar, NamedTuple
+
+from dectool.communicator._random import NO_RANK, generator
+from dectool.communicator.arrays._packing import Buffer
+
+Channel = tuple[Any, ...]
+"""Key of a message besides its source: (context, operation, tag or number)."""
+
+
+class Pending:
+    """A message or background operation that a rank can wait for; created by a backend."""
+
+    __slots__ = ()
+
+
+Started = tuple[Sequence[Pending], Callable[[Sequence[Any]], Sequence[Buffer]]]
+"""The receipts that an operation waits for, and the function that turns them into its result."""
+
+
+class Shard(NamedTuple):
+    """A range of each buffer that a group of ranks all-reduces in compressed form.
+
+    Attributes:
+        ranks: The ranks; the k-th reduces the k-th block.
+        cuts: For each buffer, the ``len(ranks) + 1`` boundaries of the blocks.
+    """
+
+    ranks: Sequence[int]
+    cuts: Sequence[Any]
+
+
+class Clock(abc.ABC):
+    """Time, counters and random generators of a rank, or of all ranks at once.
+
+    Args:
+        seed: Seed of the run.
+        rank: Rank in the whole run.
+    """
+
+    virtual: ClassVar[bool] = False
+    """Whether time is modeled, so that computations take none unless a model adds it."""
+
+    def __init__(self, seed: int, rank: int) -> None:
+        self.seed = seed
+        self._me = rank
+        self._generators: dict[str, Any] = {}
+
+    @abc.abstractmethod
+    def now(self) -> Any:
+        """Return the time since the start [s]; for all ranks at once, shape (n,)."""
+
+    @abc.abstractmethod
+    def elapse(self, seconds: Any) -> None:
+        """Advance by validated ``seconds`` of work."""
+
+    @abc.abstractmethod
+    def compute(self, flops: float | None) -> None:
+        """Advance by one computation, according to the run's compute model."""
+
+    def draw(self, flops: float | None) -> float:
+        """Return the seconds of one modeled computation, whose time passes by :meth:`elapse`."""
+        raise NotImplementedError(f"{type(self).__name__} has no virtual time")
+
+    def spend(self, what: str, nbytes: Any) -> None:  # noqa: B027 (real backends do nothing)
+        """Advance by the modeled time of compressing or decompressing.
+
+        Args:
+            what: "compress" or "decompress"; also "sum" if ``times_sums`` is set.
+            nbytes: Uncompressed size [byte]; for all ranks at once, shape (n,).
+        """
+
+    times_sums = False
+    """Whether adding received values takes modeled time."""
+
+    def spend_on(self, compressor: Any, what: str, nbytes: Any) -> None:
+        """Do :meth:`spend` for a compressor, which may have its own modeled speed."""
+        del compressor
+        self.spend(what, nbytes)
+
+    def rng(self, purpose: str, number: int | None = None) -> Any:
+        """Return the generator of (seed, rank, ``purpose``), or with ``number`` a fresh one."""
+        if number is not None:
+            return generator(self.seed, self._me, purpose, number)
+        if purpose not in self._generators:
+            self._generators[purpose] = generator(self.seed, self._me, purpose)
+        return self._generators[purpose]
+
+    def shared_rng(self, purpose: str, number: int | None = None) -> Any:
+        """Return the generator of (seed, ``purpose``), or with ``number`` a fresh one."""
+        name = f"(shared) {purpose}"  # checkpoints save it by this name, like a rank's own
+        if number is not None:
+            return generator(self.seed, NO_RANK, purpose, number)
+        if name not in self._generators:
+            self._generators[name] = generator(self.seed, NO_RANK, purpose)
+        return self._generators[name]
+
+    @property
+    @abc.abstractmethod
+    def bytes_sent(self) -> Any:
+        """Payload bytes sent so far; for all ranks at once, shape (n,)."""
+
+    @abc.abstractmethod
+    def observe(self, step: int, value: Any) -> None:
+        """Pass ``value`` of a step to the run's observer, without affecting time.
+
+        Clocks and counters do not change, and a simulated rank waits for no other.
+
+        Raises:
+            StopRun: The observer ends the run.
+        """
