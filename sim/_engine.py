@@ -19,10 +19,9 @@ from typing import Any, ClassVar
 from dectool.communicator import Channel, Message, Observer, StopRun
 from dectool.sim._calibrated import narrow_bytes
 from dectool.sim._device import Device
-from dectool.sim._gathering import Gathering
 from dectool.sim._mailbox import Key, Mailbox
 from dectool.sim._scheduler import Scheduler
-from dectool.sim._task import RankState, Task
+from dectool.sim._task import Gathering, RankState, Task
 from dectool.sim.compute import ComputeTimes
 from dectool.sim.fabric._fabric import Fabric
 from dectool.sim.fabric._meetings import Meetings

@@ -1,4 +1,4 @@
-"""State of a simulated rank, and its tasks."""
+"""State of a simulated rank, its tasks, and the values that ranks report at a step."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import greenlet
 import simpy
 
+from dectool.communicator import Observation
 from dectool.sim._global_rng import RNGState
 from dectool.sim._isolation import Own
 
@@ -97,3 +98,33 @@ class Task:
     def go_on_with(self, line: greenlet.greenlet) -> None:
         """Set the greenlet to resume next: a program may block in a greenlet that it created."""
         self.line, self.resume = line, line.switch
+
+
+class Gathering:
+    """Values, latest clock and counters of one step, collected from ranks as they reach it."""
+
+    def __init__(self, size: int, expected: int) -> None:
+        self.left = expected
+        self.values: list[Any] = [None] * size
+        self.time = 0.0
+        self.messages = 0
+        self.bytes = 0
+
+    def add(self, task: Task, value: Any) -> None:
+        """Add one rank's value, clock and counters."""
+        self.values[task.state.rank] = value
+        self.time = max(self.time, task.clock)
+        self.messages += task.state.messages
+        self.bytes += task.state.bytes
+        self.left -= 1
+
+    def observation(self, step: int) -> Observation:
+        """Return the observation of all ranks at the step."""
+        return Observation(
+            step,
+            self.values,
+            stacked=False,
+            time=self.time,
+            messages=self.messages,
+            bytes=self.bytes,
+        )

@@ -20,7 +20,7 @@ from dectool.backends.devices._device import (
 )
 from dectool.communicator.arrays._layout import itemsize
 from dectool.compression import QSGD, Cast, MinMax8, ScaledSign, TopK
-from dectool.compression._select import place_size
+from dectool.compression._packing import place_size
 from dectool.kernels import TILE
 from dectool.kernels._casts import is_half
 from dectool.kernels._extension import KINDS

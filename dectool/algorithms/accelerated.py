@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
 from dectool.algorithms._algorithm import Algorithm, Curved, Gradient, State, StepSize
-from dectool.algorithms._kept_gradient import KeptGradient
 from dectool.algorithms._needs import Needs
 from dectool.algorithms._rounds import (
     chebyshev_spectrum,
@@ -15,6 +14,7 @@ from dectool.algorithms._rounds import (
     check_rounds,
     run_gossip,
 )
+from dectool.algorithms.extra import KeptGradient
 from dectool.algorithms.gossip import ChebyshevGossip, ShiftRegisterGossip
 from dectool.communicator import Communicator
 from dectool.topology import Schedule, Topology

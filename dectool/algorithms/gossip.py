@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
 from dectool.algorithms._algorithm import Algorithm, Gradient, State
+from dectool.algorithms._edges import push
 from dectool.algorithms._needs import Needs
-from dectool.algorithms._push import push
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError
 

@@ -8,8 +8,8 @@ from typing import Any, ClassVar, final
 import numpy as np
 
 from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
+from dectool.algorithms._edges import push
 from dectool.algorithms._needs import Needs
-from dectool.algorithms._push import push
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
 from dectool.algorithms._algorithm import Gradient, State
-from dectool.algorithms._kept_gradient import KeptGradient
 from dectool.algorithms._needs import Needs
+from dectool.algorithms.extra import KeptGradient
 from dectool.communicator import Communicator
 
 

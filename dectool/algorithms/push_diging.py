@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
 from dectool.algorithms._algorithm import Algorithm, Curved, Gradient, State, StepSize
+from dectool.algorithms._edges import push
 from dectool.algorithms._graph_weights import tracking_step
 from dectool.algorithms._needs import Needs
-from dectool.algorithms._push import push
 from dectool.communicator import Communicator
 from dectool.topology import Schedule, Topology
 

@@ -17,9 +17,9 @@ from typing import Any, ClassVar, Self, final
 import networkx as nx
 
 from dectool.algorithms._algorithm import Algorithm, Curved, Gradient, State, StepSize
+from dectool.algorithms._edges import ipush, push
 from dectool.algorithms._graph_weights import column_stochastic, row_stochastic, tracking_step
 from dectool.algorithms._needs import Needs
-from dectool.algorithms._push import ipush, push
 from dectool.communicator import Communicator, Request
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.topology import Schedule, Topology

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dectool.communicator._communicator import Communicator as Communicator
 from dectool.communicator._job import (
+    Observation as Observation,
     Observer as Observer,
     Outcome as Outcome,
     Settings as Settings,
     StopRun as StopRun,
 )
-from dectool.communicator._observation import Observation as Observation
 from dectool.communicator._one_rank import OneRankCommunicator as OneRankCommunicator
 from dectool.communicator._process_seeds import (
     process_seed as process_seed,

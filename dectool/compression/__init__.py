@@ -6,6 +6,7 @@ creates a compressor from a specification string such as ``"topk:0.01"``. Every 
 here is registered with it.
 """
 
+import sys
 from inspect import isabstract
 
 from dectool.compression._blocktopk import BlockTopK as BlockTopK
@@ -43,6 +44,10 @@ COMPRESSORS.update(
         and not isabstract(kind)
     }
 )
+
+# Pickles of earlier releases name the modules that defined these two classes.
+sys.modules[f"{__name__}._compose"] = sys.modules[Compose.__module__]
+sys.modules[f"{__name__}._payload"] = sys.modules[Payload.__module__]
 
 __all__ = [
     "COMPRESSORS",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from dectool.compression._formats import Array
-from dectool.compression._select import place_size, read_places, write_places
+from dectool.compression._packing import place_size, read_places, write_places
 
 
 def omega(numbers: Array) -> tuple[Array, Array]:

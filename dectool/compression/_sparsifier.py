@@ -11,7 +11,7 @@ import numpy as np
 from dectool.compression._compressor import Compressor, not_a_sparsifier
 from dectool.compression._draw import Draw
 from dectool.compression._formats import ITEMSIZE, Array, from_bytes, to_bytes, working
-from dectool.compression._select import place_size, read_places
+from dectool.compression._packing import place_size, read_places
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 Rows = Array | list[Array]

@@ -10,7 +10,7 @@ import numpy as np
 from dectool.compression._checks import check_count_or_fraction, check_positive, kept
 from dectool.compression._draw import Draw
 from dectool.compression._formats import Array
-from dectool.compression._select import place_size, read_places, write_places
+from dectool.compression._packing import place_size, read_places, write_places
 from dectool.compression._sparsifier import Rows, WithPlaces
 from dectool.kernels import at_least, largest_places, magnitudes
 

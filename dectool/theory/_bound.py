@@ -8,6 +8,7 @@ through its three error terms.
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -21,7 +22,6 @@ from dectool.history import History
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check
-from dectool.theory._same_run import check_run
 
 Kind = Literal["step size", "contraction", "neighborhood"]
 # Rounding error of a rate fitted to the logarithms of a few float64 records.
@@ -195,3 +195,35 @@ class Bound:
 def _mark_failed(check: Check) -> Check:
     """Return a check that fails, for a measured value that is not finite."""
     return Check(check.quantity, check.measured, check.predicted, math.inf, check.tolerance, "<=")
+
+
+def check_run(history: History, algorithm: Algorithm, problem: Problem, topology: str) -> None:
+    """Check that a history was recorded with this algorithm, problem and topology name.
+
+    Raises:
+        ArgumentError: A setting differs, or the run had faults or stochastic gradients.
+    """
+    expected = {
+        "algorithm": algorithm.name,
+        "parameters": algorithm.parameters(),
+        "problem": problem.name,
+        "topology": topology,
+        "size": problem.size,
+    }
+    for name, value in expected.items():
+        found = history.about[name]
+        if found != value and _serialize(found) != _serialize(value):
+            raise ArgumentError(
+                f"the history has {name} {found!r}, but the prediction has {value!r}; use the "
+                "same settings for both"
+            )
+    if history.about.get("batch_size") is not None or history.faults is not None:
+        raise ArgumentError(
+            "the history used stochastic gradients or faults, which the prediction does not "
+            "model; theory.steady_state predicts how far noise keeps the iterates from their limit"
+        )
+
+
+def _serialize(value: Any) -> str:
+    """Serialize a value as JSON, so that it compares equal to one from a saved history."""
+    return json.dumps(value, sort_keys=True, default=repr)

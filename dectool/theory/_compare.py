@@ -10,9 +10,9 @@ import numpy as np
 
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.history import History
+from dectool.theory._bound import check_run
 from dectool.theory._evidence import Check, Verdict
 from dectool.theory._predict import COLUMNS, Prediction
-from dectool.theory._same_run import check_run
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -18,7 +18,7 @@ from scipy.sparse import csgraph
 
 from dectool.errors import ArgumentError
 from dectool.theory._arguments import Floats, as_floats, check_int, check_seconds
-from dectool.theory._waits import Ints, wait_edges
+from dectool.theory._jump_chain import Ints, wait_edges
 from dectool.topology import Schedule, Topology, as_schedule
 
 

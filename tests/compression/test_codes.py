@@ -6,7 +6,7 @@ from hypothesis import given, strategies as st
 from hypothesis.extra.numpy import arrays
 
 from dectool import compression, kernels
-from dectool.compression import _elias, _lowrank, _norms, _packing, _select
+from dectool.compression import _elias, _lowrank, _norms, _packing
 from dectool.errors import ContractError
 
 
@@ -104,8 +104,8 @@ def test_the_largest_of_many(shape, k, kind):
 @pytest.mark.parametrize("count", [1, 2, 256, 257, 65536, 65537, 2**24, 2**24 + 1, 2**33])
 def test_places_take_as_few_bytes_as_hold_them(count):
     places = np.unique([0, count // 2, count - 1])[None]
-    data = _select.write_places(places, count)
-    assert (_select.read_places(data, count) == places).all()
+    data = _packing.write_places(places, count)
+    assert (_packing.read_places(data, count) == places).all()
     width = data.shape[1] // places.shape[1]
     assert 256**width >= count
     assert width == 1 or 256 ** (width - 1) < count

@@ -14,7 +14,7 @@ import dectool
 from dectool import algorithms, compression, optim, topology
 from dectool.communicator.operations import _rounds
 from dectool.errors import BackendError, ContractError, UnsupportedOperation
-from dectool.optim._pipeline import _block_topk
+from dectool.optim._pipeline import _codecs
 from tests.devices import programs
 from tests.mpi.window_ways import by_way
 from tests.optim.test_checkpoint import EVERY_STEP, IN_ROUNDS
@@ -310,9 +310,9 @@ def test_block_topk_in_pytorch_has_the_bytes_of_the_host(dtype, count):
     C = compression.BlockTopK(5, block=32)
     x = torch.randint(-4, 5, (count,), generator=torch.Generator().manual_seed(0)).to(dtype)
     x[1] = float("-inf")
-    payload, data = C.compress(x), _block_topk.encode(C, x)
+    payload, data = C.compress(x), _codecs.encode_topk(C, x)
     assert data.numpy().tobytes() == payload.to_bytes()
-    assert torch.equal(_block_topk.decode(C, data, x), C.decompress(payload))
+    assert torch.equal(_codecs.decode_topk(C, data, x), C.decompress(payload))
 
 
 @slow

@@ -11,7 +11,7 @@ import torch
 import dectool
 from dectool import algorithms, optim, topology
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.optim._pipeline._bit_packing import pack, regroup
+from dectool.optim._pipeline._codecs import pack, regroup
 from tests.optim.quadratics import LR, RANKS, iterates
 
 RING = topology.ring(RANKS)

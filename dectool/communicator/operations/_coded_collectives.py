@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from dectool.communicator.arrays._arithmetic import divide, scale
 from dectool.communicator.arrays._arrays import Phantom
 from dectool.communicator.arrays._devices import device_arrays
 from dectool.communicator.arrays._layout import share_layout
@@ -17,9 +16,11 @@ from dectool.communicator.arrays._packing import (
     Message,
     Scratch,
     average,
+    divide,
     join,
     row_bytes,
     same_layout,
+    scale,
 )
 from dectool.communicator.arrays._wide import narrowed, sum_dtypes, widened
 from dectool.communicator.compressed import _casts

@@ -9,13 +9,13 @@ from typing import Any, Protocol, cast
 import numpy as np
 
 from dectool._utils._text import nearest
-from dectool.communicator.arrays._arithmetic import divide
 from dectool.communicator.arrays._devices import SUMMED, device_arrays, is_on_device
 from dectool.communicator.arrays._packing import (
     Buffer,
     Layout,
     Phantom,
     Scratch,
+    divide,
     own,
     row_bytes,
     stack,

@@ -15,10 +15,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from dectool.communicator.arrays._arithmetic import add_scaled, scale
 from dectool.communicator.arrays._devices import device_arrays, is_on_device
 from dectool.communicator.arrays._layout import share_layout
-from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, room
+from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, add_scaled, room, scale
 from dectool.communicator.compressed._coded import Coded
 from dectool.communicator.compressed._encode import encode
 from dectool.communicator.operations._coded_collectives import between_nodes, reduced_block, trade

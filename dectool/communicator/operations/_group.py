@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
-from dectool.communicator.arrays._arithmetic import scale
 from dectool.communicator.arrays._packing import (
     Buffer,
     Layout,
@@ -16,6 +15,7 @@ from dectool.communicator.arrays._packing import (
     Phantom,
     pack,
     same_layout,
+    scale,
 )
 from dectool.communicator.operations._node_rounds import block_placement
 from dectool.communicator.operations._operations import Operations

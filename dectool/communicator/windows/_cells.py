@@ -19,14 +19,15 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from dectool.communicator.arrays._arithmetic import add_scaled, scale
 from dectool.communicator.arrays._devices import is_on_device
 from dectool.communicator.arrays._packing import (
     Buffer,
     Layout,
     Message,
     Phantom,
+    add_scaled,
     own as copied,
+    scale,
 )
 from dectool.communicator.operations._missing import Missing
 from dectool.communicator.operations._types import Pending

@@ -10,10 +10,17 @@ from typing import TYPE_CHECKING, Any, Self, final
 import numpy as np
 
 from dectool.communicator._request import Owner, Request
-from dectool.communicator.arrays._arithmetic import add_scaled
 from dectool.communicator.arrays._arrays import Leaf
 from dectool.communicator.arrays._devices import SUMMED, are_on_device
-from dectool.communicator.arrays._packing import Buffer, Layout, Message, average, own, unpack
+from dectool.communicator.arrays._packing import (
+    Buffer,
+    Layout,
+    Message,
+    add_scaled,
+    average,
+    own,
+    unpack,
+)
 from dectool.communicator.compressed._encode import compress
 from dectool.communicator.operations import Missing, Pending
 from dectool.communicator.operations._plans import checked_weight, checked_weights, plan_of

@@ -18,8 +18,7 @@ from dectool.optim._ddp._updates import UpdateWatch
 from dectool.optim._engine._checks import describe_tensor
 from dectool.optim._engine._fsdp import is_sharded
 from dectool.optim._engine._rejoin import get_recovery
-from dectool.optim._params._agreement import check_agreement
-from dectool.optim._params._collectives import broadcast_model, run_among_survivors
+from dectool.optim._params._collectives import broadcast_model, check_agreement, run_among_survivors
 from dectool.optim._params._hooks import bind_weakly
 from dectool.optim._params._parameters import parameters_of, same
 from dectool.optim._pipeline._deferred import finish_averages

@@ -11,8 +11,7 @@ from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.optim._engine._checks import check_parameters, collect_tensors, describe_tensor
 from dectool.optim._engine._module_optimizer import ModuleOptimizer
-from dectool.optim._params._agreement import check_agreement
-from dectool.optim._params._collectives import broadcast_model, run_among_survivors
+from dectool.optim._params._collectives import broadcast_model, check_agreement, run_among_survivors
 from dectool.optim._params._parameters import parameters_of, same
 from dectool.optim._strategy import Strategy
 

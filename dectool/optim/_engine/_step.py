@@ -24,12 +24,12 @@ from dectool.optim._engine import _dcp, _serialization
 from dectool.optim._engine._checks import check_topology
 from dectool.optim._engine._first_batch import FirstBatch
 from dectool.optim._engine._fsdp import Shards
-from dectool.optim._engine._graph_splits import GraphSplits
 from dectool.optim._engine._host_copies import warn_of_host_copies
 from dectool.optim._engine._join import Event, Join
 from dectool.optim._engine._lifecycle import Lifecycle
 from dectool.optim._engine._model import Model
 from dectool.optim._engine._module_optimizer import ModuleOptimizer
+from dectool.optim._engine._overlap import GraphSplits
 from dectool.optim._engine._rejoin import get_recovery
 from dectool.optim._engine._scaling import LossScale
 from dectool.optim._engine._sync import GradientSync

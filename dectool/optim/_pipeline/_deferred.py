@@ -13,8 +13,7 @@ import torch
 from dectool._utils import _torch_compat
 from dectool.optim._params._checksums import ChangeGuard, sum_of_bits
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
-from dectool.optim._pipeline._exchange import Exchange
-from dectool.optim._pipeline._model import FlatModel
+from dectool.optim._pipeline._exchange import Exchange, FlatModel
 from dectool.optim.flops import FORWARD
 
 _existing: weakref.WeakSet[Deferred] = weakref.WeakSet()

@@ -18,9 +18,8 @@ from dectool.communicator.arrays._devices import device_arrays, is_on_device, li
 from dectool.communicator.arrays._packing import join
 from dectool.compression import BlockTopK, Cast, Compressor, MinMax8, Payload
 from dectool.optim._params._pieces import PIECE
-from dectool.optim._pipeline import _block_topk
-from dectool.optim._pipeline._exchange import Exchange
-from dectool.optim._pipeline._model import FlatModel
+from dectool.optim._pipeline import _codecs
+from dectool.optim._pipeline._exchange import Exchange, FlatModel
 from dectool.topology import Topology
 
 
@@ -220,14 +219,14 @@ def _at_a_time(x: torch.Tensor, compressor: Compressor) -> tuple[Compressor, int
 def _compress(C: Compressor, x: torch.Tensor, rng: Any) -> Payload:
     if type(C) is not BlockTopK or not lives_on_device(x):
         return C.compress(x, rng)
-    codes: Any = device_arrays().opened(_block_topk.encode(C, x), 0)
+    codes: Any = device_arrays().opened(_codecs.encode_topk(C, x), 0)
     return Payload(C, codes[None], open_resident(x, 0)[1])
 
 
 def _decompress(payload: Payload, like: torch.Tensor) -> Any:
     C = payload.compressor
     if type(C) is BlockTopK and is_on_device(payload.stored):
-        return _block_topk.decode(C, payload.stored.flat[0], like)
+        return _codecs.decode_topk(C, payload.stored.flat[0], like)
     return C.decompress(payload)
 
 

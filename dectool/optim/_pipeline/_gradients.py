@@ -14,8 +14,8 @@ from dectool.compression import Cast
 from dectool.errors import UnsupportedOperation
 from dectool.optim._params._checksums import ChangeGuard
 from dectool.optim._params._spans import Span, auto_bytes, split_by_tensors
+from dectool.optim._pipeline._exchange import FlatModel
 from dectool.optim._pipeline._mean import Mean, Reduction
-from dectool.optim._pipeline._model import FlatModel
 
 
 @final

@@ -15,8 +15,7 @@ from dectool.communicator.arrays._buckets import Buckets
 from dectool.compression import Compressor
 from dectool.optim._params import _flat
 from dectool.optim._params._spans import Span, split_by_tensors
-from dectool.optim._pipeline._exchange import Exchange
-from dectool.optim._pipeline._model import FlatModel
+from dectool.optim._pipeline._exchange import Exchange, FlatModel
 
 ERRORS: Mapping[str, Literal["local", "counter"]] = {"error": "local", "draws": "counter"}
 """Kinds of the state of error feedback; ``mean_error`` is reset by every event."""

@@ -7,9 +7,9 @@ from typing import Any, final
 
 from dectool.communicator import Communicator
 from dectool.optim._pipeline._deferred import Deferred
+from dectool.optim._pipeline._exchange import FlatModel
 from dectool.optim._pipeline._gradients import GradientBuckets
 from dectool.optim._pipeline._mean import Reduction
-from dectool.optim._pipeline._model import FlatModel
 
 
 @final

@@ -11,7 +11,7 @@ from torch.nn.functional import pad
 
 from dectool.communicator import Communicator
 from dectool.optim._params._pieces import pieces
-from dectool.optim._pipeline._bit_packing import pack
+from dectool.optim._pipeline._codecs import pack
 
 
 def server_error(comm: Communicator, z: Tensor) -> Tensor:

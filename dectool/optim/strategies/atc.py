@@ -7,7 +7,7 @@ from typing import final
 
 from dectool.algorithms import State
 from dectool.optim._replica import Replica
-from dectool.optim.strategies._gossip import Gossip
+from dectool.optim.strategies._base import Gossip
 from dectool.optim.strategies._options import check_flag
 
 

@@ -8,7 +8,7 @@ from typing import Any, final
 from dectool.algorithms import State
 from dectool.communicator import _stages
 from dectool.optim._replica import Replica
-from dectool.optim.strategies._gossip import Gossip
+from dectool.optim.strategies._base import Gossip
 
 
 @final

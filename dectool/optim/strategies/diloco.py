@@ -18,9 +18,8 @@ from dectool.optim._strategy import (
     common_start,
     nesterov,
 )
-from dectool.optim.strategies._gossip import check_accurate
+from dectool.optim.strategies._base import OuterSteps, check_accurate
 from dectool.optim.strategies._options import as_compressor, check_flag
-from dectool.optim.strategies._outer import OuterSteps
 from dectool.topology import Schedule, Topology
 
 

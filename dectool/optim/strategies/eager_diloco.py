@@ -11,7 +11,7 @@ from dectool.algorithms import State
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, PendingAllReduce, change, nesterov
-from dectool.optim.strategies._outer import OuterSteps
+from dectool.optim.strategies._base import OuterSteps
 
 
 @final

@@ -11,7 +11,7 @@ from dectool.errors import ArgumentError
 from dectool.optim._pipeline._gossip import Nodes
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy, Tolerance
-from dectool.optim.strategies._gossip import check_accurate
+from dectool.optim.strategies._base import check_accurate
 from dectool.optim.strategies._options import as_compressor, check_flag
 from dectool.topology import Schedule, Topology
 

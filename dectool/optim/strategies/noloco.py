@@ -13,7 +13,7 @@ from dectool.communicator._request import Request, together
 from dectool.optim._pipeline._exchange import Exchange
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, change
-from dectool.optim.strategies._outer import OuterSteps
+from dectool.optim.strategies._base import OuterSteps
 
 
 @final

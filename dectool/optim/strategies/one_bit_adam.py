@@ -12,7 +12,7 @@ from dectool.algorithms import State
 from dectool.optim._params._pieces import pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds
-from dectool.optim.strategies._frozen_adam import FrozenAdam
+from dectool.optim.strategies._base import FrozenAdam
 from dectool.optim.strategies._sign_mean import server_error, sign_mean
 
 

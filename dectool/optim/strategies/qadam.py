@@ -9,7 +9,7 @@ from dectool.algorithms import State
 from dectool.optim._pipeline._mean import average
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds
-from dectool.optim.strategies._frozen_adam import FrozenAdam
+from dectool.optim.strategies._base import FrozenAdam
 from dectool.optim.strategies._options import as_compressor, check_flag
 
 

@@ -15,7 +15,7 @@ from dectool.algorithms._checks import check_below_one, check_number, check_whol
 from dectool.errors import ArgumentError
 from dectool.optim._params._parameters import view_like
 from dectool.optim._params._pieces import pieces
-from dectool.optim._pipeline._bit_packing import pack, unpack
+from dectool.optim._pipeline._codecs import pack, unpack
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_MESSAGES, Kinds, Periodic, Tolerance
 from dectool.optim.strategies._tiles import Tiles

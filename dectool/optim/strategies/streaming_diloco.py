@@ -14,8 +14,8 @@ from dectool.optim._params import _flat
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, PendingAllReduce, nesterov
+from dectool.optim.strategies._base import OuterSteps
 from dectool.optim.strategies._options import as_compressor
-from dectool.optim.strategies._outer import OuterSteps
 
 
 @final

@@ -21,8 +21,7 @@ from dectool.problems.data._columns import (
     is_position,
 )
 from dectool.problems.data._dataset import Dataset
-from dectool.problems.data._reading import Reading
-from dectool.problems.data._text_file import tidy_labels
+from dectool.problems.data._reading import Reading, tidy_labels
 from dectool.tables import Shape
 
 

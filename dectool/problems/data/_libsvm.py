@@ -15,8 +15,7 @@ from dectool.problems._arrays import positive_int
 from dectool.problems._memory import need_room
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._matrix import freeze
-from dectool.problems.data._reading import Reading
-from dectool.problems.data._text_file import at_line, number_fault, tidy_labels
+from dectool.problems.data._reading import Reading, at_line, number_fault, tidy_labels
 
 _SMALL = 2**26
 _HIGHEST = 2**31 - 1

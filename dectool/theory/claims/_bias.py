@@ -16,7 +16,6 @@ from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats, check_int
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
-from dectool.theory.claims._blocks import BlockForm, blocks
 from dectool.theory.claims._given import (
     CURVATURES,
     check_positive,
@@ -24,6 +23,7 @@ from dectool.theory.claims._given import (
     resolve_topologies,
     resolve_topology,
 )
+from dectool.theory.claims._linear import BlockForm, blocks
 from dectool.topology import Topology, path, ring
 
 _LIMITS: dict[str, Callable[[float, BlockForm], Any]] = {

@@ -11,8 +11,8 @@ from dectool.problems import Averaging, Problem
 from dectool.theory._arguments import Floats, check_int
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
-from dectool.theory.claims._blocks import blocks
 from dectool.theory.claims._given import check_positive, resolve_quadratic, resolve_topology
+from dectool.theory.claims._linear import blocks
 from dectool.topology import (
     Schedule,
     Topology,

@@ -10,9 +10,8 @@ from dectool.problems import Problem
 from dectool.theory._arguments import check_int
 from dectool.theory._evidence import Check, Evidence
 from dectool.theory._iteration import rate
-from dectool.theory.claims._blocks import blocks
 from dectool.theory.claims._given import check_positive, resolve_quadratic, resolve_topology
-from dectool.theory.claims._linear import compare_run
+from dectool.theory.claims._linear import blocks, compare_run
 from dectool.topology import Topology, ring
 
 

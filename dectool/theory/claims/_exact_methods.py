@@ -15,9 +15,8 @@ from dectool.theory._arguments import Floats, check_int
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
 from dectool.theory._stability import largest_stable_lr
-from dectool.theory.claims._blocks import BlockForm, blocks
 from dectool.theory.claims._given import check_positive, resolve_quadratic, resolve_topology
-from dectool.theory.claims._linear import compare_run, largest_step, radius
+from dectool.theory.claims._linear import BlockForm, blocks, compare_run, largest_step, radius
 from dectool.topology import Topology, from_matrix, ring
 
 NAMES = ("EXTRA", "ExactDiffusion", "NIDS", "D2")

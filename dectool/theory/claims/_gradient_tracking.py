@@ -11,14 +11,13 @@ from dectool.errors import TopologyError
 from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats, check_int
 from dectool.theory._evidence import Check, Curve, Evidence
-from dectool.theory.claims._blocks import BlockForm, blocks
 from dectool.theory.claims._given import (
     check_positive,
     resolve_problem,
     resolve_quadratic,
     resolve_topology,
 )
-from dectool.theory.claims._linear import PowerChecks, compare_run
+from dectool.theory.claims._linear import BlockForm, PowerChecks, blocks, compare_run
 from dectool.theory.claims._trajectories import states
 from dectool.topology import Topology, from_graph, random_digraph, ring
 

@@ -1,4 +1,4 @@
-"""Comparison of runs on quadratics with powers of published iteration matrices."""
+"""Runs on quadratics as linear maps: their block form, and published iteration matrices."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
+import scipy.linalg
 
 from dectool._experiments.solving._solve import solve
 from dectool.algorithms import Algorithm
-from dectool.problems import Quadratic
+from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve
 from dectool.theory._iteration import rate
@@ -95,3 +96,26 @@ def largest_step(matrix: Matrix, conserved: int, first: float) -> float:
         middle = (low + high) / 2
         low, high = (middle, high) if radius(matrix(middle), conserved) < 1.0 else (low, middle)
     return low
+
+
+class BlockForm(NamedTuple):
+    """Stacked form of the local gradients :math:`H x - b` and the mixing step :math:`W x`.
+
+    Attributes:
+        W: Kronecker product of the mixing matrix and the d x d identity; shape (n d, n d).
+        H: Block diagonal matrix of the local Hessians; shape (n d, n d).
+        b: Linear terms; shape (n d,).
+    """
+
+    W: Floats
+    H: Floats
+    b: Floats
+
+
+def blocks(problem: Problem, topology: Topology) -> BlockForm:
+    """Return a quadratic problem and a topology as matrices."""
+    zero, ranks = np.zeros((problem.size, problem.dim)), problem.ranks
+    H = scipy.linalg.block_diag(*np.asarray(problem.hessian(zero, ranks)))
+    b = -np.asarray(problem.grad(zero, ranks), np.float64).ravel()
+    W = np.kron(topology.to_dense(), np.eye(problem.dim))
+    return BlockForm(np.asarray(W, np.float64), H, b)

@@ -1,20 +1,109 @@
-"""Base class of Adam variants that freeze the variance, and then compress the momentum."""
+"""Base classes of strategies: gossip, outer steps, and Adam with a frozen variance."""
 
 from __future__ import annotations
 
 import abc
+import warnings
 from dataclasses import dataclass
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
 
-from dectool.algorithms import State
-from dectool.algorithms._checks import check_whole
+from dectool.algorithms import Needs, State
+from dectool.algorithms._checks import check_below_one, check_number, check_whole
 from dectool.communicator import Communicator
+from dectool.compression import Compressor
 from dectool.optim._params._pieces import in_parts, pieces
+from dectool.optim._pipeline._exchange import Exchange
+from dectool.optim._pipeline._gossip import (
+    REPLICAS,
+    Compressed,
+    Neighbors,
+    init_replicas,
+    restore_replicas,
+)
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import NEEDS_ALL_RANKS, Strategy, Tolerance
-from dectool.optim.strategies._options import check_options
+from dectool.optim._strategy import (
+    NEEDS_ALL_MESSAGES,
+    NEEDS_ALL_RANKS,
+    Kinds,
+    Periodic,
+    Strategy,
+    Tolerance,
+)
+from dectool.optim.strategies._options import as_compressor, check_options
+
+
+@dataclass(frozen=True)
+class Gossip(Strategy):
+    """A strategy whose ranks average their models, or compressed differences of them."""
+
+    compressor: Any = None
+
+    needs: ClassVar[Needs] = Needs("doubly stochastic")
+    kinds: ClassVar[Kinds] = REPLICAS
+
+    def __post_init__(self) -> None:
+        """Look up the compressor."""
+        object.__setattr__(self, "compressor", as_compressor(self.name, self.compressor))
+
+    @property
+    def tolerance(self) -> Tolerance:
+        """A compressed difference has no substitute."""
+        return Tolerance() if self.compressor is None else NEEDS_ALL_MESSAGES
+
+    @property
+    def capturable(self) -> bool:
+        """True; a compressor that runs on the host raises when it is called."""
+        return not self.defers
+
+    def init(self, r: Replica) -> State:
+        """Begin with replicas at zero; on a schedule, whose neighbors change, keep none."""
+        if self.compressor is not None and r._schedule is None:
+            return init_replicas(r)
+        check_accurate(self.name, self.compressor)
+        return State()
+
+    def restored(self, r: Replica, saved: dict[str, Any]) -> State:
+        """Return the saved replicas."""
+        return restore_replicas(r, saved)
+
+    def _exchange(self, r: Replica, s: State, *, later: bool) -> Exchange:
+        if self.compressor is None:
+            return Neighbors(r, r.comm.topology, later=later)
+        return Compressed(r, r.comm.topology, self.compressor, s, later=later)
+
+
+def check_accurate(who: str, compressor: Compressor | None) -> None:
+    """Warn if a compressor is too coarse for whole models, whose consensus its error limits."""
+    if compressor is None:
+        return
+    rng = np.random.default_rng(0)
+    x = rng.standard_normal(1 << 14, np.float32)
+    error = np.linalg.norm(compressor.decompress(compressor.compress(x, rng)) - x)
+    if (relative := float(error / np.linalg.norm(x))) > 0.2:
+        warnings.warn(
+            f"{who} compresses whole models here, and the error of {compressor.name} is "
+            f"{relative:.0%}, so the replicas will not agree; use 'minmax8' or a cast, or CHOCO on "
+            "a fixed topology",
+            RuntimeWarning,
+            stacklevel=1,
+        )
+
+
+@dataclass(frozen=True)
+class OuterSteps(Periodic):
+    """Rounds of local steps, after which an outer step moves the model that started the round."""
+
+    lr: float = 0.7
+    momentum: float = 0.9
+
+    def __post_init__(self) -> None:
+        """Check the parameters."""
+        super().__post_init__()
+        check_number(self.name, "lr", self.lr)
+        check_below_one(self.name, "momentum", self.momentum)
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,71 @@
+"""Bit packing and :class:`BlockTopK` in PyTorch operations, on the device of the tensor.
+
+BlockTopK is the default compressor of CHOCO. Its bytes are those of the compressor on the host.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from dectool.compression import BlockTopK, _packing
+
+
+def pack(codes: torch.Tensor, bits: int) -> torch.Tensor:
+    """Pack codes of 1 to 16 bits, shape (count,), into ceil(count * bits / 8) bytes.
+
+    Example:
+        >>> unpack(pack(torch.tensor([1, 2, 3]), bits=4), count=3, bits=4)
+        tensor([1, 2, 3])
+    """
+    if codes.is_cpu:
+        return torch.from_numpy(_packing.pack(codes.numpy()[None], bits)[0])
+    return regroup(codes, bits, 8)
+
+
+def unpack(data: torch.Tensor, count: int, bits: int) -> torch.Tensor:
+    """Return the codes of :func:`pack`, as int64."""
+    if data.is_cpu:
+        return torch.from_numpy(_packing.unpack(data.numpy()[None], count, bits)[0].astype("i8"))
+    return regroup(data, 8, bits)[:count].long()
+
+
+def regroup(words: torch.Tensor, old: int, new: int) -> torch.Tensor:
+    """Cut a little-endian stream of ``old``-bit words into ``new``-bit words, on any device."""
+    dtype = torch.uint8 if max(old, new) <= 8 else torch.int32
+    shifts = torch.arange(max(old, new), dtype=dtype, device=words.device)
+    stream = torch.bitwise_right_shift(words.to(dtype)[:, None], shifts[:old]).flatten() & 1
+    rows = pad(stream, (0, -len(stream) % new)).view(-1, new)
+    result = torch.bitwise_left_shift(rows, shifts[:new]).sum(1, dtype=dtype)
+    return result.to(torch.uint8) if new <= 8 else result
+
+
+_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def encode_topk(C: BlockTopK, x: Tensor) -> Tensor:
+    """Return the payload's bytes of a vector."""
+    kind, full = _INTEGERS[x.element_size()], len(x) // C.block * C.block
+    magnitudes = x.view(kind) & torch.iinfo(kind).max  # ordered like |x|, with NaN last
+    within = [
+        torch.sort(blocks, descending=True, stable=True).indices[:, : C.k].sort().values.flatten()
+        for blocks in (magnitudes[:full].view(-1, C.block), magnitudes[None, full:])
+    ]
+    places = torch.cat(within)
+    values = x[places + _starts(C, places)]
+    return torch.cat([regroup(places, C._bits(len(x)), 8), values.view(torch.uint8)])
+
+
+def decode_topk(C: BlockTopK, data: Tensor, like: Tensor) -> Tensor:
+    """Return the vector of a payload's bytes."""
+    count = len(like)
+    kept = C.kept(count)
+    head = C.head_size(count, kept)
+    places = regroup(data[:head], 8, C._bits(count))[:kept].long()
+    values = data[head:].clone().view(like.dtype)  # the copy is aligned
+    return torch.zeros_like(like).index_copy_(0, places + _starts(C, places), values)
+
+
+def _starts(C: BlockTopK, places: Tensor) -> Tensor:
+    return torch.arange(len(places), device=places.device) // C.k * C.block
