@@ -16,7 +16,7 @@ from dectool.communicator import ByMessages, Channel, Clock, Pending
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, own, row_bytes
 from dectool.communicator.operations import _collectives, _rounds
 from dectool.kernels._casts import is_half
-from dectool.sim.fabric._meetings import Call
+from dectool.sim.fabric._meetings import CollectiveCall
 
 
 def narrow_bytes(buffers: Sequence[Buffer], layout: Layout) -> int:
@@ -39,7 +39,7 @@ class CollectiveClock(Clock):
     calibrated: bool
 
     @abc.abstractmethod
-    def join(self, call: Call) -> Pending | None:
+    def join(self, call: CollectiveCall) -> Pending | None:
         """Enter a collective. If it is measured, return its receipt and stop timing messages."""
 
     @abc.abstractmethod
@@ -71,19 +71,21 @@ class Calibrated(ByMessages):
             return work()
         empty = not self.loses and all(isinstance(buffer, Phantom) for buffer in buffers)
         name = "allreduce" if operation == default else operation
-        return self._timed(name, buffers, layout, work, partial(own, buffers) if empty else work)
+        return self._run_timed(
+            name, buffers, layout, work, partial(own, buffers) if empty else work
+        )
 
     def reduce_scatter(
         self, buffers: Sequence[Buffer], layout: Layout, op: str
     ) -> Sequence[Buffer]:
         """Return the reduction of all ranks' rows for this one."""
         work = partial(super().reduce_scatter, buffers, layout, op)
-        return self._timed("reduce_scatter", buffers, layout, work, work)
+        return self._run_timed("reduce_scatter", buffers, layout, work, work)
 
     def alltoall(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
         """Send row i to rank i; return one row per rank, as sent to this one."""
         work = partial(super().alltoall, buffers, layout)
-        return self._timed("alltoall", buffers, layout, work, work)
+        return self._run_timed("alltoall", buffers, layout, work, work)
 
     def round(
         self,
@@ -98,7 +100,7 @@ class Calibrated(ByMessages):
             self.clock.spend("sum", received[0].nbytes)
         return received
 
-    def _timed(
+    def _run_timed(
         self,
         operation: str,
         buffers: Sequence[Buffer],
@@ -111,7 +113,9 @@ class Calibrated(ByMessages):
             channel = (*self.context, operation, self.count(f"calibrated {operation}"))
             ranks, nbytes = self._members or range(self.size), sum(b.nbytes for b in buffers)
             narrow = nbytes if layout is None else narrow_bytes(buffers, layout)
-            receipt = self.clock.join(Call(ranks, channel, operation, nbytes, layout, narrow))
+            receipt = self.clock.join(
+                CollectiveCall(ranks, channel, operation, nbytes, layout, narrow)
+            )
         if receipt is None:
             return on_links()
         try:

@@ -29,7 +29,7 @@ _MOST = 30_000
 """Maximum number of live mappings; Linux allows 65,530 per process, shared with other code."""
 
 
-class _Memory:
+class _PrivateMapping:
     """A private mapping of a file, unmapped when its last array is freed.
 
     Not ``mmap.mmap``, which keeps a file descriptor open for each mapping.
@@ -90,10 +90,10 @@ class Pages:
 
     def copy(self) -> np.ndarray[Any, Any]:
         """Return an independent, writable copy of the array."""
-        return self._map() if _Memory.count < _MOST else self._first.copy(order="K")
+        return self._map() if _PrivateMapping.count < _MOST else self._first.copy(order="K")
 
     def _map(self) -> np.ndarray[Any, Any]:
-        memory = _Memory(self._file, self._size)
+        memory = _PrivateMapping(self._file, self._size)
         there = np.asarray(memory)
         del memory.__array_interface__  # read once; thousands would burden the garbage collector
         return np.ndarray(self._shape, self._dtype, there, strides=self._strides)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 @final
-class Device:
+class SimDevice:
     """The device of one rank.
 
     Args:

@@ -18,7 +18,7 @@ from typing import Any, ClassVar
 
 from dectool.communicator import Channel, Message, Observer, StopRun
 from dectool.sim._calibrated import narrow_bytes
-from dectool.sim._device import Device
+from dectool.sim._device import SimDevice
 from dectool.sim._mailbox import Key, Mailbox
 from dectool.sim._scheduler import Scheduler
 from dectool.sim._task import Gathering, RankState, Task
@@ -109,11 +109,11 @@ class Engine(Scheduler):
                 self.trace.links = self._traffic.usage(max(self.times))
         return values
 
-    def device_of(self, state: RankState) -> Device | None:
+    def device_of(self, state: RankState) -> SimDevice | None:
         """Return a rank's device, if anything but its computations takes time on it."""
         if state.device is None and self._has_devices:
             model = self.compute.model
-            state.device = Device(self, None if model is None else model.gpu(state.rank))
+            state.device = SimDevice(self, None if model is None else model.gpu(state.rank))
         return state.device
 
     # -- messages ----------------------------------------------------------------------------------
@@ -150,7 +150,7 @@ class Engine(Scheduler):
             state.bytes += nbytes
             start = task.clock
             if traffic is not None:
-                traffic.send(source, dest, nbytes, start, self._posted, (key, message), slowdown)
+                traffic.send(source, dest, nbytes, start, self._on_posted, (key, message), slowdown)
                 continue
             if self._serial_send and state.send_port > start:
                 start = state.send_port
@@ -164,7 +164,7 @@ class Engine(Scheduler):
             if receipt is not None:
                 self.complete(receipt, message, arrival)
 
-    def _posted(
+    def _on_posted(
         self, token: tuple[Key, Message], start: float, released: float, arrival: float
     ) -> None:
         """Deliver a message that a fabric has sent."""
@@ -240,7 +240,7 @@ class Engine(Scheduler):
         key = (source, dest, channel)
         if self._traffic is not None:
             token, slowdown = (key, nbytes, come, lost), self._slowdown(source, dest, at)
-            self._traffic.send(source, dest, nbytes, at, self._carried, token, slowdown)
+            self._traffic.send(source, dest, nbytes, at, self._on_carried, token, slowdown)
             return
         start, released, arrival = self._set_out(source, dest, nbytes, at)
         if self._goes_astray(key, nbytes, start, released, arrival, lost):
@@ -252,7 +252,7 @@ class Engine(Scheduler):
             self.trace.message(source, dest, nbytes, start, arrival, channel)
         come(arrival)
 
-    def _carried(self, token: Carried, start: float, released: float, arrival: float) -> None:
+    def _on_carried(self, token: Carried, start: float, released: float, arrival: float) -> None:
         """Report the arrival or loss of a message outside the mailbox that a fabric has sent."""
         key, nbytes, come, lost = token
         if self._goes_astray(key, nbytes, start, released, arrival, lost):

@@ -45,7 +45,7 @@ class RNGState:
         self.seed = seed
         self.rank = rank
         self._python: random.Random | None = None
-        self.numpy: _Drawn | None = None
+        self.numpy: _GlobalRngState | None = None
         self.torch: Any = None
 
     @property
@@ -108,7 +108,7 @@ class _Random(random.Random):
         (self if rng_state is None else rng_state.python).__dict__["gauss_next"] = value
 
 
-class _Drawn:
+class _GlobalRngState:
     """State of NumPy's global generator, for one rank or for the caller.
 
     Args:
@@ -131,10 +131,10 @@ class _Turns:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._now: _Drawn | None = None
+        self._now: _GlobalRngState | None = None
         self._original: Any = None
         self._state: Any = None
-        self._caller: _Drawn | None = None
+        self._caller: _GlobalRngState | None = None
         self.exchanging = False
 
     def __enter__(self) -> None:
@@ -159,17 +159,17 @@ class _Turns:
                     self._put(drawn)
             return drawn.bits
 
-    def _make(self, rng_state: RNGState | None) -> _Drawn:
+    def _make(self, rng_state: RNGState | None) -> _GlobalRngState:
         if rng_state is None:
             kind: Any = type(self._original)
             bits = _taking_turns(kind)(0)
             kind.state.__set__(bits, self._state)
-            self._caller = _Drawn(bits, self._state)
+            self._caller = _GlobalRngState(bits, self._state)
             return self._caller
         bits = _taking_turns(np.random.MT19937)(0)
         seed = process_seed(rng_state.seed, rng_state.rank, "numpy")
         np.random.MT19937._legacy_seeding(bits, seed)
-        rng_state.numpy = _Drawn(bits, _NO_GAUSS)
+        rng_state.numpy = _GlobalRngState(bits, _NO_GAUSS)
         return rng_state.numpy
 
     def begin(self) -> None:
@@ -178,7 +178,7 @@ class _Turns:
             self._original = np.random.mtrand.get_bit_generator()
             self._state = _numpy().get_state(legacy=False)
             with self._exchange():
-                self._put(_Drawn(_idle(), _NO_GAUSS))
+                self._put(_GlobalRngState(_idle(), _NO_GAUSS))
 
     def end(self) -> None:
         """Return the generator to the caller, advanced only by the caller's own draws."""
@@ -193,7 +193,7 @@ class _Turns:
                 _numpy().set_state(self._state)
             self._original = self._state = None
 
-    def _put(self, drawn: _Drawn) -> None:
+    def _put(self, drawn: _GlobalRngState) -> None:
         np.random.mtrand.set_bit_generator(drawn.bits)
         if drawn.gauss["has_gauss"]:
             _numpy().set_state(drawn.gauss)

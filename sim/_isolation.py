@@ -74,7 +74,7 @@ _MISSING = object()
 _Array = np.ndarray[Any, Any]
 
 
-class _Place(NamedTuple):
+class _RankVariable(NamedTuple):
     """A variable with a separate value per rank: a namespace or object, and a name in it."""
 
     holder: Any
@@ -100,7 +100,7 @@ class Isolation:
         self._owned: dict[int, bool] = {}
         self._alive: list[Any] = []
         self._codes: set[CodeType] = set()
-        self._places: dict[tuple[int, str], _Place] = {}
+        self._places: dict[tuple[int, str], _RankVariable] = {}
         self._rebound: set[str] = set()
         self._pages: dict[int, Pages] = {}
         self._kinds: set[type] = set()
@@ -218,7 +218,7 @@ class Isolation:
                 if isinstance(function, FunctionType):
                     self._read_code(function.__code__, function.__globals__)
                 elif not name.startswith("__") and self._find(value):
-                    self._places[id(base), name] = _Place(base, name)
+                    self._places[id(base), name] = _RankVariable(base, name)
 
     def _read_code(self, code: CodeType, names: dict[str, Any]) -> None:
         """Search the globals that code refers to, and note those that it assigns."""
@@ -231,7 +231,7 @@ class Isolation:
         self._codes.add(code)
         for name in assigned_in(code)[0]:
             self._rebound.add(name)
-            self._places[id(names), name] = _Place(names, name)
+            self._places[id(names), name] = _RankVariable(names, name)
         used = names_in(code)
         for name in globals_in(code):
             value = names.get(name, _MISSING)
@@ -240,9 +240,9 @@ class Isolation:
                     inside = vars(value)
                     for attribute in used:
                         if attribute in inside and self._find(inside[attribute]):
-                            self._places[id(inside), attribute] = _Place(inside, attribute)
+                            self._places[id(inside), attribute] = _RankVariable(inside, attribute)
             elif value is not _MISSING and self._find(value):
-                self._places[id(names), name] = _Place(names, name)
+                self._places[id(names), name] = _RankVariable(names, name)
 
     # -- copying -------------------------------------------------------------------------------
 
@@ -271,11 +271,11 @@ class Isolation:
         if not self._owned.get(key, False):
             return value
         if key not in memo:
-            made = self._made(value, memo, own)
+            made = self._make_copy(value, memo, own)
             memo[key] = made
         return memo[key]
 
-    def _made(self, value: Any, memo: dict[int, Any], own: Own) -> Any:
+    def _make_copy(self, value: Any, memo: dict[int, Any], own: Own) -> Any:
         kind = type(value)
 
         def copied(one: Any) -> Any:
@@ -416,7 +416,7 @@ class Isolation:
         if self._now is not None:
             self._write(zip(self._places.values(), self._callers, strict=True))
 
-    def _write(self, values: Iterable[tuple[_Place, Any]]) -> None:
+    def _write(self, values: Iterable[tuple[_RankVariable, Any]]) -> None:
         for (holder, name), value in values:
             if type(holder) is not dict:
                 setattr(holder, name, value)
@@ -445,7 +445,7 @@ class Own:
         self._isolation = isolation
         self.rank = rank
         self.names: list[tuple[dict[str, Any], dict[str, Any]]] = []
-        self.others: list[tuple[_Place, Any]] = []
+        self.others: list[tuple[_RankVariable, Any]] = []
         self.collected: list[Collected] = []
 
     def turn(self) -> None:
@@ -458,7 +458,7 @@ class Own:
         return bool(self.names or self.others or self.collected)
 
 
-def _value_of(place: _Place) -> Any:
+def _value_of(place: _RankVariable) -> Any:
     holder, name = place
     return holder.get(name, _MISSING) if type(holder) is dict else vars(holder)[name]
 

@@ -63,31 +63,31 @@ class _Mirror(Engine):
         self._local = local = fabric.node_sizes[0]
         folded, wiring = copy.copy(fabric), copy.copy(fabric._wiring)
         vars(wiring)["path"] = lambda source, dest: fabric._wiring.path(
-            source, self._folded(dest) if source < local else dest
+            source, self._fold(dest) if source < local else dest
         )
         vars(folded)["_wiring"] = wiring
         super().__init__(local, folded, compute, None, None, metered=True)
         self.size = fabric.size
         self.expected: dict[Pending, Message] = {}
-        self.expect = self._reflected_receipts
+        self.expect = self._reflect_receipts
 
-    def _folded(self, rank: int) -> int:
+    def _fold(self, rank: int) -> int:
         return rank if rank < self._local else self._local + rank % self._local
 
-    def _reflected(self, key: Key) -> Key:
+    def _reflect(self, key: Key) -> Key:
         source, dest, channel = key
         return key if dest < self._local else (self._local + source, dest % self._local, channel)
 
-    def _reflected_receipts(self, keys: Sequence[Key]) -> list[Receipt]:
-        return self._mailbox.take([(self._folded(key[0]), key[1], key[2]) for key in keys])
+    def _reflect_receipts(self, keys: Sequence[Key]) -> list[Receipt]:
+        return self._mailbox.take([(self._fold(key[0]), key[1], key[2]) for key in keys])
 
-    def _posted(
+    def _on_posted(
         self, token: tuple[Key, Message], start: float, released: float, arrival: float
     ) -> None:
-        super()._posted((self._reflected(token[0]), token[1]), start, released, arrival)
+        super()._on_posted((self._reflect(token[0]), token[1]), start, released, arrival)
 
     def _for_mailbox(self, key: Key, message: Message) -> Callable[[float], None]:
-        return super()._for_mailbox(self._reflected(key), message)
+        return super()._for_mailbox(self._reflect(key), message)
 
 
 @final

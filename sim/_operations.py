@@ -16,7 +16,7 @@ from dectool.sim._mass import Mass
 from dectool.sim._task import Task
 from dectool.sim._window import SimStore, WindowParts
 from dectool.sim.fabric._calibration import compressor_name
-from dectool.sim.fabric._meetings import Call
+from dectool.sim.fabric._meetings import CollectiveCall
 
 
 class SimClock(CollectiveClock):
@@ -87,7 +87,7 @@ class SimClock(CollectiveClock):
         """Advance the clock at the speed of this compressor, if the network model has it."""
         self.spend(what, nbytes, compressor_name(compressor) if self.device else "")
 
-    def join(self, call: Call) -> Pending | None:
+    def join(self, call: CollectiveCall) -> Pending | None:
         """Enter a collective. If it is measured, return its receipt and stop timing messages."""
         assert self._engine.meetings is not None
         receipt = self._engine.meetings.join(self._task, call)

@@ -206,7 +206,7 @@ def _put_variables(variables: dict[bytes, bytes]) -> None:
             os.environb[name] = value
 
 
-class _Watch:
+class _ProcessWatch:
     """Counts calls that change the working directory or the environment during a run.
 
     Attributes:
@@ -223,7 +223,7 @@ class _Watch:
         with self._guard:
             if not self._runs:
                 self._functions = {name: getattr(os, name) for name in _MOVES}
-                vars(os).update({n: self._noticed(f) for n, f in self._functions.items()})
+                vars(os).update({n: self._count_calls(f) for n, f in self._functions.items()})
             self._runs += 1
 
     def __exit__(self, *error: object) -> None:
@@ -232,7 +232,7 @@ class _Watch:
             if not self._runs:
                 vars(os).update(self._functions)
 
-    def _noticed(self, function: Any) -> Any:
+    def _count_calls(self, function: Any) -> Any:
         def move(*args: Any, **options: Any) -> Any:
             self.moves += 1
             return function(*args, **options)
@@ -240,4 +240,4 @@ class _Watch:
         return move
 
 
-_WATCH = _Watch()
+_WATCH = _ProcessWatch()

@@ -13,7 +13,7 @@ from dectool.sim._global_rng import RNGState
 from dectool.sim._isolation import Own
 
 if TYPE_CHECKING:
-    from dectool.sim._device import Device
+    from dectool.sim._device import SimDevice
 
 
 class RankState:
@@ -36,7 +36,7 @@ class RankState:
     def __init__(self, rank: int) -> None:
         self.rank = rank
         self.rng_state: RNGState | None = None
-        self.device: Device | None = None
+        self.device: SimDevice | None = None
         self.own: Own | None = None
         self.send_port = 0.0
         self.receive_port = 0.0

@@ -451,13 +451,13 @@ class SimStore(Store):
         self.settle()
         self._ask(
             target,
-            lambda receipt, at: target._returned(self, at),
+            lambda receipt, at: target._release_mutex(self, at),
             self._engine,
             None,
             reliable=True,
         )
 
-    def _returned(self, who: SimStore, at: float) -> None:
+    def _release_mutex(self, who: SimStore, at: float) -> None:
         if self._holder is who:
             self._holder = None
             if self._queue:
@@ -496,7 +496,7 @@ class SimStore(Store):
             self._miss(waiting, *lost.gone)
         self._queue = deque(entry for entry in self._queue if entry[0] is not lost)
         if self._holder is lost:
-            self._engine.at(told, lambda: self._returned(lost, told))
+            self._engine.at(told, lambda: self._release_mutex(lost, told))
 
     def absent(self) -> dict[int, Missing]:
         """Return a :class:`Missing` for each neighbor whose crash has been detected.

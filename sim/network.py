@@ -256,8 +256,8 @@ class AlphaBeta(NetworkModel):
 
     def __repr__(self) -> str:
         return (
-            f"AlphaBeta(latency={_shown(self.latency)}, bandwidth={_shown(self.bandwidth)}, "
-            f"port={self.port!r}{_told(self.codec)})"
+            f"AlphaBeta(latency={_format(self.latency)}, bandwidth={_format(self.bandwidth)}, "
+            f"port={self.port!r}{_format_codec(self.codec)})"
         )
 
     @property
@@ -342,7 +342,7 @@ class LogGP(NetworkModel):
         self.send_overhead = self.receive_overhead = self.o
 
     def __repr__(self) -> str:
-        return f"LogGP(L={self.L}, o={self.o}, g={self.g}, G={self.G}{_told(self.codec)})"
+        return f"LogGP(L={self.L}, o={self.o}, g={self.g}, G={self.G}{_format_codec(self.codec)})"
 
     @property
     def is_ideal(self) -> bool:
@@ -428,9 +428,9 @@ def _between(value: Parameter, source: Any, dest: Any) -> Any:
     return float(entry) if entry.ndim == 0 else entry
 
 
-def _told(codec: Codec) -> str:
+def _format_codec(codec: Codec) -> str:
     return "" if codec == Codec() else f", codec={codec!r}"
 
 
-def _shown(value: Parameter) -> str:
+def _format(value: Parameter) -> str:
     return repr(value) if isinstance(value, float) else f"<{value.shape[0]}x{value.shape[1]} array>"

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple
 
-from dectool._display._tracebacks import Line, lines_of, mark
+from dectool._display._tracebacks import SourceLine, lines_of, mark
 from dectool._utils._text import listing
 from dectool.backends._jobs._endings import Ended, StalledError
 from dectool.backends._jobs._pack import dumps
@@ -41,7 +41,7 @@ class Failure(NamedTuple):
     kind: str
     error: BaseException | None
     text: str
-    lines: Sequence[Line] = ()
+    lines: Sequence[SourceLine] = ()
     message: str = ""
 
 

@@ -6,7 +6,7 @@ import os
 import re
 import traceback
 
-from dectool._display._tracebacks import LIBRARIES, Line, chain, lines_of, raised, shell
+from dectool._display._tracebacks import LIBRARIES, SourceLine, chain, lines_of, raised, shell
 
 _SCREEN = 25
 _PLACE = re.compile(r"(\S+\.py):(\d+)")
@@ -59,12 +59,12 @@ class Rendering:
         ]
 
 
-def _foreign(line: Line) -> bool:
+def _foreign(line: SourceLine) -> bool:
     package = os.path.dirname(os.path.dirname(__file__))
     return line.file.startswith((*LIBRARIES, os.path.join(package, "")))
 
 
-def _place(line: Line) -> str:
+def _place(line: SourceLine) -> str:
     """Return file or cell, line number and function of a line, as IPython names them."""
     function = "" if line.function == "<module>" else f", in {line.function}"
     return f"{_colored(f'{_file(line.file)}, line {line.number}', 32)}{function}"

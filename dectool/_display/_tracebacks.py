@@ -34,7 +34,7 @@ LIBRARIES = (
 _MARK, _PASSED = "_dectool_raised", "_dectool_passed"
 
 
-class Line(NamedTuple):
+class SourceLine(NamedTuple):
     """A line of code that a call has reached."""
 
     file: str
@@ -55,11 +55,13 @@ class Raised(NamedTuple):
 
     where: str
     note: str
-    lines: Sequence[Line] = ()
+    lines: Sequence[SourceLine] = ()
     text: str = ""
 
 
-def mark(error: BaseException, where: str, lines: Sequence[Line] = (), text: str = "") -> None:
+def mark(
+    error: BaseException, where: str, lines: Sequence[SourceLine] = (), text: str = ""
+) -> None:
     """Note on an error which rank raised it.
 
     Args:
@@ -73,7 +75,7 @@ def mark(error: BaseException, where: str, lines: Sequence[Line] = (), text: str
     vars(error)[_MARK] = Raised(where, note, lines, text)
 
 
-def as_text(lines: Iterable[Line]) -> str:
+def as_text(lines: Iterable[SourceLine]) -> str:
     """Return lines of code as Python writes them in a traceback.
 
     Example:
@@ -89,7 +91,7 @@ def as_text(lines: Iterable[Line]) -> str:
     return "\n".join(shown)
 
 
-def lines_of(error: BaseException) -> list[Line]:
+def lines_of(error: BaseException) -> list[SourceLine]:
     """Return the lines of the user that an error has passed in this process, outermost first."""
     return [_line(place) for place in _kept(error)]
 
@@ -134,7 +136,7 @@ def _process() -> tuple[str, int]:
     return platform.node(), os.getpid()
 
 
-def _bring(error: BaseException, lines: Sequence[Line]) -> None:
+def _bring(error: BaseException, lines: Sequence[SourceLine]) -> None:
     """Note on an error the lines that it had passed in another process, which pickle has lost."""
     origin = raised(error)
     if origin is not None:
@@ -208,7 +210,7 @@ def _joined(places: Sequence[TracebackType]) -> TracebackType | None:
     return following
 
 
-def _line(place: TracebackType) -> Line:
+def _line(place: TracebackType) -> SourceLine:
     code = place.tb_frame.f_code
     text = linecache.getline(code.co_filename, place.tb_lineno, place.tb_frame.f_globals)
-    return Line(code.co_filename, place.tb_lineno, code.co_name, text.strip()[:_WIDTH])
+    return SourceLine(code.co_filename, place.tb_lineno, code.co_name, text.strip()[:_WIDTH])

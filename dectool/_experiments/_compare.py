@@ -32,7 +32,7 @@ from dectool.problems import Problem
 from dectool.topology import Schedule, Topology
 
 if TYPE_CHECKING:
-    from dectool._experiments.studies._training import Place, Study
+    from dectool._experiments.studies._training import RunEnvironment, Study
     from dectool.sim import ComputeModel, Fault, NetworkModel
 
 Graph = Topology | Schedule
@@ -240,7 +240,7 @@ def _study(
 ) -> Study:
     """Return what is to be trained; leave the arguments of ``run`` in ``settings``, with ``n``."""
     from dectool._experiments.studies._execution import Execution
-    from dectool._experiments.studies._function import Function
+    from dectool._experiments.studies._function import TrainingFunction
     from dectool._experiments.studies._strategies import entries
     from dectool._experiments.studies._training import Study
     from dectool.cli._strategies import parse_candidate
@@ -252,7 +252,7 @@ def _study(
     metrics = [metric] if isinstance(metric, str) else list(metric or ())
     more: dict[str, Any] = {}
     if callable(subject):
-        trainer: Any = Function(subject)
+        trainer: Any = TrainingFunction(subject)
     else:
         given = {name: settings.pop(name) for name in _OF_SCRIPTS if name in settings}
         trainer, found = Script.of(checked_options(subject, **given)), Metrics(metrics)
@@ -284,8 +284,8 @@ def _train(
     batch: Any,
 ) -> Comparison:
     """Train in all places, and note what their times rest on."""
-    from dectool._experiments.studies._function import Function
-    from dectool._experiments.studies._training import Place
+    from dectool._experiments.studies._function import TrainingFunction
+    from dectool._experiments.studies._training import RunEnvironment
     from dectool.backends import backend_of
 
     backend, target = backend_of(settings["backend"]).name, judging["target"]
@@ -295,7 +295,10 @@ def _train(
         raise ArgumentError(f"target={target!r} must be the value to reach, such as 2.5")
     if batch is not None and as_model is None:
         raise ArgumentError(f"batch={batch!r} (--batch) applies only with as_model (--as-model)")
-    simulated, is_script = backend.startswith("sim"), not isinstance(study.trainer, Function)
+    simulated, is_script = (
+        backend.startswith("sim"),
+        not isinstance(study.trainer, TrainingFunction),
+    )
     if not simulated and study.execution.processes is study.execution.executor is None:
         study.execution = replace(study.execution, processes=1)  # runs would slow each other down
     found, notes = [], []
@@ -303,7 +306,7 @@ def _train(
         (graph, network, compute), models = zip(*rows, strict=True)
         own = dict(zip(("topology", "network", "compute"), models, strict=True))
         names = graph, network if simulated or own["network"] else "real", compute
-        place = Place(names, {**settings, **own})
+        place = RunEnvironment(names, {**settings, **own})
         if as_model is not None:
             from dectool.planning import _training
 
@@ -326,7 +329,9 @@ def _train(
     return study.run(found, about)
 
 
-def _assumptions(place: Place, *, simulated: bool, is_script: bool, large: bool) -> Iterator[str]:
+def _assumptions(
+    place: RunEnvironment, *, simulated: bool, is_script: bool, large: bool
+) -> Iterator[str]:
     settings, (_, network, compute) = place.settings, place.names
     if not simulated:
         hosts = listing(settings["hosts"]) if settings.get("hosts") else "this machine"

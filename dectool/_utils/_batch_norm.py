@@ -20,7 +20,7 @@ def sync_batch_norm(layer: Any, x: torch.Tensor) -> Any:
     variance, mean = torch.var_mean(y, dims, correction=0) if count else (y.sum(dims),) * 2
     variance, mean = variance.double(), mean.double()
     sums = count * torch.cat([mean, variance + mean * mean, mean.new_ones(1)])
-    sums = AllReduce.apply(sums, dist.ReduceOp.SUM, layer.process_group)  # type: ignore[no-untyped-call]
+    sums = DifferentiableAllReduce.apply(sums, dist.ReduceOp.SUM, layer.process_group)  # type: ignore[no-untyped-call]
     total = sums[-1].item()
     mean, square = (sums[:-1] / total).chunk(2)
     mean, variance = mean.to(y.dtype), (square - mean * mean).clamp_min(0).to(y.dtype)
@@ -37,7 +37,7 @@ def sync_batch_norm(layer: Any, x: torch.Tensor) -> Any:
     return (y if layer.bias is None else y + layer.bias.view(shape)).to(x.dtype)
 
 
-class AllReduce(torch.autograd.Function):
+class DifferentiableAllReduce(torch.autograd.Function):
     """A differentiable reduction over the ranks of a group."""
 
     @staticmethod
@@ -50,4 +50,4 @@ class AllReduce(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> Any:
         """Reduce the gradients in the same way."""
-        return AllReduce.apply(gradients[0], ctx.op, ctx.group), None, None  # type: ignore[no-untyped-call]
+        return DifferentiableAllReduce.apply(gradients[0], ctx.op, ctx.group), None, None  # type: ignore[no-untyped-call]

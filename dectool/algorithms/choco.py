@@ -12,7 +12,7 @@ from dectool.algorithms._needs import Needs, find_violations
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology import Topology
-from dectool.topology.spectra._guards import need_topology
+from dectool.topology.spectra._guards import check_topology
 
 
 @dataclass(frozen=True)
@@ -155,7 +155,7 @@ def choco_gamma(topology: Topology, contraction: float) -> float:
         A. Koloskova, S. Stich & M. Jaggi, Decentralized stochastic optimization and gossip
         algorithms with compressed communication, ICML 2019, Theorem 2.
     """
-    need_topology("choco_gamma", topology)
+    check_topology("choco_gamma", topology)
     if not 0.0 < contraction <= 1.0:
         raise ArgumentError(
             f"choco_gamma: contraction={contraction} must be above 0 and at most 1; "

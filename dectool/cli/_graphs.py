@@ -63,12 +63,12 @@ def _check_size(text: str, graph: Graph, n: int | None) -> Graph:
     return graph
 
 
-class _File(NamedTuple):
+class _GraphFile(NamedTuple):
     path: str
     key: str | None
 
 
-def _find_file(text: str) -> _File | None:
+def _find_file(text: str) -> _GraphFile | None:
     """Return the file that ``text`` refers to, or ``None`` for a built-in topology.
 
     Raises:
@@ -77,10 +77,10 @@ def _find_file(text: str) -> _File | None:
     form = plain(text.partition(":")[0]) in TOPOLOGIES
     ending = os.path.splitext(text)[1].lower()
     if _is_file_or_pipe(text) and (not form or ending in _ENDINGS):
-        return _File(text, None)
+        return _GraphFile(text, None)
     path, colon, key = text.rpartition(":")
     if colon and not form and _is_file_or_pipe(path):
-        return _File(path, key)
+        return _GraphFile(path, key)
     if not form and (ending in _ENDINGS or os.sep in text):
         raise ArgumentError(f"topology {text!r}: there is no such file")
     return None

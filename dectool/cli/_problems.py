@@ -13,7 +13,7 @@ from dectool.cli import _specs as specs
 from dectool.cli._data_options import FileOptions
 from dectool.cli._errors import print_message
 from dectool.errors import ArgumentError
-from dectool.problems._memory import need_room
+from dectool.problems._memory import check_memory
 
 _BUNDLED = {"breast_cancer": problems.breast_cancer, "digits": problems.digits}
 _SYNTHETIC = ("averaging", "quadratic")
@@ -108,7 +108,7 @@ def _build_synthetic(name: str, rest: str, n: int, seed: int) -> problems.Proble
     d: Any = given["d"]
     if not isinstance(d, int) or d < 1:
         raise ArgumentError(f"--problem averaging: d={d} must be an integer, at least 1")
-    need_room(16 * n * d, f"--problem averaging:d={d} on {n} ranks", "use a smaller d")
+    check_memory(16 * n * d, f"--problem averaging:d={d} on {n} ranks", "use a smaller d")
     return problems.Averaging(np.random.default_rng(seed).standard_normal((n, d)))
 
 

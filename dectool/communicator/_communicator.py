@@ -178,7 +178,7 @@ class Communicator:
             ArgumentError: ``color`` is negative.
         """
         ops = self._operations
-        self._need_single_ranks("split")
+        self._require_single_ranks("split")
         checked_whole("color", color, "a non-negative integer or None")
         checked_whole("key", key, "an integer")
         if color is not None and color < 0:
@@ -216,7 +216,7 @@ class Communicator:
                 below 1.
         """
         ops = self._operations
-        self._need_single_ranks("subgroup")
+        self._require_single_ranks("subgroup")
         members: Sequence[int] = range(ops.size)
         if ranks is not None:
             members = [checked_peer(rank, ops.size, "ranks") for rank in ranks]
@@ -233,7 +233,7 @@ class Communicator:
         group.local_size = min(int(ranks_per_node), len(members))
         return self._group(group)
 
-    def _again(self, name: str, number: int | None = None) -> Self:
+    def _dup(self, name: str, number: int | None = None) -> Self:
         """Return a duplicate communicator: the same ranks, with separate message matching.
 
         Duplicates of one name are told apart by ``number``; default: the count of earlier calls.
@@ -326,7 +326,7 @@ class Communicator:
             ArgumentTypeError: ``x`` cannot be sent.
         """
         ops = self._operations
-        self._need_single_ranks("isend and send")
+        self._require_single_ranks("isend and send")
         buffers, layout = pack(x)
         channel = (*ops.context, "message", tag)
         ops.post(Message(own(buffers), layout), checked_peer(dest, ops.size, "dest"), channel)
@@ -343,7 +343,7 @@ class Communicator:
             ArgumentError: ``source`` is not a rank.
         """
         ops = self._operations
-        self._need_single_ranks("irecv and recv")
+        self._require_single_ranks("irecv and recv")
         channel = (*ops.context, "message", tag)
         pending = ops.expect(checked_peer(source, ops.size, "source"), channel)
         return Request(self, [pending], lambda messages: _content(messages[0]))
@@ -390,7 +390,7 @@ class Communicator:
             A request whose result maps each source rank to the received value.
         """
         ops = self._operations
-        self._need_single_ranks("iexchange and exchange")
+        self._require_single_ranks("iexchange and exchange")
         channel = (*ops.context, "exchange", tag)
         expected = [checked_peer(source, ops.size, "sources") for source in sources]
         if len(set(expected)) < len(expected):
@@ -484,13 +484,13 @@ class Communicator:
         plan = self._plan(topology, self_weight, src_weights, dst_weights, missing)
         if compressor is not None or is_payload(x):
             found = self._start_coded_average(x, compressor, plan, "neighbor_allreduce").wait()
-            return found if out is None else _received(out, found.layout, found.opened)
+            return found if out is None else _receive_into(out, found.layout, found.opened)
         buffers, layout = self._operations.pack_resident(x, SUMMED)
         if not layout.averageable:
             layout.require_averageable("neighbor_allreduce")
         if out is None:
             return unpack(self._operations.average(buffers, layout, plan), layout)
-        return _received(
+        return _receive_into(
             out,
             layout,
             lambda lead: self._operations.average(buffers, layout, plan, [out.opened(lead)])[0],
@@ -1401,7 +1401,7 @@ class Communicator:
 
     # -- on the way to the operations ------------------------------------------------------------
 
-    def _need_single_ranks(self, what: str) -> None:
+    def _require_single_ranks(self, what: str) -> None:
         if self._operations.lead:
             raise self._operations.lacks(what)
 
@@ -1483,7 +1483,7 @@ class Communicator:
         return Request(self, [pending], lambda results: unpack(results[0], layout))
 
 
-def _received(out: Any, layout: Layout, average: Callable[[int], Buffer]) -> Bucket:
+def _receive_into(out: Any, layout: Layout, average: Callable[[int], Buffer]) -> Bucket:
     """Write an average, a function of the number of leading axes, into a bucket; return it.
 
     Raises:

@@ -80,7 +80,7 @@ class Request(Generic[T]):
         return self.wait()
 
 
-def together(
+def combine_requests(
     comm: Owner, requests: Sequence[Request[Any]], finish: Callable[[list[Any]], T]
 ) -> Request[T]:
     """Combine requests not yet waited for into one; ``finish`` receives their results."""

@@ -21,7 +21,7 @@ from dectool._utils._optional import require
 from dectool._utils._text import listing, nearest
 from dectool.comparison import _report, _run
 from dectool.comparison._ranking import Ranking, best_settings, bullet, sign_of
-from dectool.comparison._run import COSTS, REACHED, Run, decoded, encoded
+from dectool.comparison._run import COSTS, REACHED, Run, from_json, to_json
 from dectool.errors import ArgumentError, DataError
 from dectool.history import ended_by
 from dectool.metrics import KNOWN, main_column
@@ -410,7 +410,7 @@ class Comparison:
         content = {
             "format": _FORMAT,
             "about": self.about,
-            "runs": [encoded(asdict(run)) for run in self.runs],
+            "runs": [to_json(asdict(run)) for run in self.runs],
         }
         text = json.dumps(content, allow_nan=False)
         with written_whole(path) as temporary:
@@ -433,7 +433,7 @@ class Comparison:
                 )
             names = {field.name for field in fields(Run)}
             runs = [
-                Run(**{k: decoded(run[k]) for k in names & run.keys()}) for run in content["runs"]
+                Run(**{k: from_json(run[k]) for k in names & run.keys()}) for run in content["runs"]
             ]
             return cls(runs, content["about"])
         except (KeyError, TypeError, ValueError, AttributeError) as error:

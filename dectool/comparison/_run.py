@@ -149,23 +149,23 @@ def first_reaching(run: Run, metric: str, target: float, sign: int) -> dict[str,
     return {name: column[hits[0]].item() for name, column in records.items()}
 
 
-def encoded(value: Any) -> Any:
+def to_json(value: Any) -> Any:
     """Return the value for JSON, with NaN and infinity as strings."""
     if isinstance(value, Mapping):
-        return {name: encoded(part) for name, part in value.items()}
+        return {name: to_json(part) for name, part in value.items()}
     if isinstance(value, np.ndarray):
-        return [encoded(part) for part in value.tolist()]
+        return [to_json(part) for part in value.tolist()]
     if isinstance(value, float) and not math.isfinite(value):
         return {"float": repr(value)}
     return value
 
 
-def decoded(value: Any) -> Any:
-    """Return what :func:`encoded` was given."""
+def from_json(value: Any) -> Any:
+    """Return what :func:`to_json` was given."""
     if isinstance(value, dict):
         if set(value) == {"float"}:
             return float(value["float"])
-        return {name: decoded(part) for name, part in value.items()}
+        return {name: from_json(part) for name, part in value.items()}
     if isinstance(value, list):
-        return np.array([decoded(part) for part in value])
+        return np.array([from_json(part) for part in value])
     return value

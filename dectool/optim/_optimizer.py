@@ -18,7 +18,7 @@ from dectool.optim._engine._checks import (
     check_arguments,
 )
 from dectool.optim._engine._first_batch import warn_of_ddp
-from dectool.optim._engine._fsdp import Shards, is_sharded
+from dectool.optim._engine._fsdp import ShardOptimizer, is_sharded
 from dectool.optim._engine._lifecycle import Lifecycle
 from dectool.optim._engine._model import Model
 from dectool.optim._engine._step import FoundInf, Stepper
@@ -132,7 +132,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._model = model
         warn_of_ddp(() if model is None else model.modules())
         if any(map(is_sharded, parameters_of(optimizer))):
-            optimizer = shards = Shards(optimizer, model, comm, strategy, worker_topology)
+            optimizer = shards = ShardOptimizer(optimizer, model, comm, strategy, worker_topology)
             comm, model = shards.comm, shards.module
         elif worker_topology is not None:
             raise ArgumentError(
@@ -144,7 +144,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         with torch.no_grad():
             self._stepper = Stepper(tensors, flops=flops, check=check, sync=sync, loaded=loaded)
         self._provisional: Any = None
-        if isinstance(optimizer, Shards):
+        if isinstance(optimizer, ShardOptimizer):
             optimizer.arrived = bind_weakly(self._replica.passes.record)
             optimizer.publish()
         if _ambient.script is not None:

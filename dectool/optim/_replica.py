@@ -33,7 +33,7 @@ from dectool.optim._params._pieces import by_pieces
 from dectool.optim._params._timing import Timing
 from dectool.optim._pipeline._deferred import Deferred
 from dectool.optim._pipeline._gradients import GradientBuckets
-from dectool.optim._pipeline._mean import Reduction
+from dectool.optim._pipeline._mean import MeanOptions
 from dectool.optim._pipeline._state import Pipeline
 from dectool.optim.flops import ready_at
 from dectool.topology import Schedule, Topology
@@ -348,7 +348,7 @@ class Replica:
         Raises:
             ArgumentTypeError: A gradient is sparse.
         """
-        self.pipeline.get_buckets(self, comm or self.comm, None, Reduction(algorithm)).average()
+        self.pipeline.get_buckets(self, comm or self.comm, None, MeanOptions(algorithm)).average()
 
     @property
     def has_buckets(self) -> bool:
@@ -363,7 +363,7 @@ class Replica:
             how: ``algorithm``, ``compressor``, ``error_feedback``, ``overlap`` and ``reorder``, as
                 :class:`AllReduce` takes them.
         """
-        return self.pipeline.get_buckets(self, self.comm, most, Reduction(**how))
+        return self.pipeline.get_buckets(self, self.comm, most, MeanOptions(**how))
 
     def flat_gradient(self, index: int) -> torch.Tensor:
         """Return a flat view of a trained parameter's gradient; new zeros if it has none.
@@ -468,7 +468,7 @@ class Replica:
             return self.comm
         if self.comm not in self._apart:
             # A rank that has rejoined gets here in another step, after other calls.
-            self._apart[self.comm] = self.comm._again(EARLY, self.number)
+            self._apart[self.comm] = self.comm._dup(EARLY, self.number)
         return self._apart[self.comm]
 
     @property

@@ -14,7 +14,7 @@ from dectool.optim._checkpoint import _manifest, _state
 from dectool.optim._checkpoint._commit import commit
 from dectool.optim._checkpoint._locate import find_newest_manifest
 from dectool.optim._checkpoint._reader import Reader
-from dectool.optim._checkpoint._together import Group
+from dectool.optim._checkpoint._together import LiveRanks
 from dectool.optim._engine import _serialization
 from dectool.optim._optimizer import DistributedOptimizer
 
@@ -86,7 +86,7 @@ def _save(
         return  # a restarted rank is alone until it has caught up, and must not replace the others'
 
     def write(members: Communicator, ranks: Sequence[int]) -> None:
-        group, captured = Group(members, ranks), []
+        group, captured = LiveRanks(members, ranks), []
 
         def capture() -> int:
             captured.append(_state.capture(optimizer, others, base_model=base_model))
@@ -131,7 +131,7 @@ def load(
     rest: dict[str, Any] = {}
 
     def read(members: Communicator, ranks: Sequence[int]) -> Any:
-        group = Group(members, ranks)
+        group = LiveRanks(members, ranks)
         tree = Reader(group, directory, optimizer).read(others)
         group.run(lambda: _state.check(tree, optimizer, others))
         group.run(lambda: rest.update(_state.restore(tree, optimizer, others)))
@@ -162,7 +162,8 @@ def has_checkpoint(path: str | os.PathLike[str], comm: Communicator) -> bool:
     if not isinstance(comm, Communicator):
         raise ArgumentTypeError(f"comm must be a Communicator, got {type(comm).__name__}")
     found = comm._among_survivors(
-        "optim.has_checkpoint", lambda members, ranks: Group(members, ranks).run(manifest.exists)
+        "optim.has_checkpoint",
+        lambda members, ranks: LiveRanks(members, ranks).run(manifest.exists),
     )
     return any(found.values())
 
@@ -170,7 +171,7 @@ def has_checkpoint(path: str | os.PathLike[str], comm: Communicator) -> bool:
 def _read_manifest(path: Any, comm: Communicator) -> _manifest.Manifest:
     """Return the manifest of the last complete checkpoint in a directory; collective."""
     manifest: _manifest.Manifest = comm._among_survivors(
-        "optim.load", lambda *group: find_newest_manifest(Group(*group), _check_path(path))
+        "optim.load", lambda *group: find_newest_manifest(LiveRanks(*group), _check_path(path))
     )
     return manifest
 
@@ -183,7 +184,7 @@ def _leave_together(comm: Communicator) -> None:
     """
 
     def release(members: Communicator, ranks: Sequence[int]) -> None:
-        private, others = members._again("release"), range(1, members.size)
+        private, others = members._dup("release"), range(1, members.size)
         if private.rank:
             private.sendrecv(0.0, 0, 0)
             return

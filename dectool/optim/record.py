@@ -19,7 +19,7 @@ from dectool._utils._text import nearest
 from dectool.communicator import Communicator
 from dectool.communicator.operations._survivors import Survivors
 from dectool.errors import ArgumentError
-from dectool.optim._checkpoint._together import Group
+from dectool.optim._checkpoint._together import LiveRanks
 from dectool.optim._params._timing import costs_of
 
 if TYPE_CHECKING:
@@ -220,7 +220,9 @@ class Record:
         self, spent: Sequence[float], members: Communicator, ranks: Sequence[int]
     ) -> tuple[dict[str, _Array], dict[str, _Mask]]:
         ends = [bool(self._initial), bool(self._latest.keys() - self._sums.keys())]
-        logs = Group(members, ranks).gather([self._is_late, len(self._rows), ends, [*self._names]])
+        logs = LiveRanks(members, ranks).gather(
+            [self._is_late, len(self._rows), ends, [*self._names]]
+        )
         # The shortest log among the ranks that were there from the start.
         reference = min(logs, key=lambda rank: logs[rank][:2])
         length = logs[reference][1]

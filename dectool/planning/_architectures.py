@@ -35,7 +35,7 @@ def _loss(logits: Tensor) -> Tensor:
     return functional.cross_entropy(logits, logits.new_zeros(len(logits), dtype=torch.int64))
 
 
-class _Classifier(nn.Sequential):
+class _LossModel(nn.Sequential):
     def forward(self, x: Tensor) -> Tensor:
         return _loss(super().forward(x))  # type: ignore[no-untyped-call]
 
@@ -69,7 +69,7 @@ def _resnet50() -> nn.Module:
         for block in range(blocks):
             layers.append(_Bottleneck(inputs, width, 1 if block or width == 64 else 2))
             inputs = 4 * width
-    return _Classifier(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(2048, 1000))
+    return _LossModel(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(2048, 1000))
 
 
 def _vgg16() -> nn.Module:
@@ -82,7 +82,7 @@ def _vgg16() -> nn.Module:
     layers += [nn.AdaptiveAvgPool2d(7), nn.Flatten()]
     for inputs in (512 * 7 * 7, 4096):
         layers += [nn.Linear(inputs, 4096), nn.ReLU(inplace=True), nn.Dropout()]
-    return _Classifier(*layers, nn.Linear(4096, 1000))
+    return _LossModel(*layers, nn.Linear(4096, 1000))
 
 
 def _heads(x: Tensor, size: int) -> Tensor:

@@ -15,7 +15,7 @@ from dectool._runtime._arguments import checked_whole
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.planning._goodput import Failures
-from dectool.planning._model import Model, Precision
+from dectool.planning._model import ModelSpec, Precision
 from dectool.planning._step import OPTIMIZERS, Factory
 from dectool.sim import Fabric, _values as values
 
@@ -91,7 +91,7 @@ def amount(key: str, value: Any) -> float | None:
     return values.factor(key, float(found[1].replace("_", "")) * 1000**power)
 
 
-def work(model: Model, tokens: float | None, samples: float | None) -> float | None:
+def work(model: ModelSpec, tokens: float | None, samples: float | None) -> float | None:
     """Return the number of samples to train on."""
     if tokens is None and samples is None:
         return None

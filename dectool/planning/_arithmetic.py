@@ -23,7 +23,7 @@ from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim.strategies._from_algorithm import as_strategy
 from dectool.planning._candidates import Candidate
-from dectool.planning._model import Model
+from dectool.planning._model import ModelSpec
 from dectool.planning._step import Factory
 
 _SIDE, _LAYERS = 64, 8
@@ -74,7 +74,7 @@ def find_rhythm(candidate: Candidate, fabric: sim.Fabric, factory: Factory) -> R
 
 
 def record_arithmetic(
-    candidate: Candidate, fabric: sim.Fabric, factory: Factory, model: Model, rhythm: Rhythm
+    candidate: Candidate, fabric: sim.Fabric, factory: Factory, model: ModelSpec, rhythm: Rhythm
 ) -> list[Operator]:
     """Return the strategy's own operators for the planned model, as a mean per step."""
 

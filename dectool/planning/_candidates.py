@@ -137,7 +137,9 @@ class Candidate:
                 return build(_argument(build, size))
             if not dataclasses.is_dataclass(value) or isinstance(value, (type, Compressor)):
                 return value
-            return dataclasses.replace(value, **{key: resize(one) for key, one in _given(value)})
+            return dataclasses.replace(
+                value, **{key: resize(one) for key, one in _nondefault_arguments(value)}
+            )
 
         return Candidate(resize(self.strategy), resize(self.topology))
 
@@ -241,7 +243,7 @@ def _builder(graph: Graph) -> Callable[[int], Graph] | None:
     return None
 
 
-def _given(strategy: Any) -> list[tuple[str, Any]]:
+def _nondefault_arguments(strategy: Any) -> list[tuple[str, Any]]:
     """Return the arguments of a dataclass that differ from their defaults."""
     pairs = ((f, getattr(strategy, f.name)) for f in dataclasses.fields(strategy) if f.init)
     return [
@@ -268,7 +270,7 @@ def _text(value: Any, style: str) -> str:
     if not dataclasses.is_dataclass(value):
         wrapped = getattr(value, "algorithm", None)
         return f"{value.name}()" if wrapped is None else _text(wrapped, style)
-    kind, given = type(value), {key: _text(one, style) for key, one in _given(value)}
+    kind, given = type(value), {key: _text(one, style) for key, one in _nondefault_arguments(value)}
     if style == "spec":
         hidden = kind.__module__.startswith("dectool.algorithms") and hasattr(optim, kind.__name__)
         name = "algorithms." * hidden + kind.__name__.lower()

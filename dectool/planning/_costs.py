@@ -21,19 +21,21 @@ _OWN_CODECS = (optim.PowerSGD, optim.OneBitAdam, optim.DeMo)
 """Strategies that compress without a compressor, and without telling the simulator."""
 
 
-class Costs(NamedTuple):
+class StepCosts(NamedTuple):
     """The strategy's arithmetic per step on each rank [s], and jitter's factor on the passes."""
 
     arithmetic: Sequence[float]
     waiting: float
 
 
-NONE = Costs((), 1.0)
+NONE = StepCosts((), 1.0)
 
 
-def estimate(scenario: Scenario, candidate: Candidate, rhythm: Rhythm) -> Costs:
+def estimate(scenario: Scenario, candidate: Candidate, rhythm: Rhythm) -> StepCosts:
     """Return the costs of a candidate whose work repeats in a rhythm."""
-    return Costs(_arithmetic(scenario, candidate, rhythm), _waiting(scenario, candidate, rhythm))
+    return StepCosts(
+        _arithmetic(scenario, candidate, rhythm), _waiting(scenario, candidate, rhythm)
+    )
 
 
 def _arithmetic(scenario: Scenario, candidate: Candidate, rhythm: Rhythm) -> list[float]:

@@ -10,7 +10,7 @@ import torch
 from dectool import optim, topology
 from dectool.optim._params._spans import LARGEST
 from dectool.planning._candidates import Candidate, named, workers
-from dectool.planning._model import Model, Tensor
+from dectool.planning._model import ModelSpec, Tensor
 from dectool.planning._simulation import Scenario
 
 _SLOW_LINK = 1e9 / 8
@@ -57,7 +57,7 @@ def best_collective(scenario: Scenario) -> tuple[dict[str, Any], float]:
     if len(choices) == 1:
         return {}, 1.0
     elements = min(LARGEST, scenario.model.nbytes // scenario.shards) // 4 * scenario.shards
-    bucket = Model("bucket", (Tensor("", (max(elements, 1),), torch.float32),))
+    bucket = ModelSpec("bucket", (Tensor("", (max(elements, 1),), torch.float32),))
     probe = Scenario(bucket, scenario.fabric, given_time=1e-9, shards=scenario.shards, bare=True)
     times = [
         probe.predict("", Candidate(optim.AllReduce(bucket_bytes=LARGEST, **choice))).step_time

@@ -56,7 +56,7 @@ class Failures(NamedTuple):
     checkpoint: float | None
 
 
-class Cost(NamedTuple):
+class FailureCost(NamedTuple):
     """What surviving costs a strategy.
 
     Attributes:
@@ -102,7 +102,7 @@ def best_checkpointing(scenario: Scenario, failures: Failures) -> tuple[float, f
     return float(best.x * M), share(best.x * M)
 
 
-def simulate_failures(scenario: Scenario, candidate: Candidate, period: int) -> Cost | None:
+def simulate_failures(scenario: Scenario, candidate: Candidate, period: int) -> FailureCost | None:
     """Return what failures cost a candidate; ``None`` if it cannot survive them."""
     failures, nodes = scenario.failures, len(scenario.fabric.node_sizes)
     assert failures is not None
@@ -134,7 +134,7 @@ def simulate_failures(scenario: Scenario, candidate: Candidate, period: int) -> 
         episodes.steps *= 2
         end = max(end, max(episodes.run(crashes).ends) - max(run.ends))
     slowdown = max(1.0, end / max(plain.ends))
-    return Cost(max(0.0, float(np.mean(stalls))), float(np.mean(absences)), slowdown)
+    return FailureCost(max(0.0, float(np.mean(stalls))), float(np.mean(absences)), slowdown)
 
 
 def _workers(fabric: sim.Fabric, nodes: int) -> sim.Fabric:
@@ -145,7 +145,7 @@ def _workers(fabric: sim.Fabric, nodes: int) -> sim.Fabric:
         return fabric.replace(ranks_per_node=1)
 
 
-class _Run(NamedTuple):
+class _FaultyRun(NamedTuple):
     """When each rank has ended [s], and the steps of the last rank that were not lost."""
 
     ends: list[float]
@@ -182,7 +182,7 @@ class _Episodes:
             missing="self",
         )
 
-    def run(self, faults: list[sim.Crash]) -> _Run:
+    def run(self, faults: list[sim.Crash]) -> _FaultyRun:
         """Run with some crashes, which include the last rank's."""
         strategy, useful = self._candidate.strategy, 0
 
@@ -213,4 +213,4 @@ class _Episodes:
         settings = self._settings._replace(faults=faults)
         with torch.no_grad(), warnings.catch_warnings(action="ignore", category=RuntimeWarning):
             ends, _ = run_timed(program, settings, mirrored=False, halves=True)
-        return _Run([math.nan if end is None else end for end in ends], useful)
+        return _FaultyRun([math.nan if end is None else end for end in ends], useful)

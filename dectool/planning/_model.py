@@ -52,7 +52,7 @@ class Precision(NamedTuple):
 
 @final
 @dataclass(frozen=True)
-class Model:
+class ModelSpec:
     """The description of a model.
 
     Attributes:
@@ -117,7 +117,7 @@ class Model:
             return shares
         return [done[counts.get(one.name, -1)] / done[-1] for one in self.tensors]
 
-    def with_typical_batch(self) -> Model:
+    def with_typical_batch(self) -> ModelSpec:
         """Return the model with the batch of its profile as the one to plan."""
         if self.has_batch or self.profile is None:
             return self
@@ -127,7 +127,7 @@ class Model:
         note = f"Assumed: a batch of {size} per GPU; set it with batch= (--batch)."
         return replace(self, has_batch=True, notes=(*self.notes, note))
 
-    def sharded(self, shards: int) -> Model:
+    def sharded(self, shards: int) -> ModelSpec:
         """Return the first shard of each tensor, as FSDP2 cuts the first axis."""
         tensors = [
             one._replace(shape=(-(-one.shape[0] // shards), *one.shape[1:])) if one.shape else one
@@ -135,7 +135,7 @@ class Model:
         ]
         return replace(self, tensors=tuple(tensors))
 
-    def merged(self, width: int | None = None) -> Model:
+    def merged(self, width: int | None = None) -> ModelSpec:
         """Return the model with few tensors, which is faster to simulate.
 
         Args:
@@ -155,7 +155,9 @@ class Model:
         return replace(self, tensors=(*joined, *kept))
 
 
-def describe(model: Any, inputs: Any, batch: tuple[int, ...] | None, precision: Precision) -> Model:
+def describe(
+    model: Any, inputs: Any, batch: tuple[int, ...] | None, precision: Precision
+) -> ModelSpec:
     """Return the description of a module, a name, or a Hugging Face configuration or its file."""
     if isinstance(model, torch.nn.Module):
         found = _of_module(uncompiled(model), inputs, precision)
@@ -183,7 +185,9 @@ def describe(model: Any, inputs: Any, batch: tuple[int, ...] | None, precision: 
     )
 
 
-def _of_text(text: str, inputs: Any, batch: tuple[int, ...] | None, precision: Precision) -> Model:
+def _of_text(
+    text: str, inputs: Any, batch: tuple[int, ...] | None, precision: Precision
+) -> ModelSpec:
     def key(name: str) -> str:
         return re.sub(r"[-_\s]", "", name.lower())
 
@@ -206,7 +210,7 @@ def _of_text(text: str, inputs: Any, batch: tuple[int, ...] | None, precision: P
 
 
 @functools.lru_cache(maxsize=16)
-def _of_name(name: str, batch: tuple[int, ...] | None, precision: Precision) -> Model:
+def _of_name(name: str, batch: tuple[int, ...] | None, precision: Precision) -> ModelSpec:
     kind = ARCHITECTURES[name]
     samples, length = (*(batch or [kind.samples]), kind.length)[:2]
     if kind.images and length < 32:
@@ -236,7 +240,7 @@ def _read_config(path: Path) -> Any:
 
 def _of_config(
     config: Any, inputs: Any, batch: tuple[int, ...] | None, precision: Precision
-) -> Model:
+) -> ModelSpec:
     """Build the configuration's architecture on the meta device, in float32."""
     transformers = require("transformers", extra="transformers", purpose="a Hugging Face config")
     kind = getattr(transformers, (config.architectures or [""])[0], None)
@@ -264,7 +268,7 @@ def _of_config(
     return found
 
 
-def _of_module(module: torch.nn.Module, inputs: Any, precision: Precision) -> Model:
+def _of_module(module: torch.nn.Module, inputs: Any, precision: Precision) -> ModelSpec:
     trained = {name: p for name, p in module.named_parameters() if p.requires_grad}
     if any(map(torch.nn.parameter.is_lazy, module.parameters())):
         raise ArgumentError("model has uninitialized lazy parameters; run one forward pass first")
@@ -283,7 +287,7 @@ def _of_module(module: torch.nn.Module, inputs: Any, precision: Precision) -> Mo
         if not one.requires_grad
     )
     others = tuple(one for one in every if one.name not in trained)
-    found = Model(type(module).__name__, tensors, others, frozen, half=half)
+    found = ModelSpec(type(module).__name__, tensors, others, frozen, half=half)
     note = "Assumed: the backward pass of a tensor takes a time proportional to its size."
     if inputs is None:
         return replace(found, notes=(note,))

@@ -134,7 +134,7 @@ class Plan:
         from dectool.planning._training import steps_to
 
         _arguments.check_training(train, target, seeds)
-        chosen = self.finalists if names is None else self._chosen(names)
+        chosen = self.finalists if names is None else self._select(names)
         candidates = {one.name: self._candidates[one.name] for one in chosen}
         steps = steps_to(target, train, candidates, self._scenario, seeds, progress)
         trained = [
@@ -187,7 +187,7 @@ class Plan:
             fabrics[link.capacity, link.latency] = self.network.replace(**changes)
         return self._sweep(fabrics, names, progress)
 
-    def _chosen(self, names: Sequence[str] | None) -> list[Prediction]:
+    def _select(self, names: Sequence[str] | None) -> list[Prediction]:
         if names is None:
             return [one for one in self if one.steps_to_target] or self.finalists
         if not names:
@@ -197,7 +197,7 @@ class Plan:
     def _sweep(
         self, fabrics: Mapping[Any, Fabric], names: Sequence[str] | None, progress: bool | None
     ) -> dict[Any, Plan]:
-        chosen, plans = self._chosen(names), dict[Any, Plan]()
+        chosen, plans = self._select(names), dict[Any, Plan]()
         if not fabrics:
             raise ArgumentError("there is no cluster to simulate; pass at least one value")
         with progress_bar(progress, "simulating", len(fabrics) * len(chosen), "runs") as advance:

@@ -24,7 +24,7 @@ from dectool.optim.flops import Work
 from dectool.planning import _costs, _goodput
 from dectool.planning._arithmetic import Rhythm, accepted_optimizer, find_rhythm
 from dectool.planning._candidates import Candidate, steps_of
-from dectool.planning._model import Model
+from dectool.planning._model import ModelSpec
 from dectool.planning._result import ASYNCHRONY, GOSSIP, OTHER, RARE, Prediction
 from dectool.planning._step import (
     OPTIMIZERS,
@@ -72,7 +72,7 @@ USABLE = 0.95
 """Assumed share of a GPU's memory that tensors can use, beside CUDA's context and fragments."""
 
 
-class _Rank(NamedTuple):
+class _RankSteps(NamedTuple):
     """The measured steps of a rank: start and end [s], bytes sent, and the strategy's state."""
 
     steps: range
@@ -91,7 +91,7 @@ class Scenario:
     ``work`` is the number of samples to train on. A ``bare`` scenario times only communication.
     """
 
-    model: Model
+    model: ModelSpec
     fabric: sim.Fabric
     given_time: float | None = None
     optimizer: Factory = OPTIMIZERS["adamw"]
@@ -309,10 +309,10 @@ class Scenario:
         self,
         candidate: Candidate,
         rhythm: Rhythm,
-        costs: _costs.Costs,
+        costs: _costs.StepCosts,
         mirrored: bool,
         tell: Callable[[str], None],
-    ) -> tuple[list[_Rank], list[sim.LinkUsage]]:
+    ) -> tuple[list[_RankSteps], list[sim.LinkUsage]]:
         strategy, fabric, model = (
             candidate.strategy,
             self.simulated,
@@ -343,7 +343,7 @@ class Scenario:
             comm._operations.ready(())  # lets the other ranks catch up with this one's clock
             return sum(taken) >= steps * comm.size and min(taken) >= period
 
-        def program(comm: Communicator) -> _Rank:
+        def program(comm: Communicator) -> _RankSteps:
             module = torch.nn.ParameterList(
                 torch.empty(one.shape, dtype=one.dtype, device="meta") for one in model.tensors
             )
@@ -385,7 +385,7 @@ class Scenario:
             state = _state_bytes(optimizer) if comm.rank == 0 else 0
             optimizer._lifecycle.finish_average()
             measured = range(warmup, warmup + taken[comm.rank])
-            return _Rank(measured, start, end, sent, state, bool(stepped))
+            return _RankSteps(measured, start, end, sent, state, bool(stepped))
 
         graph, sizes = candidate.topology, fabric.node_sizes
         settings = Settings(

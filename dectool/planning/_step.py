@@ -15,7 +15,7 @@ from dectool._utils._meta_values import MetaValues
 from dectool._utils._meter import Meter
 from dectool._utils._work import Operator
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.planning._model import Model
+from dectool.planning._model import ModelSpec
 from dectool.sim import GPU, Fabric
 
 Factory = Callable[[Iterable[torch.nn.Parameter]], torch.optim.Optimizer]
@@ -49,7 +49,7 @@ def step_without_values(optimizer: torch.optim.Optimizer) -> None:
         optimizer.step()
 
 
-def record_update(model: Model, factory: Factory) -> Update:
+def record_update(model: ModelSpec, factory: Factory) -> Update:
     """Run an optimizer on meta tensors; half-precision parameters have float32 master weights.
 
     Raises:
@@ -105,7 +105,7 @@ class Step:
 
 
 def time_steps(
-    model: Model,
+    model: ModelSpec,
     update: Update,
     fabric: Fabric,
     *,
@@ -164,7 +164,7 @@ def time_steps(
     ]
 
 
-def _sharding(model: Model, shards: int, rate: float, forward: float, backward: float) -> float:
+def _sharding(model: ModelSpec, shards: int, rate: float, forward: float, backward: float) -> float:
     """Return the time that FSDP2 adds to both passes [s], at ``rate`` within the node [byte/s].
 
     Each pass gathers the layers one ahead, and the backward pass reduce-scatters the gradients one
@@ -179,7 +179,7 @@ def _sharding(model: Model, shards: int, rate: float, forward: float, backward: 
     return added
 
 
-def memory_of(model: Model, update: Update | None, shards: int) -> dict[str, Any]:
+def memory_of(model: ModelSpec, update: Update | None, shards: int) -> dict[str, Any]:
     """Return the memory of one rank by its use [byte], without the strategy's."""
     parts = {
         "weights": (model.nbytes + model.frozen_bytes) // shards,

@@ -10,8 +10,8 @@ import numpy as np
 
 from dectool import sim
 from dectool._experiments.studies._execution import Execution
-from dectool._experiments.studies._function import Function
-from dectool._experiments.studies._training import Entry, Place, Study
+from dectool._experiments.studies._function import TrainingFunction
+from dectool._experiments.studies._training import RunEnvironment, StrategyEntry, Study
 from dectool._utils._text import duration, size
 from dectool.errors import ArgumentError
 from dectool.planning import _arguments
@@ -34,11 +34,17 @@ def steps_to(
     their real staleness. A run that misses the target has infinitely many steps.
     """
     fabric = scenario.fabric.replace(ranks_per_node=1) if scenario.shards > 1 else scenario.fabric
-    entries = [Entry(name, one.strategy, {}, one.topology) for name, one in candidates.items()]
+    entries = [
+        StrategyEntry(name, one.strategy, {}, one.topology) for name, one in candidates.items()
+    ]
     execution = Execution(processes=1, progress=progress)
-    study = Study(Function(train), entries, range(seeds), execution, ["loss"], keep_going=False)
-    place = Place(("", "", ""), {"network": fabric, "compute": scenario.compute(whole=True)})
-    place = _scaled(place, scenario.model.nbytes / study.model_bytes(place))
+    study = Study(
+        TrainingFunction(train), entries, range(seeds), execution, ["loss"], keep_going=False
+    )
+    place = RunEnvironment(
+        ("", "", ""), {"network": fabric, "compute": scenario.compute(whole=True)}
+    )
+    place = _scale_network(place, scenario.model.nbytes / study.model_bytes(place))
     steps: dict[str, list[float]] = {name: [] for name in candidates}
     for run in study.run([place], {}):
         assert run.records is not None
@@ -47,12 +53,16 @@ def steps_to(
     return steps
 
 
-def _scaled(place: Place, factor: float) -> Place:
+def _scale_network(place: RunEnvironment, factor: float) -> RunEnvironment:
     network = place.settings["network"]
-    return Place(place.names, {**place.settings, "network": network.scaled(factor)}, factor)
+    return RunEnvironment(
+        place.names, {**place.settings, "network": network.scaled(factor)}, factor
+    )
 
 
-def as_model(model: Any, batch: Any, place: Place, study: Study) -> tuple[Place, str]:
+def as_model(
+    model: Any, batch: Any, place: RunEnvironment, study: Study
+) -> tuple[RunEnvironment, str]:
     """Return a place that charges a model's compute time and traffic, and a note that says so.
 
     Raises:
@@ -86,7 +96,7 @@ def as_model(model: Any, batch: Any, place: Place, study: Study) -> tuple[Place,
         work = f"{duration(scenario.step_time)} ({shape} on {fabric._gpus()[0].name})"
     place = place._replace(settings={**place.settings, "compute": compute})
     small = study.model_bytes(place)
-    return _scaled(place, large.nbytes / small), (
+    return _scale_network(place, large.nbytes / small), (
         f"Times and bytes are those of {large.name} ({size(large.nbytes)}), but the losses are "
         f"those of the trained model ({size(small)}), which may converge differently. Each "
         f"backward pass takes {work}, and each message counts {large.nbytes / small:,.0f} times. "

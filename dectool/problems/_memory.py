@@ -8,7 +8,7 @@ from dectool.topology._edges import memory
 _ALWAYS_THERE = 2**28
 
 
-def need_room(needed: int, what: str, fix: str) -> None:
+def check_memory(needed: int, what: str, fix: str) -> None:
     """Check that memory can hold an array before it is allocated.
 
     Args:

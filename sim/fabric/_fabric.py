@@ -180,7 +180,7 @@ class Fabric(NetworkModel):
         vars(self).update(
             given,
             node_sizes=node_sizes,
-            _wiring=_tree(given) if self.graph is None else _routed(given),
+            _wiring=_tree(given) if self.graph is None else _route(given),
             send_overhead=given["overhead"],
             receive_overhead=given["overhead"],
         )
@@ -226,7 +226,7 @@ class Fabric(NetworkModel):
             >>> Fabric.preset("a100-infiniband", nodes=4).size
             32
         """
-        return cls(**_changed(_presets.arguments(name), changes))
+        return cls(**_apply_changes(_presets.arguments(name), changes))
 
     @staticmethod
     def presets() -> tuple[str, ...]:
@@ -247,7 +247,7 @@ class Fabric(NetworkModel):
         """
         try:
             arguments, doubts = _file.read(path, _DEFAULTS)
-            fabric = cls(**_changed(arguments, changes))
+            fabric = cls(**_apply_changes(arguments, changes))
         except (ArgumentError, ArgumentTypeError) as error:
             raise ArgumentError(f"{os.fspath(path)}: {error}") from None
         for doubt in doubts:
@@ -264,7 +264,7 @@ class Fabric(NetworkModel):
 
         Replacing a link also drops the ``collectives`` that were measured on the old one.
         """
-        return Fabric(**_changed(self._arguments(), changes))
+        return Fabric(**_apply_changes(self._arguments(), changes))
 
     def _arguments(self) -> dict[str, Any]:
         """Return the arguments that differ from their defaults."""
@@ -334,7 +334,7 @@ class Fabric(NetworkModel):
         if size != self.size:
             raise ArgumentError(
                 f"n={size} ranks were requested, but the network has {self.size} "
-                f"(nodes={self.nodes}, ranks_per_node={_shown(self.ranks_per_node)}); use "
+                f"(nodes={self.nodes}, ranks_per_node={_format(self.ranks_per_node)}); use "
                 f"{self.size} ranks, or resize it with fabric.replace(nodes=N) or "
                 "--network NAME:nodes=N"
             )
@@ -385,7 +385,7 @@ class Fabric(NetworkModel):
 
     def __repr__(self) -> str:
         given = (item for item in self._arguments().items() if item[0] not in ("source", "assumed"))
-        return f"Fabric({', '.join(f'{key}={_shown(value)}' for key, value in given)})"
+        return f"Fabric({', '.join(f'{key}={_format(value)}' for key, value in given)})"
 
     def plot(self, ax: Axes | None = None) -> Axes:
         """Draw the nodes, switches and links, and return the axes.
@@ -400,7 +400,7 @@ class Fabric(NetworkModel):
     @display
     def _repr_html_(self) -> str:
         given = self._arguments()
-        rows = [(key, _shown(given[key])) for key in given if key not in ("source", "assumed")]
+        rows = [(key, _format(given[key])) for key in given if key not in ("source", "assumed")]
         title = f"Fabric of {self.size} ranks on {self.nodes} nodes"
         sources = dict.fromkeys([self.source, *(wire.link.source for wire in self._wiring.wires)])
         return panel(
@@ -416,7 +416,7 @@ _DEFAULTS: dict[str, Any] = {
 }
 
 
-def _changed(arguments: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+def _apply_changes(arguments: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments with changes, without the old values that the changes make obsolete."""
     values.check_keys(changes, _DEFAULTS)
     kept = _calibration.still_valid(arguments, changes)
@@ -497,18 +497,18 @@ def _tree(given: Mapping[str, Any]) -> Tree:
     )
 
 
-def _routed(given: Mapping[str, Any]) -> Routed:
+def _route(given: Mapping[str, Any]) -> Routed:
     graph = given["graph"]
     for key, default in (_DEFAULTS | {"nodes": len(graph.hosts), "graph": graph}).items():
         if key not in _WITH_GRAPH and given[key] != default:
             raise ArgumentError(
-                f"{key}={_shown(given[key])} does not apply to a fabric built from a graph of "
+                f"{key}={_format(given[key])} does not apply to a fabric built from a graph of "
                 f"{len(graph.hosts)} hosts; remove it and change the graph instead"
             )
     return Routed(graph, _of_nodes(given, "ranks_per_node"), _of_nodes(given, "intra_node"))
 
 
-def _shown(value: Any) -> str:
+def _format(value: Any) -> str:
     if isinstance(value, Graph):
         return f"<{len(value.edges)} links>"
     if isinstance(value, dict) and all(isinstance(entry, Link) for entry in value.values()):

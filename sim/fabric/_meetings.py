@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from dectool.sim._engine import Engine
 
 
-class Call(NamedTuple):
+class CollectiveCall(NamedTuple):
     """A collective as one rank calls it; ``ranks`` are those of the whole run.
 
     ``narrow`` is its size if half precision is not widened [byte].
@@ -44,7 +44,7 @@ class Call(NamedTuple):
 
 
 @final
-class _Group:
+class _CollectiveGroup:
     """Ranks that run collectives together.
 
     Attributes:
@@ -77,14 +77,14 @@ class _Group:
             for port in ports:
                 load[port] += part
                 self.per_byte = max(self.per_byte, load[port] / wiring.wires[port].capacity)
-        self.queue: deque[Meeting] = deque()
+        self.queue: deque[TimedCollective] = deque()
 
 
 @final
-class Meeting:
+class TimedCollective:
     """One call of a collective; in reports it stands for the ranks that have not called it."""
 
-    def __init__(self, call: Call, group: _Group | None) -> None:
+    def __init__(self, call: CollectiveCall, group: _CollectiveGroup | None) -> None:
         self.ranks, self.channel, self.operation, self.nbytes, self.layout, _ = call
         self.group = group
         self.receipts: dict[int, Receipt | None] = {}
@@ -113,10 +113,10 @@ class Meetings:
     ) -> None:
         self._engine, self._fabric, self._traffic = engine, fabric, traffic
         self._accounts, self._together = accounts, together
-        self._open: dict[tuple[Channel, int], Meeting] = {}
-        self._groups: dict[tuple[int, ...], _Group] = {}
+        self._open: dict[tuple[Channel, int], TimedCollective] = {}
+        self._groups: dict[tuple[int, ...], _CollectiveGroup] = {}
 
-    def join(self, task: Task, call: Call) -> Receipt | None:
+    def join(self, task: Task, call: CollectiveCall) -> Receipt | None:
         """Enter a collective; return the receipt of its end, or ``None`` if it is not measured."""
         if self._engine.halves:
             call = call._replace(nbytes=call.narrow)
@@ -124,7 +124,7 @@ class Meetings:
         me, key = task.state.rank, (channel, ranks[0])
         meeting = self._open.get(key)
         if meeting is None:
-            meeting = self._open[key] = Meeting(call, self._group(ranks, operation))
+            meeting = self._open[key] = TimedCollective(call, self._group(ranks, operation))
         elif layout is not None and layout is not meeting.layout and meeting.group is not None:
             who = f"rank {me} and rank {next(iter(meeting.receipts))} in {operation}"
             same_layout(layout, meeting.layout, who)
@@ -151,20 +151,20 @@ class Meetings:
             return None
         return receipt
 
-    def _group(self, ranks: Sequence[int], operation: str) -> _Group | None:
+    def _group(self, ranks: Sequence[int], operation: str) -> _CollectiveGroup | None:
         members = tuple(sorted(ranks))
         if members not in self._groups:
-            self._groups[members] = _Group(self._fabric, members)
+            self._groups[members] = _CollectiveGroup(self._fabric, members)
         group = self._groups[members]
         measured = basis(self._fabric.collectives, operation, group.nodes, group.width)
         return group if measured and group.within_site else None
 
-    def _enqueue(self, group: _Group, meeting: Meeting) -> None:
+    def _enqueue(self, group: _CollectiveGroup, meeting: TimedCollective) -> None:
         group.queue.append(meeting)
         if len(group.queue) == 1:
             self._start(group, meeting.start)
 
-    def _start(self, group: _Group, now: float) -> None:
+    def _start(self, group: _CollectiveGroup, now: float) -> None:
         meeting, fabric = group.queue[0], self._fabric
         seconds = fabric._collective(meeting.operation, meeting.nbytes, group.nodes, group.width)
         assert seconds is not None
@@ -179,9 +179,9 @@ class Meetings:
         for source, dest, part in flows:
             slowdown = factor * self._engine._slowdown(source, dest, now)
             token = (group, source, dest, volume * part)
-            self._traffic.send(source, dest, volume * part, now, self._sent, token, slowdown)
+            self._traffic.send(source, dest, volume * part, now, self._on_sent, token, slowdown)
 
-    def _sent(self, token: Any, start: float, released: float, arrival: float) -> None:
+    def _on_sent(self, token: Any, start: float, released: float, arrival: float) -> None:
         group, source, dest, nbytes = token
         meeting, engine = group.queue[0], self._engine
         if released == math.inf:  # the source has crashed
@@ -198,7 +198,7 @@ class Meetings:
             if receipt.waiter is None or not receipt.waiter.greenlet.dead:
                 engine.complete(receipt, None, meeting.end)
 
-    def _finish(self, group: _Group) -> None:
+    def _finish(self, group: _CollectiveGroup) -> None:
         end = group.queue.popleft().end
         if group.queue:
             self._start(group, max(end, group.queue[0].start))

@@ -15,7 +15,7 @@ from typing import Any, final
 
 from dectool.sim.fabric._fabric import Fabric
 from dectool.sim.fabric._sharing import Resource, Route, solve
-from dectool.sim.fabric._usage import LinkUsage, Meter
+from dectool.sim.fabric._usage import LinkUsage, WireMeter
 from dectool.sim.fabric._wiring import Path
 
 Sent = Callable[[Any, float, float, float], None]
@@ -28,7 +28,7 @@ _CACHED = 2**16
 
 
 @final
-class _Connection:
+class _MessageQueue:
     """The queue of messages from one rank to another, as a linked list; the first is being sent."""
 
     __slots__ = ("arrival", "last", "route")
@@ -45,7 +45,7 @@ class _Transfer:
 
     __slots__ = ("connection", "nbytes", "next", "pair", "sent", "slowdown", "start", "token")
 
-    connection: _Connection
+    connection: _MessageQueue
     start: float
 
     def __init__(self, pair: int, nbytes: float, slowdown: float, sent: Sent, token: Any) -> None:
@@ -82,9 +82,9 @@ class Traffic:
         self._call_at = call_at
         self._next_event = next_event
         self._resources = [Resource(wire.capacity) for wire in wiring.wires]
-        self._meter = Meter(wiring.wires) if metered else None
+        self._meter = WireMeter(wiring.wires) if metered else None
         self._routes: dict[Path, Route] = {}
-        self._connections: dict[int, _Connection] = {}
+        self._connections: dict[int, _MessageQueue] = {}
         self._cached = _CACHED
         self._agenda: dict[float, list[Any]] = {}
         self._times = [inf]
@@ -285,14 +285,14 @@ class Traffic:
             self._meter.count(route, transfer.nbytes)
         transfer.sent(transfer.token, transfer.start, now, connection.arrival)
 
-    def _connect(self, pair: int) -> _Connection:
+    def _connect(self, pair: int) -> _MessageQueue:
         if len(self._connections) >= self._cached:
             self._drop_idle()
         path = self._wiring.path(*divmod(pair, self._size))
         route = self._routes.get(path)
         if route is None:
             route = self._routes[path] = self._route(path)
-        connection = self._connections[pair] = _Connection(route)
+        connection = self._connections[pair] = _MessageQueue(route)
         return connection
 
     def _route(self, path: Path) -> Route:

@@ -41,7 +41,7 @@ class LinkUsage(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Log:
+class _WireLog:
     """The record of one wire up to the time ``since``."""
 
     routes: dict[Route, None] = field(default_factory=dict)
@@ -71,7 +71,7 @@ class _Log:
 
 
 @final
-class Meter:
+class WireMeter:
     """Records the rates on all wires that can limit a flow."""
 
     def __init__(self, wires: Sequence[Wire]) -> None:
@@ -80,7 +80,7 @@ class Meter:
             for index, wire in enumerate(wires)
             if min(wire.capacity, wire.link.flow_capacity) < math.inf
         }
-        self._logs: defaultdict[int, _Log] = defaultdict(_Log)
+        self._logs: defaultdict[int, _WireLog] = defaultdict(_WireLog)
 
     def count(self, route: Route, nbytes: float) -> None:
         """Add a message that has been sent."""

@@ -118,14 +118,14 @@ class FaultyEngine(MortalEngine):
             at, token = task.clock, (key, message)
             self._flying[key] += 1
             if task.untimed:
-                self._posted(token, at, at, at)
+                self._on_posted(token, at, at, at)
             elif self._traffic is None:
-                self._posted(token, *self._set_out(source, dest, nbytes, at))
+                self._on_posted(token, *self._set_out(source, dest, nbytes, at))
             else:
                 slowdown = factor * self._slowdown(source, dest, at)
-                self._traffic.send(source, dest, nbytes, at, self._posted, token, slowdown)
+                self._traffic.send(source, dest, nbytes, at, self._on_posted, token, slowdown)
 
-    def _posted(
+    def _on_posted(
         self, token: tuple[Key, Message], start: float, released: float, arrival: float
     ) -> None:
         """Deliver or drop a message whose times are known."""

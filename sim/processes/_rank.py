@@ -17,7 +17,7 @@ from dectool.communicator.operations._survivors import Fallible
 from dectool.communicator.windows._cells import Cell, Opening, Remote, Store
 from dectool.sim._calibrated import Calibrated, CollectiveClock
 from dectool.sim.fabric._calibration import compressor_name
-from dectool.sim.fabric._meetings import Call
+from dectool.sim.fabric._meetings import CollectiveCall
 from dectool.sim.processes._peer import Proxy, Reference
 from dectool.sim.processes._stopwatch import Stopwatch
 
@@ -85,7 +85,7 @@ class RemoteClock(CollectiveClock):
         """Advance the clock by the modeled time of this compressor."""
         self.mirror.call("spend", what, nbytes, compressor_name(compressor))
 
-    def join(self, call: Call) -> Pending | None:
+    def join(self, call: CollectiveCall) -> Pending | None:
         """Enter a collective; return its receipt if it is measured."""
         return cast("Pending | None", self.after_work(self.mirror, "join", call))
 
@@ -114,11 +114,11 @@ def _catch_up(clock: Any, seconds: float) -> None:
     clock._engine.catch_up(clock._task)
 
 
-def _timed(name: str) -> Any:
+def _forward_after_work(name: str) -> Any:
     return lambda self, *args: self.clock.after_work(self.mirror, name, *args)
 
 
-def _forwarded(name: str) -> Any:
+def _forward(name: str) -> Any:
     return lambda self, *args: self.mirror.call(name, *args)
 
 
@@ -136,8 +136,8 @@ class RemoteOperations(Calibrated):
     mirrored: tuple[Proxy, Channel, Sequence[int]]
     """A mirror, with the context and the members of its group."""
 
-    wait = _timed("wait")
-    arrived = _forwarded("arrived")
+    wait = _forward_after_work("wait")
+    arrived = _forward("arrived")
 
     @property
     def mirror(self) -> Proxy:
@@ -216,18 +216,18 @@ class FaultyRemoteOperations(RemoteOperations, Fallible):
     rejoining = _read("rejoining")
     hazards = _read("hazards")
     can_shrink = _read("can_shrink")
-    roster = _forwarded("roster")
-    act_alone = _forwarded("act_alone")
-    decide = _timed("decide")
-    revoke = _timed("revoke")
-    leave = _timed("leave")
-    fail_together = _timed("fail_together")
-    advance = _timed("advance")
-    ask = _timed("ask")
-    resume = _timed("resume")
-    has_requests = _timed("has_requests")
-    admit = _timed("admit")
-    pause = _timed("pause")
+    roster = _forward("roster")
+    act_alone = _forward("act_alone")
+    decide = _forward_after_work("decide")
+    revoke = _forward_after_work("revoke")
+    leave = _forward_after_work("leave")
+    fail_together = _forward_after_work("fail_together")
+    advance = _forward_after_work("advance")
+    ask = _forward_after_work("ask")
+    resume = _forward_after_work("resume")
+    has_requests = _forward_after_work("has_requests")
+    admit = _forward_after_work("admit")
+    pause = _forward_after_work("pause")
 
     def enter(self, step: int) -> int:
         """Begin a step; return it, or the step at which a restarted rank continues."""
@@ -261,7 +261,7 @@ class RemoteCell(Cell):
     def __init__(self, mirror: Proxy) -> None:
         self.mirror = mirror
         self.buffers = tuple(
-            _mapped(*one, unlink=True) if isinstance(one, tuple) else one
+            _map_file(*one, unlink=True) if isinstance(one, tuple) else one
             for one in mirror.peer.apply(_share, mirror)
         )
 
@@ -275,12 +275,12 @@ def _share(cell: Cell) -> list[Any]:
             with os.fdopen(descriptor, "wb") as file:
                 file.write(buffer.view(np.uint8).data)
             described[k] = path, buffer.dtype
-            buffers[k] = _mapped(path, buffer.dtype)
+            buffers[k] = _map_file(path, buffer.dtype)
     cell.buffers = tuple(buffers)
     return described
 
 
-def _mapped(path: str, dtype: Any, *, unlink: bool = False) -> Any:
+def _map_file(path: str, dtype: Any, *, unlink: bool = False) -> Any:
     with open(path, "r+b") as file:
         memory = mmap.mmap(file.fileno(), 0)
     if unlink:
@@ -293,16 +293,16 @@ class RemoteStore(Store):
     """A rank's part of a window in the simulator."""
 
     invitation = b""
-    connect = _forwarded("connect")
-    read = _timed("read")
-    answered = _forwarded("answered")
-    acquire = _timed("acquire")
-    release = _timed("release")
-    absent = _forwarded("absent")
-    injected = _forwarded("injected")
-    moved = _forwarded("moved")
-    used = _forwarded("used")
-    close = _forwarded("close")
+    connect = _forward("connect")
+    read = _forward_after_work("read")
+    answered = _forward("answered")
+    acquire = _forward_after_work("acquire")
+    release = _forward_after_work("release")
+    absent = _forward("absent")
+    injected = _forward("injected")
+    moved = _forward("moved")
+    used = _forward("used")
+    close = _forward("close")
 
     def __init__(self, mirror: Proxy, opening: Opening, clock: RemoteClock) -> None:
         self.clock = clock

@@ -20,7 +20,7 @@ from dectool.communicator.operations._types import Shard
 from dectool.errors import ContractError, UnsupportedOperation
 from dectool.sim.stacked import _coded_collectives, _coded_neighbors, _hierarchy
 from dectool.sim.stacked._clock import RowsClock
-from dectool.sim.stacked._clocks import Edges
+from dectool.sim.stacked._clocks import MessageEdges
 from dectool.sim.stacked._done import Background, Done, take
 from dectool.sim.stacked._plan import StackedPlan, given_plan, one_per_rank, pair_plan
 from dectool.sim.stacked._ranks import all_ranks
@@ -148,7 +148,7 @@ class ByRows(Operations):
         out: Sequence[Buffer] | None = None,
     ) -> Sequence[Buffer]:
         """Return W @ X, in new buffers."""
-        mixed, times = self._averaged(buffers, layout, plan)
+        mixed, times = self._average_rows(buffers, layout, plan)
         self.clock.clocks.reach(times)
         return mixed
 
@@ -156,9 +156,9 @@ class ByRows(Operations):
         self, buffers: Sequence[Buffer], layout: Layout, plan: StackedPlan
     ) -> Started:
         """Start an :meth:`average`."""
-        return done(*self._averaged(buffers, layout, plan))
+        return done(*self._average_rows(buffers, layout, plan))
 
-    def _averaged(
+    def _average_rows(
         self, buffers: Sequence[Buffer], layout: Layout, plan: StackedPlan
     ) -> tuple[list[Buffer], Any]:
         self.check_rows(buffers, self.size, "ranks")
@@ -253,7 +253,7 @@ class ByRows(Operations):
                 f"rank {one} receives from {origin[one]}, but rank {origin[one]} sends to "
                 f"{to[origin[one]]}; dest must be the inverse of source"
             )
-        times = self.clock.clocks.exchange(Edges(origin, ranks), row_bytes(buffers))
+        times = self.clock.clocks.exchange(MessageEdges(origin, ranks), row_bytes(buffers))
         return done([take(buffer, origin) for buffer in buffers], times)
 
     # -- collectives ---------------------------------------------------------------------------
@@ -294,7 +294,7 @@ class ByRows(Operations):
         """Reduce over the senders' axis."""
         self._trade_rows(buffers)
         return [
-            _collectives.reduced_rows([_row(buffer, s) for s in range(self.size)], op, dtype)
+            _collectives.reduce_rows([_row(buffer, s) for s in range(self.size)], op, dtype)
             for buffer, dtype in zip(buffers, layout.dtypes, strict=True)
         ]
 

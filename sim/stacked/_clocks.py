@@ -12,13 +12,13 @@ import numpy as np
 from dectool.communicator.operations._rounds import Round
 from dectool.errors import UnsupportedOperation
 from dectool.sim.network import NetworkModel
-from dectool.sim.stacked._rounds import Traffic, traffic
+from dectool.sim.stacked._rounds import RoundTraffic, traffic
 
 _Int = np.ndarray[Any, np.dtype[np.int64]]
 Times = np.ndarray[Any, np.dtype[np.float64]]
 
 
-class Edges:
+class MessageEdges:
     """Messages of one exchange; each sender's messages are in ascending order of receivers.
 
     Args:
@@ -77,10 +77,10 @@ class Sent:
 
     def __init__(self, size: int) -> None:
         self._by_rank: _Int = np.zeros(size, np.int64)
-        self._edges: Edges | None = None
+        self._edges: MessageEdges | None = None
         self._on_each = 0
 
-    def count(self, edges: Edges, nbytes: int) -> None:
+    def count(self, edges: MessageEdges, nbytes: int) -> None:
         """Add ``nbytes`` for each edge."""
         if edges is not self._edges:
             self._settle()
@@ -164,7 +164,7 @@ class Clocks:
         if times is not None:
             self.time = np.maximum(self.time, times)
 
-    def exchange(self, edges: Edges, nbytes: Any) -> Times | None:
+    def exchange(self, edges: MessageEdges, nbytes: Any) -> Times | None:
         """Send messages at the current clocks; return when each rank has received all of its own.
 
         Args:
@@ -213,7 +213,7 @@ class Clocks:
         self.deliver(messages)
         return messages.senders, messages.receivers, [(p.low, p.high) for p in messages.parts]
 
-    def deliver(self, messages: Traffic) -> None:
+    def deliver(self, messages: RoundTraffic) -> None:
         """Advance the clocks by the messages of one round."""
         senders, receivers = messages.senders, messages.receivers
         self.messages += len(senders)

@@ -15,14 +15,14 @@ from dectool.communicator.operations._coded_collectives import (
     ALLREDUCE,
     BROADCAST,
     block_bytes,
-    compressed_blocks,
-    reduced_block,
+    compress_blocks,
+    reduce_block,
     unsharded,
 )
 from dectool.communicator.operations._types import Shard
 from dectool.sim._random import StackedGenerator
-from dectool.sim.stacked._clocks import Edges
-from dectool.sim.stacked._done import one_row, repeated, take
+from dectool.sim.stacked._clocks import MessageEdges
+from dectool.sim.stacked._done import one_row, repeat_for_ranks, take
 
 if TYPE_CHECKING:
     from dectool.sim.stacked._by_rows import ByRows
@@ -79,11 +79,11 @@ def _allreduce(
         by_rank[ranks] = nbytes
         ops.clock.spend(what, by_rank)
 
-    parts = compressed_blocks(buffers, layout, compressor, rng, shard.cuts, (size,))
+    parts = compress_blocks(buffers, layout, compressor, rng, shard.cuts, (size,))
     own_bytes = block_bytes(buffers, shard.cuts)
     spend("compress", own_bytes.sum())
     pairs = _all_pairs(size)
-    edges = Edges(ranks[pairs.sources], ranks[pairs.targets])
+    edges = MessageEdges(ranks[pairs.sources], ranks[pairs.targets])
     bytes_of = np.stack([part.sizes for part in parts], axis=1)
     clocks.reach(clocks.exchange(edges, bytes_of[pairs.sources, pairs.targets]))
     spend("decompress", (size - 1) * own_bytes)
@@ -92,7 +92,7 @@ def _allreduce(
     for k, part in enumerate(parts):
         rows = part.decompressed()
         terms = [tuple(one_row(buffer, source) for buffer in rows) for source in range(size)]
-        reduced = reduced_block(terms, part.layout, op, size)
+        reduced = reduce_block(terms, part.layout, op, size)
         block = encode(reduced, part.layout, compressor, rng.of(k), (), "allreduce")
         sent[k] = block.nbytes
         blocks.append(block.decompressed())
@@ -123,10 +123,10 @@ def broadcast(
 
 def for_all(buffers: Sequence[Buffer], size: int) -> tuple[Buffer, ...]:
     """Repeat one rank's buffers for every rank."""
-    return tuple(repeated(buffer, size) for buffer in buffers)
+    return tuple(repeat_for_ranks(buffer, size) for buffer in buffers)
 
 
-def _all_pairs(size: int) -> Edges:
+def _all_pairs(size: int) -> MessageEdges:
     source, target = np.meshgrid(np.arange(size), np.arange(size))
     apart = source != target
-    return Edges(source[apart], target[apart])
+    return MessageEdges(source[apart], target[apart])

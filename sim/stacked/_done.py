@@ -40,7 +40,7 @@ def one_row(buffer: Buffer, index: int) -> Buffer:
     return row
 
 
-def repeated(buffer: Buffer, size: int) -> Buffer:
+def repeat_for_ranks(buffer: Buffer, size: int) -> Buffer:
     """Repeat one rank's buffer for every rank."""
     if isinstance(buffer, Phantom):
         return Phantom((size, *buffer.shape), buffer.itemsize)

@@ -11,14 +11,19 @@ import scipy.sparse as sp
 from dectool.communicator.arrays._arrays import Buffer, Phantom, columns
 from dectool.communicator.arrays._layout import Layout, share_layout
 from dectool.communicator.arrays._packing import join, row_bytes
-from dectool.communicator.arrays._wide import narrowed, sum_dtypes, wide_vectors, widened
+from dectool.communicator.arrays._wide import (
+    narrow_buffers,
+    sum_dtypes,
+    wide_vectors,
+    widen_buffers,
+)
 from dectool.communicator.compressed._encode import encode
 from dectool.communicator.operations._coded_collectives import block_bytes
 from dectool.communicator.operations._hierarchical import HIERARCHICAL, Coding
 from dectool.communicator.operations._rounds import blocks
 from dectool.kernels import sparse_product
 from dectool.sim._random import StackedGenerator
-from dectool.sim.stacked._clocks import Edges
+from dectool.sim.stacked._clocks import MessageEdges
 from dectool.sim.stacked._done import take
 from dectool.sim.stacked._plan import StackedPlan
 from dectool.topology import Topology
@@ -39,13 +44,13 @@ def average_nodes(
     nodes = ops.size // group
     cuts = [blocks(buffer.shape[-1], group) for buffer in buffers]
     shards = block_bytes(buffers, cuts)
-    within = Edges(*_pairs_within_nodes(nodes, group))
+    within = MessageEdges(*_pairs_within_nodes(nodes, group))
     clocks.reach(clocks.exchange(within, shards[within.targets % group]))
     plan = StackedPlan(topology.W)
     dtypes = sum_dtypes(layout.dtypes)
     means = tuple(
         _means(buffer, dtype, group)
-        for buffer, dtype in zip(widened(buffers, layout.dtypes), dtypes, strict=True)
+        for buffer, dtype in zip(widen_buffers(buffers, layout.dtypes), dtypes, strict=True)
     )
     if coding is None:
         across, sums = _between_nodes(plan.edges, group), block_bytes(means, cuts)
@@ -55,13 +60,13 @@ def average_nodes(
             for mean, dtype in zip(means, dtypes, strict=True)
         ]
     else:
-        mixed = _mixed_compressed(ops, means, layout, plan, cuts, coding)
+        mixed = _mix_compressed(ops, means, layout, plan, cuts, coding)
     clocks.reach(clocks.exchange(within, shards[within.sources % group]))
     return [
         Phantom((ops.size, mean.shape[-1]), mean.itemsize)
         if isinstance(mean, Phantom)
         else np.repeat(mean, group, axis=0)
-        for mean in narrowed(mixed, layout.dtypes)
+        for mean in narrow_buffers(mixed, layout.dtypes)
     ]
 
 
@@ -76,7 +81,7 @@ def _means(buffer: Buffer, dtype: str, group: int) -> Buffer:
     return sparse_product(matrix, buffer, dtype)
 
 
-def _mixed_compressed(
+def _mix_compressed(
     ops: ByRows,
     means: tuple[Buffer, ...],
     layout: Layout,
@@ -121,10 +126,10 @@ def _mixed_compressed(
     return mixed
 
 
-def _between_nodes(edges: Edges, group: int) -> Edges:
+def _between_nodes(edges: MessageEdges, group: int) -> MessageEdges:
     """Return the rank-to-rank messages for given node-to-node messages, one per local rank."""
     local = np.arange(group)
-    return Edges(
+    return MessageEdges(
         (edges.sources[:, None] * group + local).ravel(),
         (edges.targets[:, None] * group + local).ravel(),
     )

@@ -17,7 +17,7 @@ from dectool.communicator.operations._plans import (
 )
 from dectool.errors import ArgumentTypeError, ContractError
 from dectool.kernels import scale, sparse_product
-from dectool.sim.stacked._clocks import Edges
+from dectool.sim.stacked._clocks import MessageEdges
 from dectool.topology import Topology
 
 _Array = np.ndarray[Any, Any]
@@ -50,10 +50,10 @@ class StackedPlan:
         return apart
 
     @cached_property
-    def edges(self) -> Edges:
+    def edges(self) -> MessageEdges:
         """The messages, in the order of the stored entries of W."""
         keep = self._off_diagonal
-        return Edges(self.matrix.indices[keep], self._rows[keep])
+        return MessageEdges(self.matrix.indices[keep], self._rows[keep])
 
     @cached_property
     def _edges_only(self) -> sp.csr_array:
@@ -146,10 +146,10 @@ def given_plan(
     else:
         per_rank = one_per_rank(dst_weights, size, "dst_weights")
         destinations = [checked_destinations(r, size, per_rank[r]) for r in ranks]
-    return matched_plan(size, own, sources, destinations)
+    return match_plans(size, own, sources, destinations)
 
 
-def matched_plan(
+def match_plans(
     size: int,
     self_weights: Any,
     sources: Sequence[Mapping[int, float]],

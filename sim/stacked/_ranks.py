@@ -11,7 +11,7 @@ from dectool.errors import UnsupportedOperation
 
 
 @final
-class Ranks(np.ndarray[Any, Any]):
+class RankArray(np.ndarray[Any, Any]):
     """Array of all ranks: arithmetic and indexing work, branching on it raises."""
 
     def __array_finalize__(self, other: Any) -> None:
@@ -25,7 +25,7 @@ class Ranks(np.ndarray[Any, Any]):
         if return_scalar:
             return array[()]
         if array.dtype.kind in "iub":
-            return array.view(Ranks)
+            return array.view(RankArray)
         return entry_for_each(array.view(np.ndarray))
 
     def __bool__(self) -> bool:
@@ -59,9 +59,9 @@ class Ranks(np.ndarray[Any, Any]):
         _refuse("uses comm.rank as a scalar")
 
 
-def all_ranks(size: int) -> Ranks:
+def all_ranks(size: int) -> RankArray:
     """Return the ranks from 0 to ``size - 1``."""
-    ranks = np.arange(size).view(Ranks)
+    ranks = np.arange(size).view(RankArray)
     ranks.flags.writeable = False
     return ranks
 

@@ -15,7 +15,7 @@ from dectool.kernels import combine
 _Int = np.ndarray[Any, np.dtype[np.int64]]
 
 
-class Part(NamedTuple):
+class RoundSegment(NamedTuple):
     """The segment of one buffer that a round sends.
 
     Attributes:
@@ -31,7 +31,7 @@ class Part(NamedTuple):
     reduces: bool
 
 
-class Traffic(NamedTuple):
+class RoundTraffic(NamedTuple):
     """The messages of one round.
 
     Attributes:
@@ -44,10 +44,10 @@ class Traffic(NamedTuple):
     senders: _Int
     receivers: _Int
     nbytes: _Int
-    parts: tuple[Part, ...]
+    parts: tuple[RoundSegment, ...]
 
 
-def traffic(steps: Sequence[Round], itemsizes: Sequence[int], size: int) -> Traffic:
+def traffic(steps: Sequence[Round], itemsizes: Sequence[int], size: int) -> RoundTraffic:
     """Return the messages of one round on one or more buffers.
 
     Args:
@@ -66,17 +66,19 @@ def traffic(steps: Sequence[Round], itemsizes: Sequence[int], size: int) -> Traf
         columns = None
         if len(senders) and (low == low[0]).all() and (high == high[0]).all():
             columns = slice(int(low[0]), int(high[0]))
-        parts.append(Part(low, high, columns, step.reduces))
-    return Traffic(senders, dest[senders], nbytes, tuple(parts))
+        parts.append(RoundSegment(low, high, columns, step.reduces))
+    return RoundTraffic(senders, dest[senders], nbytes, tuple(parts))
 
 
 def all_traffic(
     rounds: Rounds, size: int, buffers: Sequence[Buffer], cuts: Sequence[Any] | None
-) -> Iterable[Traffic]:
+) -> Iterable[RoundTraffic]:
     """Return the messages of each round of a collective on buffers of shape (n, elements)."""
     itemsizes = tuple([buffer.itemsize for buffer in buffers])
     if cuts is None and rounds in FEW and size <= MOST_RANKS:
-        return _known(rounds, size, tuple([buffer.shape[-1] for buffer in buffers]), itemsizes)
+        return _cache_rounds(
+            rounds, size, tuple([buffer.shape[-1] for buffer in buffers]), itemsizes
+        )
     if cuts is None:
         cuts = [aligned_blocks(buffer.shape[-1], size) for buffer in buffers]
     return _each(rounds, size, cuts, itemsizes)
@@ -84,16 +86,16 @@ def all_traffic(
 
 def _each(
     rounds: Rounds, size: int, cuts: Sequence[Any], itemsizes: Sequence[int]
-) -> Iterator[Traffic]:
+) -> Iterator[RoundTraffic]:
     ranks = np.arange(size)
     for steps in zip(*(rounds(ranks, size, one) for one in cuts), strict=True):
         yield traffic(steps, itemsizes, size)
 
 
 @lru_cache(maxsize=64)
-def _known(
+def _cache_rounds(
     rounds: Rounds, size: int, lengths: tuple[int, ...], itemsizes: tuple[int, ...]
-) -> tuple[Traffic, ...]:
+) -> tuple[RoundTraffic, ...]:
     """Return the cached rounds of a collective, which a program may call at every step.
 
     Recomputing them would dominate the cost of a barrier on a few ranks.
@@ -102,7 +104,7 @@ def _known(
     return tuple(_each(rounds, size, cuts, itemsizes))
 
 
-def move(data: Any, messages: Traffic, part: Part, op: str | None, dtype: str) -> None:
+def move(data: Any, messages: RoundTraffic, part: RoundSegment, op: str | None, dtype: str) -> None:
     """Copy each sender's segment to its receiver, or reduce it into the receiver's, all at once."""
     senders, receivers, columns = messages.senders, messages.receivers, part.columns
     if not len(senders):

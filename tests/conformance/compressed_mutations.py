@@ -101,7 +101,7 @@ COMPRESSED_MUTATIONS: dict[str, list[Mutation]] = {
     ],
     "nodes_receive_what_shards_stand_for": [
         replace(ByMessages, "hierarchical", uncompressed_between_nodes),
-        replace(_hierarchical, "mixed_across", own_compressed_too),
+        replace(_hierarchical, "mix_across_nodes", own_compressed_too),
         replace(_coded.Coded, "received", halved),
     ],
     "arrays_of_a_container_are_compressed_by_themselves": [

@@ -19,9 +19,9 @@ from dectool.communicator.operations import (
     _group,
     _hierarchical,
     _node_rounds,
-    _operations,
     _plans,
     _rounds,
+    _types,
 )
 from dectool.communicator.windows._window import Window
 from dectool.sim import AlphaBeta
@@ -285,7 +285,7 @@ MUTATIONS: dict[str, list[Mutation]] = {
         replace(Communicator, "_plan", deaf_to_topology)
     ],
     "per_call_weights_replace_the_topology": [
-        replace(_by_messages, "_scaled", scaled_by_nothing),
+        replace(_group, "_scale_message", scaled_by_nothing),
         replace(_message, "weighted_sum", backwards),
     ],
     "neighbor_allgather_returns_the_rows_of_the_in_neighbors": [
@@ -301,7 +301,7 @@ MUTATIONS: dict[str, list[Mutation]] = {
         replace(_message, "weighted_sum", from_the_first_term),
     ],
     "hierarchical_neighbor_allreduce_averages_nodes": [
-        replace(_hierarchical, "reduced_parts", reversed_parts)
+        replace(_hierarchical, "reduce_parts", reversed_parts)
     ],
     "policies_change_nothing_where_nothing_is_lost": [
         replace(ByMessages, "tolerating", without_weights),
@@ -327,7 +327,7 @@ MUTATIONS: dict[str, list[Mutation]] = {
     "allreduce_gives_every_rank_the_same_bits": [replace(_collectives, "place", always_own_first)],
     "half_precision_is_rounded_once": [
         instead(_collectives, "sum_dtypes", lambda dtypes, op: tuple(dtypes)),
-        replace(_coded_collectives, "reduced_block", rounded_before_it_is_divided),
+        replace(_coded_collectives, "reduce_block", rounded_before_it_is_divided),
     ],
     "node_aware_collectives_give_the_results_of_flat_ones": [
         instead(_collectives, "_take_rows", lambda buffer, rows: buffer),
@@ -335,7 +335,11 @@ MUTATIONS: dict[str, list[Mutation]] = {
     ],
     "node_aware_allreduce_sums_within_nodes_first": [
         instead(_coded_collectives, "_node_mean", lambda total, *args: total),
-        replace(_collectives, "_named", lambda original: lambda *args: original(*args[:4], False)),
+        replace(
+            _collectives,
+            "_select_algorithm",
+            lambda original: lambda *args: original(*args[:4], False),
+        ),
     ],
     "bools_are_reduced_by_max_and_min": [replace(_collectives, "combine", minimum_for_maximum)],
     "reduce_scatter_reduces_row_i_into_rank_i": [
@@ -367,7 +371,7 @@ MUTATIONS: dict[str, list[Mutation]] = {
     ],
     "clocks_go_forward_by_what_elapses": [replace(Engine, "elapse", half_the_time)],
     "a_value_is_not_received_before_it_is_sent": [replace(AlphaBeta, "transfer", at_once)],
-    "chance_follows_from_seed_rank_and_purpose": [replace(_operations, "generator", same_for_all)],
+    "chance_follows_from_seed_rank_and_purpose": [replace(_types, "generator", same_for_all)],
     "per_rank_makes_values_that_differ": [
         instead(Communicator, "per_rank", lambda self, function: function(0))
     ],

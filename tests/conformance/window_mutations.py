@@ -136,7 +136,7 @@ WINDOW_MUTATIONS: dict[str, list[Mutation]] = {
     "slots_start_from_ones_own_value": [replace(_cells.Opening, "first_slot", zero_at_first)],
     "accumulates_add_up_and_are_collected_once": [
         replace(sim_window, "apply", always_put),
-        replace(_cells, "emptied", nothing),
+        replace(_cells, "clear", nothing),
         replace(Window, "_mix", reads_without_reset),
     ],
     "gets_read_the_neighbors_values": [replace(sim_window, "look", stale_value)],
@@ -154,7 +154,7 @@ WINDOW_MUTATIONS: dict[str, list[Mutation]] = {
     "a_window_keeps_its_topology": [replace(Communicator, "window", default_topology)],
     "one_rank_at_a_time_holds_a_mutex": [replace(SimStore, "acquire", granted_at_once)],
     "wrong_windows_are_refused": [
-        replace(Window, "_chosen", any_neighbor),
+        replace(Window, "_parse_weights", any_neighbor),
         replace(Window, "_check_open", nothing),
         replace(Window, "_buffers", lambda o: lambda self, x: self._ops.pack(x)[0]),
     ],

@@ -8,7 +8,7 @@ from hypothesis import given, strategies as st
 
 import dectool
 from dectool import fusion, topology
-from dectool.communicator.arrays._bucket_size import Pipeline
+from dectool.communicator.arrays._bucket_size import OverlapModel
 from dectool.errors import ArgumentError
 from dectool.sim import AlphaBeta, LogGP
 
@@ -107,7 +107,7 @@ def test_no_other_size_is_much_faster_in_the_simulator(name, speed):
     st.integers(10**3, 10**8),
 )  # fmt: skip
 def test_the_formula_is_at_the_least_time(fixed, each, share, making, total):
-    stages = Pipeline(fixed, each, share * fixed, making)
+    stages = OverlapModel(fixed, each, share * fixed, making)
     best = stages.best(total)
     assert 1.0 <= best <= total
     for size in np.geomspace(1.0, total, 200):

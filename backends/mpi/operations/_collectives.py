@@ -33,7 +33,11 @@ from dectool.communicator.arrays._digest import digest_numbers
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, Scratch
 from dectool.communicator.arrays._wide import sum_dtypes
 from dectool.communicator.operations import _rounds
-from dectool.communicator.operations._collectives import divided, reduced_rows, steps as steps_of
+from dectool.communicator.operations._collectives import (
+    divide_by_size,
+    reduce_rows,
+    steps as steps_of,
+)
 from dectool.kernels import empty
 
 if TYPE_CHECKING:
@@ -110,7 +114,7 @@ class NearCollectives:
         self._rank = rank
         self._size = size
         self._known: dict[Any, _Known] = {}
-        self._again: dict[tuple[str, Layout | None], _Known] = {}
+        self._dup: dict[tuple[str, Layout | None], _Known] = {}
 
     def run_rounds(
         self,
@@ -123,7 +127,7 @@ class NearCollectives:
         cuts: Sequence[Any] | None,
     ) -> tuple[Buffer, ...] | None:
         """Return the same results as the message rounds of a collective."""
-        known = self._again.get((operation, layout))
+        known = self._dup.get((operation, layout))
         if known is None:
             key = _key(operation, buffers, layout)
             known = self._known.get(key)
@@ -135,7 +139,7 @@ class NearCollectives:
 
     def allgather(self, buffers: Sequence[Buffer], layout: Layout) -> tuple[Buffer, ...] | None:
         """Gather each buffer into an array with one row per rank."""
-        known = self._again.get((_ALLGATHER, layout))
+        known = self._dup.get((_ALLGATHER, layout))
         if known is None:
             key = _key(_ALLGATHER, buffers, layout)
             known = self._known.get(key)
@@ -147,7 +151,7 @@ class NearCollectives:
 
     def alltoall(self, buffers: Sequence[Buffer], layout: Layout) -> tuple[Buffer, ...] | None:
         """Return, for each buffer, the rows that all ranks send to this one."""
-        known = self._again.get((_ALLTOALL, layout))
+        known = self._dup.get((_ALLTOALL, layout))
         if known is None:
             known = self._trading(buffers, layout, _ALLTOALL, None)
             self._expect_again((_ALLTOALL, layout), known)
@@ -157,7 +161,7 @@ class NearCollectives:
         self, buffers: Sequence[Buffer], layout: Layout, op: str
     ) -> tuple[Buffer, ...] | None:
         """Return, for each buffer, the reduction of the rows that all ranks send to this one."""
-        known = self._again.get((op, layout))
+        known = self._dup.get((op, layout))
         if known is None:
             # Shared memory reduces in the dtype of the rows; half precision needs a wider one.
             half = sum_dtypes(layout.dtypes, op) != layout.dtypes
@@ -168,13 +172,13 @@ class NearCollectives:
             return None
         if known.op is None:
             return tuple(
-                reduced_rows(list(each), op, dtype)  # type: ignore[arg-type]
+                reduce_rows(list(each), op, dtype)  # type: ignore[arg-type]
                 for each, dtype in zip(totals, layout.dtypes, strict=True)
             )
         if op != "mean":
             return totals
         return tuple(
-            divided(total, self._size, dtype)
+            divide_by_size(total, self._size, dtype)
             for total, dtype in zip(totals, layout.dtypes, strict=True)
         )
 
@@ -184,9 +188,9 @@ class NearCollectives:
         if known.offsets is not None and (
             layout is None or layout.structure is None or layout.align
         ):
-            if len(self._again) >= _MOST:
-                self._again.clear()
-            self._again[what] = known
+            if len(self._dup) >= _MOST:
+                self._dup.clear()
+            self._dup[what] = known
 
     def _trading(
         self, buffers: Sequence[Buffer], layout: Layout, operation: str, op: str | None

@@ -47,8 +47,8 @@ from dectool.communicator.windows._cells import (
     Remote,
     Store,
     apply,
+    clear,
     copy,
-    emptied,
     exclusive,
     look,
     write,
@@ -105,7 +105,7 @@ class MPIStore(Store):
                 if not opening.zero:
                     write(cell, opening.buffers, 1.0, self.layout.dtypes)
                 elif self._device is not None:
-                    emptied(cell)
+                    clear(cell)
         self._near: dict[int, Part] = {ops.rank: self._part}
         self._far: dict[int, int] = {}
         self._held: dict[int, Line | None] = {}

@@ -39,7 +39,7 @@ class Oracle:
     def __call__(self, x: Any) -> Any:
         """Return the gradient of f_i at x, or an estimate of it."""
         with self._comm.computing():
-            point = self._shaped(x)
+            point = self._unflatten(x)
             if self._batch_size is None:
                 g = self._problem.grad(point, self._comm.rank)
             else:
@@ -52,7 +52,7 @@ class Oracle:
     def prox(self, v: Any, weight: Any) -> Any:
         """Return the proximal point of f_i at v: see :meth:`dectool.problems.Problem.prox`."""
         with self._comm.computing():
-            p = self._problem.prox(self._shaped(v), self._comm.rank, weight)
+            p = self._problem.prox(self._unflatten(v), self._comm.rank, weight)
         return self._answer(p, v)
 
     def conjugate(self, y: Any, start: Any = None) -> Any:
@@ -61,8 +61,8 @@ class Oracle:
         See :meth:`dectool.problems.Problem.grad_conjugate`.
         """
         with self._comm.computing():
-            near = None if start is None else self._shaped(start)
-            x = self._problem.grad_conjugate(self._shaped(y), self._comm.rank, near)
+            near = None if start is None else self._unflatten(start)
+            x = self._problem.grad_conjugate(self._unflatten(y), self._comm.rank, near)
         return self._answer(x, y)
 
     def prox_regularizer(self, v: Any, step: Any) -> Any:
@@ -70,7 +70,7 @@ class Oracle:
         r = self._problem.regularizer
         return v if r is None else r.prox(v, step)
 
-    def _shaped(self, x: Any) -> Any:
+    def _unflatten(self, x: Any) -> Any:
         return x if self._flat else x.reshape((*x.shape[:-1], *self._problem.shape))
 
     def _answer(self, result: Any, like: Any) -> Any:

@@ -24,7 +24,7 @@ FAR = 1e3
 
 
 @final
-class Recorder:
+class HistoryRecorder:
     """Collects the metrics of recorded steps; a single process has it.
 
     Args:
@@ -84,7 +84,7 @@ class Recorder:
 
     def collect(self, observation: Observation) -> bool:
         """Measure one step; return whether to stop."""
-        self._state, self.gradients, alive = _gathered(observation)
+        self._state, self.gradients, alive = _gather_state(observation)
         X = np.asarray(self._state["x"], np.float64)
         record: dict[str, float] = {
             "step": observation.step,
@@ -198,7 +198,7 @@ def _unseen(step: int) -> None:
     del step
 
 
-def _gathered(observation: Observation) -> tuple[dict[str, Any], int, _Array | None]:
+def _gather_state(observation: Observation) -> tuple[dict[str, Any], int, _Array | None]:
     """Return the state with a leading rank axis, the number of gradients, and the alive ranks.
 
     The latter are ``None`` if all are alive; rows of lost ranks are NaN.
@@ -209,8 +209,8 @@ def _gathered(observation: Observation) -> tuple[dict[str, Any], int, _Array | N
     alive = np.array([value is not None for value in observation.values])
     states, counts = zip(*(v for v in observation.values if v is not None), strict=True)
     if alive.all():
-        return _stacked(states), counts[0], None
-    rows = _stacked(states)
+        return _stack_states(states), counts[0], None
+    rows = _stack_states(states)
     for name, value in rows.items():
         if isinstance(value, np.ndarray):
             whole = np.full((len(alive), *value.shape[1:]), _nothing(value.dtype), value.dtype)
@@ -219,11 +219,11 @@ def _gathered(observation: Observation) -> tuple[dict[str, Any], int, _Array | N
     return rows, max(counts), alive
 
 
-def _stacked(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    return {name: _together([state[name] for state in states]) for name in states[0]}
+def _stack_states(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    return {name: _stack_values([state[name] for state in states]) for name in states[0]}
 
 
-def _together(values: Sequence[Any]) -> Any:
+def _stack_values(values: Sequence[Any]) -> Any:
     """Return arrays stacked as rows; other values as one if all are equal."""
     first = values[0]
     if isinstance(first, np.ndarray):

@@ -19,7 +19,7 @@ from dectool._experiments.solving._checkpoint import (
 )
 from dectool._experiments.solving._oracle import Oracle, check_oracle
 from dectool._experiments.solving._pace import by_steps, by_time, check_pace, checked_duration
-from dectool._experiments.solving._recorder import Recorder
+from dectool._experiments.solving._recorder import HistoryRecorder
 from dectool._runtime._arguments import default_backend
 from dectool._runtime._cluster import TIMEOUT, Cluster
 from dectool._runtime._run import DETECTION, start as start_run
@@ -187,7 +187,7 @@ def solve(
     if faults:
         _check_faulty(resume, checkpoint)
         about |= {"faults": repr(list(faults)), "detection": detection, "missing": missing}
-    recorder = Recorder(
+    recorder = HistoryRecorder(
         problem,
         steps,
         flat,
@@ -257,7 +257,7 @@ def solve(
             observer=recorder,
         )
     # On a real backend the recorder was in the process of rank 0, which sends it back.
-    assert isinstance(outcome.observer, Recorder)
+    assert isinstance(outcome.observer, HistoryRecorder)
     outcome.observer.faults = outcome.faults
     return outcome.observer.history()
 

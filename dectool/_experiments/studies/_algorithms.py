@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dectool._experiments.solving._solve import check_numbers, solve, stop_rule, usual_interval
-from dectool._experiments.studies._arguments import Sweep, combinations, named, shown
+from dectool._experiments.studies._arguments import Sweep, combinations, format_swept, named
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._runtime._run import checked_faults
 from dectool._utils._text import nearest
@@ -57,7 +57,7 @@ def compare_algorithms(
     grid = itertools.product(_swept(algorithms, sweep), *(one.items() for one in places.values()))
     for ((name, algorithm, values), *place), seed in itertools.product(grid, seeds):
         (graph, network, compute), models = zip(*place, strict=True)
-        swept = {key: shown(one) for key, one in values.items()}
+        swept = {key: format_swept(one) for key, one in values.items()}
         run = Run(name, graph, network, compute, seed, "", settings=swept)
         own = dict(zip(("topology", "network", "compute"), models, strict=True), seed=seed)
         job = partial(_solve, run, algorithm, problems[seed], limits, {**options, **own})

@@ -75,7 +75,7 @@ def checked_sweep(sweep: Any) -> Sweep:
         if isinstance(values, str) or not isinstance(values, Iterable):
             raise ArgumentTypeError(f"sweep[{name!r}] is {values!r}; expected a list of values")
         found[name] = [one.item() if isinstance(one, np.generic) else one for one in values]
-        if not 0 < len(found[name]) == len(set(map(shown, found[name]))):
+        if not 0 < len(found[name]) == len(set(map(format_swept, found[name]))):
             raise ArgumentError(f"sweep[{name!r}] is {values!r}; list one or more distinct values")
     return found
 
@@ -86,7 +86,7 @@ def combinations(sweep: Sweep, used: Collection[str]) -> list[dict[str, Any]]:
     return [dict(zip(names, row, strict=True)) for row in itertools.product(*map(sweep.get, names))]  # type: ignore[arg-type]
 
 
-def shown(value: Any) -> Any:
+def format_swept(value: Any) -> Any:
     """Return a swept value as a table has it: as a number where possible, or else as text.
 
     Example:

@@ -23,7 +23,7 @@ from dectool._experiments.studies._fingerprint import fingerprint
 from dectool._experiments.studies._workers import dumps, here, in_processes, on_executor
 from dectool._io._atomic import written_whole
 from dectool.backends._cores import usable_cores
-from dectool.comparison._run import Run, decoded, encoded, label
+from dectool.comparison._run import Run, from_json, label, to_json
 from dectool.errors import ArgumentError
 
 Outcome = Mapping[str, Any]
@@ -89,7 +89,9 @@ class Execution:
         with ExitStack() as stack:
             places: list[Path | None] = [None] * len(trials)
             if self.directory is not None:
-                root = stack.enter_context(_locked(Path(self.directory).absolute() / "runs"))
+                root = stack.enter_context(
+                    _lock_directory(Path(self.directory).absolute() / "runs")
+                )
                 places = [root / _name(trial) for trial in trials]
             names = [
                 replace(trial.run, directory=f"runs/{place.name}" if place else "")
@@ -119,7 +121,7 @@ class Execution:
         return [runs[number] for number in range(len(trials))]
 
     def _results(self, jobs: list[Any], parts: Mapping[str, Any]) -> Any:
-        pack, cores = partial(_packed, parts), self.processes or usable_cores()
+        pack, cores = partial(_pickle_jobs, parts), self.processes or usable_cores()
         if self.executor is not None:
             return on_executor(jobs, self.executor, pack)
         if min(cores, len(jobs)) > 1:
@@ -154,7 +156,7 @@ def _progress(
         yield lambda done, run: advance(done)
 
 
-def _packed(parts: Mapping[str, Any], value: Any) -> bytes:
+def _pickle_jobs(parts: Mapping[str, Any], value: Any) -> bytes:
     """Return the pickle of some jobs; name the argument that cannot be sent."""
     try:
         return dumps(value)
@@ -178,7 +180,7 @@ def _culprit(parts: Mapping[str, Any]) -> str:
 
 
 @contextmanager
-def _locked(root: Path) -> Iterator[Path]:
+def _lock_directory(root: Path) -> Iterator[Path]:
     root.mkdir(parents=True, exist_ok=True)
     with (root / MARKER).open("a") as marker:
         try:
@@ -212,7 +214,7 @@ def digest(path: str) -> str:
 def _save(place: Path, outcome: Outcome) -> None:
     place.mkdir(exist_ok=True)  # the worker may have another file system
     with written_whole(place / "result.json") as temporary:
-        temporary.write_text(json.dumps({"format": _FORMAT, "outcome": encoded(outcome)}))
+        temporary.write_text(json.dumps({"format": _FORMAT, "outcome": to_json(outcome)}))
 
 
 def _load(place: Path, digests: dict[str, str]) -> Outcome | None:
@@ -222,6 +224,6 @@ def _load(place: Path, digests: dict[str, str]) -> Outcome | None:
         inputs = content["outcome"].get("inputs", {})
         digests |= {path: digest(path) for path in inputs.keys() - digests.keys()}
         if content["format"] == _FORMAT and inputs.items() <= digests.items():
-            outcome: Outcome = decoded(content["outcome"])
+            outcome: Outcome = from_json(content["outcome"])
             return outcome
     return None

@@ -14,8 +14,8 @@ import torch
 
 from dectool import optim
 from dectool._experiments.studies._execution import Outcome
-from dectool._experiments.studies._logs import Log, curves_of, records_of, since_start
-from dectool._experiments.studies._training import Trainer
+from dectool._experiments.studies._logs import RankLog, curves_of, records_of, since_start
+from dectool._experiments.studies._training import Trainable
 from dectool._runtime._run import run
 from dectool.communicator import Communicator
 from dectool.comparison._run import COSTS
@@ -25,7 +25,7 @@ from dectool.optim._params._timing import Spent, costs_of
 
 @final
 @dataclass(frozen=True)
-class Function(Trainer):
+class TrainingFunction(Trainable):
     """Runs ``train(comm, strategy, **swept)``; see :func:`dectool.compare`."""
 
     train: Callable[..., Any]
@@ -67,7 +67,7 @@ class Function(Trainer):
         return {"records": _with_marks(records_of(curves), logs)}
 
 
-def _with_marks(records: dict[str, Any], logs: list[Log]) -> dict[str, Any]:
+def _with_marks(records: dict[str, Any], logs: list[RankLog]) -> dict[str, Any]:
     """Return the records of an ``optim.Record`` with exposed communication, and without set-up."""
     start = max(log.marks[0][0] for log in logs), sum(log.marks[0][1] for log in logs)
     time = np.maximum(0.0, records["time"] - start[0])
@@ -79,7 +79,7 @@ def _with_marks(records: dict[str, Any], logs: list[Log]) -> dict[str, Any]:
 
 def _follow(
     comm: Communicator, train: Callable[..., Any], strategy: Any, values: dict[str, Any]
-) -> tuple[Log, optim.Curves | None] | None:
+) -> tuple[RankLog, optim.Curves | None] | None:
     """Train as one rank; a rank that has restarted after a crash has no complete log."""
     costs, is_late = costs_of(comm), comm._operations.rejoining
     timings = costs.timings = []
@@ -103,7 +103,7 @@ def _follow(
     for step, metrics in pairs:
         for name, value in metrics.items():
             logged.setdefault(name, {})[max(0, int(step))] = value
-    return None if is_late else (Log(np.array(marks()), logged), curves)
+    return None if is_late else (RankLog(np.array(marks()), logged), curves)
 
 
 def _by_step(result: Any, steps: int) -> Iterable[tuple[Any, Any]]:

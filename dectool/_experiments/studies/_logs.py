@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from dectool.optim import Curves
 
 
-class Log(NamedTuple):
+class RankLog(NamedTuple):
     """One rank's log.
 
     Attributes:
@@ -26,14 +26,14 @@ class Log(NamedTuple):
     values: Mapping[str, Mapping[int, float]]
 
 
-def since_start(logs: Sequence[Log]) -> list[Any]:
+def since_start(logs: Sequence[RankLog]) -> list[Any]:
     """Return the marks of each rank, counted from when the last rank began to train."""
     marks = [np.asarray(log.marks, np.float64) for log in logs]
     start = max(one[0, 0] for one in marks)
     return [np.maximum(0.0, one - [start, *one[0, 1:]]) for one in marks]
 
 
-def curves_of(logs: Sequence[Log], name: str) -> Curves:
+def curves_of(logs: Sequence[RankLog], name: str) -> Curves:
     """Return the curves at the steps with a value, up to the rank that took the fewest."""
     from dectool.optim import Curves
 

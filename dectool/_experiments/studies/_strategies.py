@@ -8,7 +8,7 @@ from typing import Any
 
 from dectool import optim
 from dectool._experiments.studies._arguments import Sweep, combinations, filled, named, placeholders
-from dectool._experiments.studies._training import Entry, Trainer
+from dectool._experiments.studies._training import StrategyEntry, Trainable
 from dectool._utils._text import listing
 from dectool.algorithms import Algorithm
 from dectool.comparison._ranking import CONTROL
@@ -23,11 +23,11 @@ _NEVER = 10**15
 def entries(
     strategies: Any,
     sweep: Sweep,
-    trainer: Trainer,
+    trainer: Trainable,
     parse: Callable[[str], tuple[Any, Any]],
     *,
     control: bool,
-) -> Iterator[Entry]:
+) -> Iterator[StrategyEntry]:
     """Yield each strategy with each combination of the swept values that affect it.
 
     Args:
@@ -66,7 +66,7 @@ def entries(
             as_strategy(strategy)
             if not isinstance(graph, Topology | Schedule | None):
                 raise ArgumentTypeError(f"the strategy {name} has {graph!r}; expected a topology")
-            yield Entry(name, strategy, values, graph)
+            yield StrategyEntry(name, strategy, values, graph)
 
 
 def _is_factory(given: Any) -> bool:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool import optim
-from dectool._experiments.studies._arguments import shown
+from dectool._experiments.studies._arguments import format_swept
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._utils._text import nearest
 from dectool.algorithms import State
@@ -24,7 +24,7 @@ from dectool.errors import ArgumentError, DectoolError
 _HELD_OUT = re.compile(r"val|test|held", re.IGNORECASE)
 
 
-class Trainer(abc.ABC):
+class Trainable(abc.ABC):
     """What a study trains: a function or a script."""
 
     @property
@@ -52,7 +52,7 @@ class Trainer(abc.ABC):
         """
 
 
-class Entry(NamedTuple):
+class StrategyEntry(NamedTuple):
     """A strategy with its name, its swept values and, if it has its own, its topology."""
 
     name: str
@@ -61,7 +61,7 @@ class Entry(NamedTuple):
     topology: Any = None
 
 
-class Place(NamedTuple):
+class RunEnvironment(NamedTuple):
     """Where runs take place.
 
     Attributes:
@@ -112,8 +112,8 @@ class Study:
         keep_going: Whether a run may fail, as long as one does not.
     """
 
-    trainer: Trainer
-    entries: Sequence[Entry]
+    trainer: Trainable
+    entries: Sequence[StrategyEntry]
     seeds: Sequence[int]
     execution: Execution
     metrics: Sequence[str] = ()
@@ -122,18 +122,20 @@ class Study:
     )
     keep_going: bool = True
 
-    def _trial(self, entry: Entry, place: Place, seed: int) -> Trial:
+    def _trial(self, entry: StrategyEntry, place: RunEnvironment, seed: int) -> Trial:
         names, settings = place.names, {**place.settings, "seed": seed}
         if entry.topology is not None:
             names, settings["topology"] = (entry.topology.name, *names[1:]), entry.topology
         values = {k: v for k, v in {**entry.values, "seed": seed}.items() if self.trainer.uses(k)}
-        swept = {name: shown(value) for name, value in entry.values.items()}
+        swept = {name: format_swept(value) for name, value in entry.values.items()}
         run = Run(entry.name, *names, seed, "", settings=swept, training=True)
         return Trial(run, partial(self.trainer.run, entry.strategy, values, settings))
 
-    def model_bytes(self, place: Place) -> int:
+    def model_bytes(self, place: RunEnvironment) -> int:
         """Return the size of the trained parameters [byte], from the start of one run."""
-        run, job = self._trial(Entry("model size", _Measure(), self.entries[0].values), place, 0)
+        run, job = self._trial(
+            StrategyEntry("model size", _Measure(), self.entries[0].values), place, 0
+        )
         found: list[int] = []
 
         def finish(run: Run, outcome: Outcome) -> Run:
@@ -144,7 +146,7 @@ class Study:
         quiet.run([Trial(run, partial(_measure, job))], finish, {"train": self.trainer})
         return found[0]
 
-    def run(self, places: Sequence[Place], about: Mapping[str, Any]) -> Comparison:
+    def run(self, places: Sequence[RunEnvironment], about: Mapping[str, Any]) -> Comparison:
         """Return the comparison, whose metadata extend ``about``.
 
         Raises:

@@ -93,7 +93,7 @@ class OSGP(WindowAlgorithm):
 
     def _push_on_schedule(self, comm: Communicator, window: Window, u: Any, s: State) -> Any:
         """Send on graph k and wait on graph k - τ; return the messages due from each source."""
-        alive = window._there()
+        alive = window._live_destinations()
         receivers = [j for j in comm.schedule.at(s.k).out_neighbors(comm.rank) if j in alive]
         share = 1.0 / (len(receivers) + 1)
         window.iaccumulate(u, dst_weights=dict.fromkeys(receivers, share), self_weight=share)

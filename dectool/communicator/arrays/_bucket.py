@@ -225,17 +225,17 @@ def bucket_of(buffer: Buffer, layout: Layout) -> Bucket:
     """Return the bucket of a buffer, given with or without padding."""
     align = layout.structure[2]
     if not align:
-        return Bucket(_settled(buffer, layout), layout)
+        return Bucket(_place_buffer(buffer, layout), layout)
     wide = layout_of(layout.leaves, align)
     from_, to = layout.groups[0], wide.groups[0]
     spread = zeros((*buffer.shape[:-1], to.elements), to.dtype, align, buffer)
     if not isinstance(buffer, Phantom) and not isinstance(spread, Phantom):
         for count, here, there in zip(to.counts, from_.starts, to.starts, strict=True):
             spread[..., there : there + count] = buffer[..., here : here + count]
-    return Bucket(_settled(spread, wide), wide)
+    return Bucket(_place_buffer(spread, wide), wide)
 
 
-def _settled(buffer: Buffer, layout: Layout) -> Any:
+def _place_buffer(buffer: Buffer, layout: Layout) -> Any:
     """Return the buffer where the arrays of a bucket live."""
     if not isinstance(buffer, np.ndarray):
         return buffer

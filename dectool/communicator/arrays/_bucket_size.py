@@ -39,7 +39,7 @@ def checked_limit(bucket_bytes: Any) -> Any:
     return bucket_bytes
 
 
-class Pipeline(NamedTuple):
+class OverlapModel(NamedTuple):
     """Cost model of two stages: while one bucket is sent, the next is computed.
 
     Attributes:
@@ -81,7 +81,7 @@ class Pipeline(NamedTuple):
         return min(reversed(sizes), key=lambda size: self.of_equal(total, size))
 
 
-def pipeline(network: Any, messages: int, ranks: int, rate: float | None) -> Pipeline:
+def pipeline(network: Any, messages: int, ranks: int, rate: float | None) -> OverlapModel:
     """Return the pipeline of a network model.
 
     Raises:
@@ -97,7 +97,7 @@ def pipeline(network: Any, messages: int, ranks: int, rate: float | None) -> Pip
     if rate is not None and not rate > 0.0:
         raise ArgumentError(f"rate={rate} must be above 0 bytes per second")
     fixed, each, overhead = network.message_cost(messages, ranks)
-    return Pipeline(fixed, each, overhead, each if rate is None else 1.0 / rate)
+    return OverlapModel(fixed, each, overhead, each if rate is None else 1.0 / rate)
 
 
 def best_bucket_bytes(
@@ -152,7 +152,7 @@ def best_bucket_bytes(
     return int(pipeline(network, messages, ranks, rate).best(float(total_bytes)))
 
 
-def best_limit(total_bytes: int, chosen: Pipeline, cut: Callable[[int], Sequence[int]]) -> int:
+def best_limit(total_bytes: int, chosen: OverlapModel, cut: Callable[[int], Sequence[int]]) -> int:
     """Return the size limit whose buckets take the least time.
 
     Args:

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Self, final, overload
 
 import numpy as np
 
-from dectool.communicator._request import Request, together
+from dectool.communicator._request import Request, combine_requests
 from dectool.communicator.arrays import _tree
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom, columns
 from dectool.communicator.arrays._bucket import Bucket, layout_of, where_all_live, zeros
@@ -135,7 +135,7 @@ class Buckets(_tree.Several, Sequence[Bucket]):
         """Largest size of a bucket [byte], or ``None`` for no limit."""
         groups = _cut(ordered, align, limit)
         self._buckets = [
-            _filled(group, [turn[place] for place in group.members], found, align)
+            _make_bucket(group, [turn[place] for place in group.members], found, align)
             for group in groups
         ]
 
@@ -190,10 +190,10 @@ class Buckets(_tree.Several, Sequence[Bucket]):
             leaf = bucket.layout.leaves[0]._replace(shape=(stop - start,))
             piece = columns(bucket.opened(len(bucket.lead)), start, stop)
             pieces.append(Bucket(piece, layout_of([leaf], 1), (place,)))
-        return self._listed(pieces, self.bucket_bytes)
+        return self._from_list(pieces, self.bucket_bytes)
 
     @classmethod
-    def _listed(cls, buckets: list[Bucket], bucket_bytes: int | None = None) -> Self:
+    def _from_list(cls, buckets: list[Bucket], bucket_bytes: int | None = None) -> Self:
         """Return buckets that hold one array each, whose views are a list."""
         made = object.__new__(cls)
         made._structure = (list, [None] * len(buckets), ())
@@ -282,7 +282,7 @@ class Buckets(_tree.Several, Sequence[Bucket]):
             [array([4., 4., 4.])]
         """
         requests = [operation(bucket, *args, **named) for bucket in self._buckets]
-        return together(requests[0]._comm, requests, self._of_results)
+        return combine_requests(requests[0]._comm, requests, self._of_results)
 
     # -- arithmetic, element by element ----------------------------------------------------------
 
@@ -398,7 +398,7 @@ class Buckets(_tree.Several, Sequence[Bucket]):
                         f"{mine.dtype}{list(mine.shape)}"
                     )
             group = bucket.layout.groups[0]
-            made._buckets.append(_filled(group, bucket.indices, found, bucket.layout.align))
+            made._buckets.append(_make_bucket(group, bucket.indices, found, bucket.layout.align))
         return made
 
     def _signature(self) -> Any:
@@ -433,7 +433,7 @@ def is_power_of_two(value: Any) -> bool:
     return whole and value > 0 and not value & (value - 1)
 
 
-def _filled(
+def _make_bucket(
     group: Group,
     indices: Sequence[int],
     found: Sequence[tuple[Buffer | None, Leaf, tuple[int, ...]]],

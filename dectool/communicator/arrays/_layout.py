@@ -44,7 +44,7 @@ class Group(NamedTuple):
         return sum(self.counts) < self.elements
 
 
-class _Open:
+class _GroupBuilder:
     """A buffer to which arrays are still added."""
 
     __slots__ = ("counts", "dtype", "elements", "members", "starts")
@@ -74,8 +74,8 @@ def lay_out(leaves: Sequence[Leaf], align: int = 1, limit: int | None = None) ->
     Returns:
         The buffers; those of one dtype are in the order of their arrays.
     """
-    current: dict[tuple[str, bool], _Open] = {}
-    buffers: list[_Open] = []
+    current: dict[tuple[str, bool], _GroupBuilder] = {}
+    buffers: list[_GroupBuilder] = []
     for index, leaf in enumerate(leaves):
         count = 1
         for extent in leaf.shape:
@@ -91,7 +91,7 @@ def lay_out(leaves: Sequence[Leaf], align: int = 1, limit: int | None = None) ->
             if limit is not None and (start + count) * itemsize(leaf.dtype) > limit:
                 buffer, start = None, 0
         if buffer is None:
-            buffer = current[key] = _Open(leaf.dtype)
+            buffer = current[key] = _GroupBuilder(leaf.dtype)
             buffers.append(buffer)
         buffer.members.append(index)
         buffer.starts.append(start)

@@ -82,14 +82,14 @@ def pack(
         layout = _single(leaf)
         if x.size and layout.numpy_shape is not None and x.dtype.isnative and len(_FAST) < 4096:
             _FAST[x.dtype, shape, lead] = layout
-        return (_settled(buffer, resident),), layout
+        return (_to_host_unless_resident(buffer, resident),), layout
     if is_array(x):
         buffer, leaf = open_resident(x, lead)
-        return (_settled(buffer, resident),), _single(leaf)
+        return (_to_host_unless_resident(buffer, resident),), _single(leaf)
     if isinstance(x, Bucket):
         buffer = x.opened(lead)
         if is_on_device(buffer):
-            buffer = _settled(device_arrays().opened(buffer.flat, lead), resident)
+            buffer = _to_host_unless_resident(device_arrays().opened(buffer.flat, lead), resident)
         return (buffer,), x.layout
     leaves: list[tuple[Buffer, Leaf]] = []
     structure = _tree.flatten(x, leaves, lead, open_resident)
@@ -98,12 +98,12 @@ def pack(
     if resident and not all(dtype in resident for dtype in layout.dtypes):
         resident = ()
     if len({leaf.origin for leaf in layout.leaves}) > 1:
-        parts = _together(parts, layout, resident)
+        parts = _colocate(parts, layout, resident)
     joined = (_join([parts[i] for i in group.members]) for group in layout.groups)
-    return tuple(_settled(one, resident) for one in joined), layout
+    return tuple(_to_host_unless_resident(one, resident) for one in joined), layout
 
 
-def _settled(buffer: Any, resident: Collection[str]) -> Any:
+def _to_host_unless_resident(buffer: Any, resident: Collection[str]) -> Any:
     return buffer.host() if type(buffer) is OnDevice and buffer.dtype not in resident else buffer
 
 
@@ -119,7 +119,7 @@ def dense(buffers: Sequence[Buffer], layout: Layout) -> tuple[tuple[Buffer, ...]
     return (_join(pieces),), dense_layout(layout)
 
 
-def _together(parts: Sequence[Any], layout: Layout, resident: Collection[str]) -> list[Any]:
+def _colocate(parts: Sequence[Any], layout: Layout, resident: Collection[str]) -> list[Any]:
     """Return the arrays of a mixed container in one place: a model's weight joins it on its GPU."""
     there = [part for part in parts if is_on_device(part)]
     on_host = [part for part in parts if type(part) is np.ndarray]

@@ -30,7 +30,7 @@ def sum_dtypes(dtypes: Sequence[str], op: str | None = "sum") -> tuple[str, ...]
     return tuple(_SINGLE if is_half(dtype) else dtype for dtype in dtypes)
 
 
-def widened(buffers: Sequence[Buffer], dtypes: Sequence[str]) -> tuple[Buffer, ...]:
+def widen_buffers(buffers: Sequence[Buffer], dtypes: Sequence[str]) -> tuple[Buffer, ...]:
     """Convert half-precision buffers to float32, which is exact; return the others as they are.
 
     Args:
@@ -43,8 +43,8 @@ def widened(buffers: Sequence[Buffer], dtypes: Sequence[str]) -> tuple[Buffer, .
     )
 
 
-def narrowed(buffers: Sequence[Buffer], dtypes: Sequence[str]) -> tuple[Buffer, ...]:
-    """Round float32 buffers back to half precision, the inverse of :func:`widened`."""
+def narrow_buffers(buffers: Sequence[Buffer], dtypes: Sequence[str]) -> tuple[Buffer, ...]:
+    """Round float32 buffers back to half precision, the inverse of :func:`widen_buffers`."""
     return tuple(
         _narrow(buffer, dtype) if is_half(dtype) else buffer
         for buffer, dtype in zip(buffers, dtypes, strict=True)

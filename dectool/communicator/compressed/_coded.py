@@ -97,7 +97,7 @@ class Coded:
         for payload, part in zip(self.payloads, near, strict=True):
             buffer = self.compressor.decompress_buffer(payload, _as_reference(payload, part))
             dense.append(buffer if self.lead else _only_row(buffer))
-        return self._fused(dense)
+        return self._fuse(dense)
 
     def received(self, wire: Sequence[Buffer], reference: Sequence[Buffer]) -> tuple[Buffer, ...]:
         """Decompress the bytes of another rank's value of the same layout.
@@ -148,7 +148,7 @@ class Coded:
     def _parts(self, buffers: Sequence[Buffer]) -> list[Buffer]:
         return [part for part, _ in vectors(buffers, self.layout, self.compressor)]
 
-    def _fused(self, parts: Sequence[Buffer]) -> tuple[Buffer, ...]:
+    def _fuse(self, parts: Sequence[Buffer]) -> tuple[Buffer, ...]:
         if not self.compressor.per_tensor:
             return tuple(parts)
         rest = iter(parts)

@@ -47,7 +47,7 @@ def compress(
                 f"{operation}: x is already a payload, but compressor={compressor!r} was also "
                 "specified; pass only one of them"
             )
-        return (x if isinstance(x, Coded) else coded_payload(x, ops.lead, operation)), None
+        return (x if isinstance(x, Coded) else wrap_payload(x, ops.lead, operation)), None
     buffers, layout = dense(*ops.pack_resident(x, resident_with(compressor)))
     layout.require_averageable(operation)
     rng = ops.clock.rng(purpose, number)
@@ -170,7 +170,7 @@ def encode_nothing(likes: Sequence[Buffer], layout: Layout, compressor: Compress
     return Coded(compressor, layout, payloads, ())
 
 
-def coded_payload(payload: Payload, lead: tuple[int, ...], operation: str) -> Coded:
+def wrap_payload(payload: Payload, lead: tuple[int, ...], operation: str) -> Coded:
     """Return a payload that a program has made, ready to be sent.
 
     Raises:

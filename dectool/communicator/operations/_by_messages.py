@@ -299,7 +299,7 @@ class ByMessages(GroupMember):
         """Return the reduction of all ranks' rows for this one."""
         parts = self._trade_rows(buffers, layout, f"reduce_scatter({op})")
         return [
-            _collectives.reduced_rows([part.buffers[index] for part in parts], op, dtype)
+            _collectives.reduce_rows([part.buffers[index] for part in parts], op, dtype)
             for index, dtype in enumerate(layout.dtypes)
         ]
 

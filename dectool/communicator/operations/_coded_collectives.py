@@ -22,7 +22,7 @@ from dectool.communicator.arrays._packing import (
     same_layout,
     scale,
 )
-from dectool.communicator.arrays._wide import narrowed, sum_dtypes, widened
+from dectool.communicator.arrays._wide import narrow_buffers, sum_dtypes, widen_buffers
 from dectool.communicator.compressed import _casts
 from dectool.communicator.compressed._coded import Coded
 from dectool.communicator.compressed._encode import checked_compressor, encode, template
@@ -105,11 +105,11 @@ def between_nodes(
     grid = grid_of(ops.placement)
     cuts, dtypes = cuts_of(grid, buffers), sum_dtypes(layout.dtypes)
     name = f"allreduce({op}, compressed, within nodes)"
-    wide = buffers if dtypes == layout.dtypes else widened(buffers, layout.dtypes)
+    wide = buffers if dtypes == layout.dtypes else widen_buffers(buffers, layout.dtypes)
     sums = ops.run_rounds(grid.reduce_in_nodes, wide, dtypes, "sum", name, layout, cuts)
     if op == "mean":
         sums = [_node_mean(s, ops.size, grid.nodes, d) for s, d in zip(sums, dtypes, strict=True)]
-    data = Scratch(narrowed(sums, layout.dtypes))
+    data = Scratch(narrow_buffers(sums, layout.dtypes))
     reduce(data, [Shard(ranks, [cut[blocks] for cut in cuts]) for ranks, blocks in grid.shards])
     return ops.run_rounds(grid.gather_in_nodes, data, layout.dtypes, None, name, layout, cuts)
 
@@ -186,7 +186,7 @@ def allreduce(
     size, nbytes = len(ranks), int(block_bytes(buffers, cuts).sum())
     number, draws = calls
     rng = ops.clock.rng(ALLREDUCE, draws) if getattr(compressor, "uses_rng", False) else None
-    parts = compressed_blocks(buffers, layout, compressor, rng, cuts, ())
+    parts = compress_blocks(buffers, layout, compressor, rng, cuts, ())
     ops.clock.spend_on(compressor, "compress", nbytes)
     mine = parts[ranks.index(ops.rank)]
     received = trade(ops, ranks, parts, [mine] * size, "scatter", number)
@@ -198,7 +198,7 @@ def allreduce(
     else:
         near = mine.decompressed() if compressor.needs_reference else ()
         terms = [mine.received(wire, near) for wire in received]
-        reduced = reduced_block(terms, mine.layout, op, size)
+        reduced = reduce_block(terms, mine.layout, op, size)
         block = encode(reduced, mine.layout, compressor, rng, (), "allreduce")
     ops.clock.spend_on(compressor, "compress", own_bytes)
     gathered = trade(ops, ranks, [block] * size, parts, "gather", number)
@@ -273,7 +273,7 @@ def broadcast(
     return coded.received(data, ())
 
 
-def compressed_blocks(
+def compress_blocks(
     buffers: Sequence[Buffer],
     layout: Layout,
     compressor: Any,
@@ -292,18 +292,18 @@ def compressed_blocks(
     return parts
 
 
-def reduced_block(
+def reduce_block(
     terms: Sequence[tuple[Buffer, ...]], layout: Layout, op: str, size: int
 ) -> list[Buffer]:
     """Return the sum or mean of all ranks' values of a block, in ascending order of ranks."""
-    wide = [widened(term, layout.dtypes) for term in terms]
+    wide = [widen_buffers(term, layout.dtypes) for term in terms]
     reduced: list[Buffer] = []
     for index, dtype in enumerate(sum_dtypes(layout.dtypes)):
         total = average([1.0] * size, [term[index] for term in wide], dtype)
         if op == "mean" and not isinstance(total, Phantom):
             total = divide(total, size, dtype, out=total)
         reduced.append(total)
-    return list(narrowed(reduced, layout.dtypes))
+    return list(narrow_buffers(reduced, layout.dtypes))
 
 
 def _columns(buffer: Buffer, start: int, stop: int) -> Buffer:

@@ -20,7 +20,7 @@ from dectool.communicator.arrays._packing import (
     row_bytes,
     stack,
 )
-from dectool.communicator.arrays._wide import narrowed, sum_dtypes, widened
+from dectool.communicator.arrays._wide import narrow_buffers, sum_dtypes, widen_buffers
 from dectool.communicator.operations import _rounds
 from dectool.communicator.operations._node_rounds import Grid, Placement, grid_of
 from dectool.errors import ArgumentError, ArgumentTypeError
@@ -60,12 +60,14 @@ def allreduce(
     dtypes = _partial_dtypes(layout.dtypes, op)
     half = dtypes != layout.dtypes
     if half:
-        buffers = widened(buffers, layout.dtypes)
+        buffers = widen_buffers(buffers, layout.dtypes)
         if is_on_device(buffers[0]) and all(
             map(is_half, layout.dtypes)
         ):  # these are copies already
             buffers = Scratch(buffers)
-    name, operation = _named(op, algorithm, row_bytes(buffers), ops.size, ops.placement is not None)
+    name, operation = _select_algorithm(
+        op, algorithm, row_bytes(buffers), ops.size, ops.placement is not None
+    )
     if ops.placement is None or name in _rounds.ALLREDUCE:
         rounds, cuts = _rounds.ALLREDUCE[name], None
     else:
@@ -79,7 +81,7 @@ def allreduce(
             t if isinstance(t, Phantom) else divide(t, ops.size, d, out=t)
             for t, d in zip(totals, dtypes, strict=True)
         ]
-    return narrowed(totals, layout.dtypes) if half else totals
+    return narrow_buffers(totals, layout.dtypes) if half else totals
 
 
 @lru_cache(maxsize=1024)
@@ -88,7 +90,9 @@ def _partial_dtypes(dtypes: tuple[str, ...], op: str) -> tuple[str, ...]:
 
 
 @lru_cache(maxsize=1024)
-def _named(op: str, algorithm: str, nbytes: int, size: int, nodes: bool) -> tuple[str, str]:
+def _select_algorithm(
+    op: str, algorithm: str, nbytes: int, size: int, nodes: bool
+) -> tuple[str, str]:
     """Return the algorithm and the name of the operation.
 
     Both are part of the channel, so ranks that disagree about them end in a deadlock report, not
@@ -104,7 +108,7 @@ def _named(op: str, algorithm: str, nbytes: int, size: int, nodes: bool) -> tupl
 
 def default_allreduce(ops: RunsRounds, op: str, nbytes: int) -> str:
     """Return the name of the operation that :func:`allreduce` runs for ``algorithm="auto"``."""
-    return _named(op, "auto", nbytes, ops.size, ops.placement is not None)[1]
+    return _select_algorithm(op, "auto", nbytes, ops.size, ops.placement is not None)[1]
 
 
 def broadcast(
@@ -187,7 +191,7 @@ def steps(
     if cuts is None:
         if type(rank) is int and rounds in _rounds.FEW and size <= _rounds.MOST_RANKS:
             lengths = tuple([buffer.shape[-1] for buffer in buffers])
-            return iter(_rounds.known(rounds, rank, size, lengths))
+            return iter(_rounds.cache_rounds(rounds, rank, size, lengths))
         cuts = [_rounds.aligned_blocks(buffer.shape[-1], size) for buffer in buffers]
     return zip(*(rounds(rank, size, one) for one in cuts), strict=True)
 
@@ -216,7 +220,7 @@ def left_to_right(values: Sequence[Any], combine: Callable[[Any, Any], Any]) -> 
     return reduce(combine, values)
 
 
-def reduced_rows(rows: Sequence[Buffer], op: str, dtype: str) -> Buffer:
+def reduce_rows(rows: Sequence[Buffer], op: str, dtype: str) -> Buffer:
     """Return the reduction of all ranks' buffers, in a new one.
 
     Args:
@@ -230,16 +234,16 @@ def reduced_rows(rows: Sequence[Buffer], op: str, dtype: str) -> Buffer:
         return cast("Buffer", device_arrays().sum(first.empty(), ones, rows, -0.0, divisor))
     dtypes = (dtype,) * len(rows)
     kinds = sum_dtypes(dtypes, op)
-    terms = rows if kinds == dtypes else widened(rows, dtypes)
-    total = left_to_right(terms, partial(_combined, op, dtype=kinds[0]))
+    terms = rows if kinds == dtypes else widen_buffers(rows, dtypes)
+    total = left_to_right(terms, partial(_combine, op, dtype=kinds[0]))
     if len(rows) == 1:
         (total,) = own((total,))
     if op == "mean":
-        total = divided(total, len(rows), kinds[0])
-    return total if kinds == dtypes else narrowed((total,), (dtype,))[0]
+        total = divide_by_size(total, len(rows), kinds[0])
+    return total if kinds == dtypes else narrow_buffers((total,), (dtype,))[0]
 
 
-def divided(total: Buffer, size: int, dtype: str) -> Buffer:
+def divide_by_size(total: Buffer, size: int, dtype: str) -> Buffer:
     """Return a buffer divided by the number of ranks."""
     return total if isinstance(total, Phantom) else divide(total, size, dtype)
 
@@ -250,7 +254,7 @@ def _as_rows(buffer: Buffer, rows: int, elements: int) -> Buffer:
     return buffer.reshape(*buffer.shape[:-1], rows, elements)
 
 
-def _combined(op: str, left: Buffer, right: Buffer, dtype: str) -> Buffer:
+def _combine(op: str, left: Buffer, right: Buffer, dtype: str) -> Buffer:
     if isinstance(left, Phantom) or isinstance(right, Phantom):
         return left
     return combine(op, left, right, dtype)

@@ -20,7 +20,7 @@ from dectool.communicator.arrays._layout import share_layout
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, add_scaled, room, scale
 from dectool.communicator.compressed._coded import Coded
 from dectool.communicator.compressed._encode import encode
-from dectool.communicator.operations._coded_collectives import between_nodes, reduced_block, trade
+from dectool.communicator.operations._coded_collectives import between_nodes, reduce_block, trade
 from dectool.communicator.operations._types import Shard
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def _among(
     def squeeze(values: Any, k: int) -> tuple[Coded, Any]:
         """Return C(values), as a payload and decompressed; leave the error in ``values``."""
         rng = ops.clock.rng("compression", draws + k) if C.uses_rng else None
-        coded = encode([_padded(values, width)], block, C, rng, (), "allreduce")
+        coded = encode([_pad(values, width)], block, C, rng, (), "allreduce")
         (decoded,) = coded.decompressed()
         if not isinstance(values, Phantom) and values.size:
             add_scaled(values, _part(decoded, 0, values.size), -1.0, dtype)
@@ -108,7 +108,7 @@ def _among(
     wires = trade(ops, ranks, parts, parts, "scatter", number)
     terms = [(own,) if k == me else parts[k].received(wires[k], ()) for k in range(n)]
     ops.clock.spend_on(C, "decompress", z.nbytes - own.nbytes)
-    (y,) = reduced_block(terms, block, "mean", n)
+    (y,) = reduce_block(terms, block, "mean", n)
     del terms
     if mean_error is not None and mean_error.shape == y.shape and not isinstance(y, Phantom):
         add_scaled(y, mean_error, 1.0, dtype)
@@ -129,7 +129,7 @@ def _part(buffer: Any, start: int, stop: int) -> Any:
     return buffer.segment(start, stop) if isinstance(buffer, Phantom) else buffer[start:stop]
 
 
-def _padded(buffer: Any, size: int) -> Any:
+def _pad(buffer: Any, size: int) -> Any:
     if buffer.size == size:
         return buffer
     if isinstance(buffer, Phantom):

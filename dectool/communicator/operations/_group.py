@@ -201,7 +201,7 @@ class GroupMember(Operations):
         """Send a message to all destinations, times their factors; return the receipts."""
         factors = plan.factors or (None,) * len(plan.destinations)
         sends = [
-            (dest, message if factor is None else _scaled(message, factor))
+            (dest, message if factor is None else _scale_message(message, factor))
             for dest, factor in zip(plan.destinations, factors, strict=True)
         ]
         return self.exchange(sends, [(j, message) for j in plan.sources], channel, message)
@@ -258,7 +258,7 @@ def _shared_channel(context: Channel, operation: str) -> Channel:
     return (*context, operation)
 
 
-def _scaled(message: Message, factor: float) -> Message:
+def _scale_message(message: Message, factor: float) -> Message:
     dtypes = message.layout.dtypes if message.layout is not None else ("float64",)
     return Message(
         tuple(

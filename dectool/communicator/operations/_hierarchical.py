@@ -21,11 +21,11 @@ from dectool.communicator.arrays._packing import (
     segment,
 )
 from dectool.communicator.arrays._wide import (
-    narrowed,
+    narrow_buffers,
     sum_dtypes,
     wide_layout,
     wide_vectors,
-    widened,
+    widen_buffers,
 )
 from dectool.communicator.compressed._encode import encode
 
@@ -52,7 +52,7 @@ def average_nodes(
 ) -> Sequence[Buffer]:
     """Reduce one shard, exchange it with the peers on neighboring nodes, and share the result.
 
-    See :func:`mixed_across` for ``keep_mean``.
+    See :func:`mix_across_nodes` for ``keep_mean``.
     """
     node, peers = ops.node, ops.peers
     group, me = node.size, node.rank
@@ -70,7 +70,7 @@ def average_nodes(
     for source, part in zip(others, parts, strict=True):
         same_layout(layout, part.layout, f"local ranks {me} and {source}")
     parts.insert(me, mine)
-    mean = reduced_parts(parts, (1.0 / group,) * group, layout)
+    mean = reduce_parts(parts, (1.0 / group,) * group, layout)
     across = peers.plan(topology)
     if coding is None:
         message, pending = peers.swap(mean, wide_layout(layout), across, "hierarchical")
@@ -78,15 +78,15 @@ def average_nodes(
     else:
         spans = [(c[me], c[me + 1]) for c in cuts]
         block = wide_vectors(share_layout(layout, spans, coding[0].per_tensor))
-        mixed = mixed_across(ops, across, mean, block, coding, keep_mean)
-    mixed = narrowed(mixed, layout.dtypes)
+        mixed = mix_across_nodes(ops, across, mean, block, coding, keep_mean)
+    mixed = narrow_buffers(mixed, layout.dtypes)
     sends = [(rank, Message(own(mixed), layout)) for rank in others]
     parts = node.wait(node.exchange(sends, shards, (*channel, "gather"), mine))
     parts.insert(me, Message(mixed, layout))
     return [join([part.buffers[i] for part in parts]) for i in range(len(buffers))]
 
 
-def mixed_across(
+def mix_across_nodes(
     ops: GroupMember,
     across: NeighborPlan,
     mean: Sequence[Buffer],
@@ -118,11 +118,11 @@ def mixed_across(
     return [average((1.0, -1.0, 1.0), rows, dtype) for *rows, dtype in terms]
 
 
-def reduced_parts(
+def reduce_parts(
     parts: Sequence[Message], weights: Sequence[float], layout: Layout
 ) -> tuple[Buffer, ...]:
     """Return the weighted sums of the values of a node's ranks, half precision as float32."""
-    rows = [widened(part.buffers, layout.dtypes) for part in parts]
+    rows = [widen_buffers(part.buffers, layout.dtypes) for part in parts]
     return tuple(
         average(weights, [row[index] for row in rows], dtype)
         for index, dtype in enumerate(sum_dtypes(layout.dtypes))

@@ -51,13 +51,13 @@ def plan_of(topology: Topology, rank: int) -> NeighborPlan:
     return NeighborPlan(
         destinations=tuple(topology.out_neighbors(rank)),
         sources=tuple(source for source in sources if source != rank),
-        weights=_shared(tuple(weights)),
+        weights=_intern_weights(tuple(weights)),
         place=sources.index(rank) if rank in sources else None,
     )
 
 
 @lru_cache(maxsize=4096)
-def _shared(weights: tuple[float, ...]) -> tuple[float, ...]:
+def _intern_weights(weights: tuple[float, ...]) -> tuple[float, ...]:
     """Return one object for equal weights, which saves cache misses with thousands of ranks."""
     return weights
 

@@ -245,7 +245,7 @@ MOST_RANKS = 2048
 
 
 @lru_cache(maxsize=2 * MOST_RANKS)
-def known(
+def cache_rounds(
     rounds: Rounds, rank: int, size: int, lengths: tuple[int, ...]
 ) -> tuple[tuple[Round, ...], ...]:
     """Return the rounds of one rank for each of its buffers, in plain ints; cached.

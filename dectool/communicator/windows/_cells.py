@@ -316,7 +316,7 @@ class Opening(NamedTuple):
         return 1.0
 
 
-def emptied(cell: Cell) -> None:
+def clear(cell: Cell) -> None:
     """Set a cell to zero; the caller must hold its lock."""
     for buffer in cell.buffers:
         if not isinstance(buffer, Phantom):

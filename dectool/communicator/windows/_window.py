@@ -164,9 +164,9 @@ class Window:
         self._check_open()
         known: Sequence[int] = self._plan.destinations
         if self_weight is None and dst_weights is None:
-            known = self._there()
+            known = self._live_destinations()
         share = 1.0 / (len(known) + 1)
-        factors = self._chosen(dst_weights, share, known, "dst_weights", "out-neighbors")
+        factors = self._parse_weights(dst_weights, share, known, "dst_weights", "out-neighbors")
         kept = share if self_weight is None else checked_weight(self_weight, "self_weight")
         total = kept + sum(factors.values())
         if abs(total - 1.0) > _TOLERANCE:
@@ -206,14 +206,14 @@ class Window:
         """
         self.iaccumulate(x, dst_weights=dst_weights, self_weight=self_weight).wait()
 
-    def _there(self) -> list[int]:
+    def _live_destinations(self) -> list[int]:
         """Return the out-neighbors that are not known to be down.
 
         Raises:
             PeerLostError: One is down, and ``comm.missing`` is "error".
         """
         absent = self._store.absent()
-        self._present([absent[dest] for dest in self._plan.destinations if dest in absent])
+        self._check_present([absent[dest] for dest in self._plan.destinations if dest in absent])
         return [dest for dest in self._plan.destinations if dest not in absent]
 
     def iadd(self, x: Any, ranks: Any) -> Request[None]:
@@ -225,14 +225,14 @@ class Window:
                 "create mass. Use set, or accumulate(x), on the rank itself"
             )
         me, store = self._ops.rank, self._store
-        factors = self._named(ranks)
+        factors = self._parse_ranks(ranks)
         buffers = self._buffers(x)
         store.settle()
         if me in factors:
             with store.own.exclusive():
                 _cells.increase(store.own, buffers, factors.pop(me), store.layout.dtypes)
                 store.own.version += 1
-        return self._ship("add", self._coded(buffers), factors, 0.0)
+        return self._ship("add", self._encode(buffers), factors, 0.0)
 
     def add(self, x: Any, ranks: Any) -> None:
         r"""Add ``x`` directly to the values of ``ranks``: :math:`x_i = x_i + w_i \delta`.
@@ -251,7 +251,7 @@ class Window:
         """
         self.iadd(x, ranks).wait()
 
-    def _named(self, ranks: Any) -> dict[int, float]:
+    def _parse_ranks(self, ranks: Any) -> dict[int, float]:
         """Return the factors of an addition by rank, which may include this rank."""
         me, factors, mine = self._ops.rank, ranks, {}
         if not isinstance(ranks, Mapping):
@@ -265,7 +265,7 @@ class Window:
             mine = {me: checked_weight(factors[me], f"ranks[{me}]")}
             factors = {rank: factor for rank, factor in factors.items() if rank != me}
         known = self._plan.destinations
-        return {**mine, **self._chosen(factors, 1.0, known, "ranks", "out-neighbors")}
+        return {**mine, **self._parse_weights(factors, 1.0, known, "ranks", "out-neighbors")}
 
     def _send(
         self, kind: Kind, x: Any, factors: Mapping[int, float], self_weight: float | None
@@ -292,7 +292,7 @@ class Window:
             self._outstanding = [one for one in self._outstanding if not self._ops.arrived(one)]
             self._most_outstanding = max(64, 2 * len(self._outstanding))
         self._outstanding += pending
-        return Request(self._comm, pending, self._arrived)
+        return Request(self._comm, pending, self._check_arrived)
 
     def _offer(self, x: Any, kept: float) -> Message:
         """Set this rank's own value to ``x``, scaled; return the message with ``x`` unscaled."""
@@ -311,9 +311,9 @@ class Window:
             if given is not None or kept != 1.0:
                 _cells.write(store.own, value, kept, layout.dtypes)
                 store.own.version += 1
-        return self._coded(value)
+        return self._encode(value)
 
-    def _coded(self, buffers: tuple[Buffer, ...]) -> Message:
+    def _encode(self, buffers: tuple[Buffer, ...]) -> Message:
         """Return the message for buffers, compressed if the window has a compressor."""
         layout = self._store.layout
         if self._compressor is None:
@@ -322,8 +322,8 @@ class Window:
         coded, _ = compress(self._ops, x, self._compressor, f"window {self.name!r}")
         return Message(coded.wire, coded.wire_layout)
 
-    def _arrived(self, contents: Sequence[Any]) -> None:
-        self._present(contents)
+    def _check_arrived(self, contents: Sequence[Any]) -> None:
+        self._check_present(contents)
 
     # -- reading and averaging ---------------------------------------------------------------------
 
@@ -335,14 +335,16 @@ class Window:
                 "neighbor's mass. Call accumulate on the neighbor instead"
             )
         self._check_open()
-        factors = self._chosen(src_weights, 1.0, self._plan.sources, "src_weights", "in-neighbors")
+        factors = self._parse_weights(
+            src_weights, 1.0, self._plan.sources, "src_weights", "in-neighbors"
+        )
         self._store.settle()
         pending = self._store.read(list(factors))
 
         def finish(contents: Sequence[Snapshot]) -> None:
             self._store.answered()
             dtypes = self._store.layout.dtypes
-            present = self._present(contents)
+            present = self._check_present(contents)
             for (source, factor), content, there in zip(
                 factors.items(), contents, present, strict=True
             ):
@@ -450,7 +452,7 @@ class Window:
         elif not store.read_at_once(rank, into):
             (content,) = self._ops.wait(store.read([rank]))
             store.answered()
-            if not all(self._present([content])):
+            if not all(self._check_present([content])):
                 return None
             _cells.copy(into, content.buffers)
         return unpack(into, store.layout)
@@ -504,7 +506,7 @@ class Window:
             self._note_use(sources)
             if reset:
                 for cell in slots:
-                    _cells.emptied(cell)
+                    _cells.clear(cell)
         if reset and self.push_sum:
             store.moved()
         return unpack(mixed, store.layout)
@@ -605,7 +607,7 @@ class Window:
         """Wait until everything that this rank has sent through the window is visible."""
         self._check_open()
         pending, self._outstanding = self._outstanding, []
-        self._present(self._ops.wait(pending))
+        self._check_present(self._ops.wait(pending))
 
     def fence(self) -> None:
         """Synchronize with the neighbors, and block until their earlier writes are visible.
@@ -626,7 +628,7 @@ class Window:
             count = np.array([self._sent.get(peer, 0)])
             ops.post(Message((count,), _COUNT, number), peer, channel)
         told = ops.wait([ops.expect(peer, channel) for peer in peers])
-        present = self._present(told)
+        present = self._check_present(told)
         due = {
             peer: int(message.buffers[0][0])
             for peer, message, there in zip(peers, told, present, strict=True)
@@ -640,7 +642,7 @@ class Window:
                 late.pop()  # counts only grow, so each neighbor is checked off once
             return not late
 
-        self._present([self._store.wait(done, sources)])
+        self._check_present([self._store.wait(done, sources)])
 
     def wait(self, source: int, version: int) -> None:
         """Block until the slot of an in-neighbor was written at least ``version`` times.
@@ -653,7 +655,7 @@ class Window:
         """
         cell = self._slot(source)
         gone = self._store.wait(lambda: cell.version >= version, [source])
-        self._present([gone])
+        self._check_present([gone])
 
     @contextmanager
     def lock(self, ranks: Iterable[int] | None = None) -> Iterator[None]:
@@ -678,7 +680,7 @@ class Window:
                 raise ArgumentError(self._no_edge(rank, "neighbors", tuple(sorted(near))))
         with ExitStack() as held:
             for owner in wanted:
-                if all(self._present([self._store.acquire(owner)])):
+                if all(self._check_present([self._store.acquire(owner)])):
                     held.callback(self._store.release, owner)
             held.callback(self._flush_if_open)
             yield
@@ -726,7 +728,7 @@ class Window:
 
     # -- arguments and checks ----------------------------------------------------------------------
 
-    def _present(self, contents: Sequence[Any]) -> list[bool]:
+    def _check_present(self, contents: Sequence[Any]) -> list[bool]:
         """Return which contents arrived; raise for lost ones if ``comm.missing`` is "error".
 
         Raises:
@@ -755,9 +757,9 @@ class Window:
 
     def _factors(self, dst_weights: Any, default: float) -> dict[int, float]:
         known = self._plan.destinations
-        return self._chosen(dst_weights, default, known, "dst_weights", "out-neighbors")
+        return self._parse_weights(dst_weights, default, known, "dst_weights", "out-neighbors")
 
-    def _chosen(
+    def _parse_weights(
         self, weights: Any, default: float, known: Sequence[int], argument: str, whom: str
     ) -> dict[int, float]:
         """Return a factor for each neighbor named, by default all, in ascending order."""
@@ -792,7 +794,7 @@ class Window:
                 return (), (0.0,), 0
             return plan.sources, plan.weights, plan.place
         known = tuple(self._store.slots)
-        factors = self._chosen(src_weights, 1.0, known, "src_weights", "in-neighbors")
+        factors = self._parse_weights(src_weights, 1.0, known, "src_weights", "in-neighbors")
         place = sum(source < self._ops.rank for source in factors)
         weights = list(factors.values())
         weights.insert(place, checked_weight(self_weight, "self_weight"))

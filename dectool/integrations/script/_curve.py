@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from dectool._experiments.studies._logs import Log
+from dectool._experiments.studies._logs import RankLog
 from dectool._utils._torch_compat import roots_of_backward, wrap_backward
 from dectool.integrations.script import _clock, _state
 from dectool.optim._params._timing import Spent, costs_of
@@ -119,13 +119,13 @@ class Recorder:
                     os.close(before)
         self._output = path.read_bytes()
 
-    def log(self) -> Log | None:
+    def log(self) -> RankLog | None:
         """Return the log; ``None`` without a step, and for a rank that restarted after a crash."""
         if self._is_late or not self._losses:
             return None
         self._complete_mark()
         losses = {k: _number(one) for k, one in enumerate(self._losses, 1) if one is not None}
-        return Log(np.array(self._marks), {"loss": losses} if losses else {})
+        return RankLog(np.array(self._marks), {"loss": losses} if losses else {})
 
     def output(self) -> dict[int, str]:
         """Return what was printed, by the number of steps taken until then."""

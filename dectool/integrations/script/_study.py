@@ -17,8 +17,8 @@ import numpy as np
 
 from dectool._experiments.studies._arguments import filled, placeholders
 from dectool._experiments.studies._execution import Outcome, digest
-from dectool._experiments.studies._logs import Log, curves_of, records_of
-from dectool._experiments.studies._training import Trainer
+from dectool._experiments.studies._logs import RankLog, curves_of, records_of
+from dectool._experiments.studies._training import Trainable
 from dectool._utils._text import listing
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError, ContractError
@@ -40,7 +40,7 @@ _KEPT = 10_000
 
 @final
 @dataclass(frozen=True)
-class Script(Trainer):
+class Script(Trainable):
     """Runs a script in a working directory of its own.
 
     Attributes:
@@ -212,6 +212,6 @@ class Metrics:
                             values.setdefault(name, {})[int(step)] = float(
                                 number[0].replace(",", "")
                             )
-            logs.append(Log(log["marks"].reshape(-1, 3), values))
+            logs.append(RankLog(log["marks"].reshape(-1, 3), values))
         output = _shortened("".join(outcome["logs"]["0"]["output"].values()))
         return {"records": records_of(curves_of(logs, "")), "output": output}

@@ -42,11 +42,11 @@ from dectool.optim._checkpoint._manifest import (
     read_manifest,
 )
 from dectool.optim._checkpoint._storage import Flat
-from dectool.optim._checkpoint._together import Group
+from dectool.optim._checkpoint._together import LiveRanks
 
 
 def commit(
-    group: Group, directory: Path, flat: Flat, frozen: Collection[str], about: Mapping[str, Any]
+    group: LiveRanks, directory: Path, flat: Flat, frozen: Collection[str], about: Mapping[str, Any]
 ) -> None:
     """Save every rank's content as the directory's next generation; collective.
 
@@ -107,7 +107,7 @@ def commit(
         )
 
 
-def _find_equal(group: Group, tensors: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
+def _find_equal(group: LiveRanks, tensors: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
     """Return the digests of the tensors that all ranks have, with the same name and values."""
     names: list[str] = group.broadcast(sorted(tensors))
     if not names:
@@ -141,14 +141,14 @@ class _Files:
     def stage_frozen(self, name: str, flat: Flat) -> None:
         """Write the frozen weights, unless an earlier save has."""
         if self._leads() and not is_intact_frozen(self._directory / name):
-            with self._published(name) as temporary:
+            with self._publish(name) as temporary:
                 _storage.write(temporary, flat)
 
     def switch(self, manifest: Manifest) -> None:
         """Replace the manifest."""
         if self._leads():
             text = json.dumps(dataclasses.asdict(manifest), indent=1) + "\n"
-            with self._published(MANIFEST) as temporary:
+            with self._publish(MANIFEST) as temporary:
                 temporary.write_text(text, encoding="utf-8")
 
     def clean_up(self, manifest: Manifest) -> None:
@@ -172,7 +172,7 @@ class _Files:
         return not any(DATA_FILE.fullmatch(name) and name < self._own.name for name in names)
 
     @contextmanager
-    def _published(self, name: str) -> Iterator[Path]:
+    def _publish(self, name: str) -> Iterator[Path]:
         """Write a file atomically by way of the staging directory, where a kill leaves debris."""
         draft = self._own.with_suffix(".draft")
         with written_whole(draft) as temporary:

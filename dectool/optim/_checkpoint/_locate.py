@@ -12,13 +12,13 @@ import numpy as np
 
 from dectool.errors import DataError
 from dectool.optim._checkpoint._manifest import MANIFEST, Manifest, read_manifest
-from dectool.optim._checkpoint._together import Group
+from dectool.optim._checkpoint._together import LiveRanks
 
 _CHUNK = 1 << 26
 """Size of the messages in which a file is sent [byte]."""
 
 
-def find_newest_manifest(group: Group, directory: Path) -> Manifest:
+def find_newest_manifest(group: LiveRanks, directory: Path) -> Manifest:
     """Return the newest manifest in the directory of any rank; collective.
 
     Raises:
@@ -44,7 +44,7 @@ def find_newest_manifest(group: Group, directory: Path) -> Manifest:
 
 @contextmanager
 def locate(
-    group: Group, directory: Path, manifest: Manifest, names: Collection[str]
+    group: LiveRanks, directory: Path, manifest: Manifest, names: Collection[str]
 ) -> Iterator[dict[str, Path]]:
     """Yield the paths of verified files; collective.
 
@@ -67,7 +67,7 @@ def locate(
         yield paths
         return
     absent = group.run(lambda: lacking(requested))
-    group = Group(group.comm._again("files"), group.ranks)  # apart from the program's messages
+    group = LiveRanks(group.comm._dup("files"), group.ranks)  # apart from the program's messages
     with tempfile.TemporaryDirectory(prefix="dectool-") as scratch:
         for name in requested:
             holders = [i for i, some in enumerate(absent.values()) if name not in some]
@@ -86,7 +86,7 @@ def locate(
         yield paths
 
 
-def _send(group: Group, path: Path, dest: int) -> None:
+def _send(group: LiveRanks, path: Path, dest: int) -> None:
     group.comm.send(np.array([path.stat().st_size]), dest)
     with path.open("rb") as file:
         while chunk := file.read(_CHUNK):
@@ -94,7 +94,7 @@ def _send(group: Group, path: Path, dest: int) -> None:
             group.comm.recv(dest)  # bounds the memory of messages in flight
 
 
-def _receive(group: Group, path: Path, source: int) -> None:
+def _receive(group: LiveRanks, path: Path, source: int) -> None:
     (size,) = group.comm.recv(source)
     with path.open("wb") as file:
         while file.tell() < size:

@@ -14,9 +14,9 @@ from dectool.errors import UnsupportedOperation
 from dectool.optim._checkpoint import _format1, _storage
 from dectool.optim._checkpoint._locate import find_newest_manifest, locate
 from dectool.optim._checkpoint._manifest import rank_file
-from dectool.optim._checkpoint._together import Group
+from dectool.optim._checkpoint._together import LiveRanks
 from dectool.optim._data._loader import Loader
-from dectool.optim._engine._fsdp import Shards
+from dectool.optim._engine._fsdp import ShardOptimizer
 from dectool.optim._engine._serialization import KEY
 from dectool.optim._optimizer import DistributedOptimizer
 
@@ -27,7 +27,7 @@ _WEIGHT = re.compile(r"(optimizers\.[^.]+\.)?(model|parameters)\.(?!.*_extra_sta
 class Reader:
     """The last complete checkpoint of a directory; creating and reading it are collective."""
 
-    def __init__(self, group: Group, directory: Path, optimizer: DistributedOptimizer) -> None:
+    def __init__(self, group: LiveRanks, directory: Path, optimizer: DistributedOptimizer) -> None:
         self._group = group
         self._directory = directory
         self._optimizer = optimizer
@@ -45,7 +45,7 @@ class Reader:
         group, manifest, size = self._group, self._manifest, self._optimizer._comm.size
         saved = manifest.saved_ranks
         newcomers = set(group.ranks) - set(saved if manifest.ranks == size else ())
-        if newcomers and isinstance(self._optimizer._replica.optimizer, Shards):
+        if newcomers and isinstance(self._optimizer._replica.optimizer, ShardOptimizer):
             raise UnsupportedOperation(
                 f"{self._directory} holds the shards of {manifest.ranks} ranks, and this job has "
                 f"{size}; resume an FSDP model with the same ranks and mesh"

@@ -14,7 +14,7 @@ from dectool.communicator import Communicator
 _FORWARDED = (errors.ArgumentError, errors.ArgumentTypeError, errors.UnsupportedOperation)
 
 
-class Group(NamedTuple):
+class LiveRanks(NamedTuple):
     """The live ranks of a run.
 
     Attributes:

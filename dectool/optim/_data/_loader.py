@@ -131,14 +131,14 @@ def loader(
         samples: Any = ShardedStream(dataset, shard, batch_size, drop_last)
         if options.get("persistent_workers"):
             samples.seeds.share_memory_()
-        order = _Order(comm, epoch)
+        order = _EpochOrder(comm, epoch)
         options |= {"batch_size": None, "collate_fn": options.get("collate_fn") or default_collate}
     else:
         samples, whole = opened(dataset)
         count = len(samples)
         how = labels_of(samples, labels, count) if by_label(partition) else np.zeros(count)
         parts = split(partition, how, comm.size)
-        order = _Order(comm, epoch)
+        order = _EpochOrder(comm, epoch)
         shuffle = shuffle is None or shuffle
         indices: _Indices = partial(_from_shard, parts[comm.rank], shuffle)
         if complexity is not None:
@@ -188,7 +188,7 @@ def _costs(samples: Any, complexity: Any) -> NDArray[np.float64]:
 def _balance(
     costs: NDArray[np.float64],
     comm: Communicator,
-    order: _Order,
+    order: _EpochOrder,
     noise: float | None,
     epoch: int,
     rng: np.random.Generator,
@@ -231,7 +231,7 @@ class Loader(DataLoader[Any]):
     The position counts the batches that the loop has received, not those that workers prefetched.
     """
 
-    _order: _Order
+    _order: _EpochOrder
     _position: dict[str, int] | None = None
     _moved = False
 
@@ -273,7 +273,7 @@ class Loader(DataLoader[Any]):
     def state_dict(self) -> dict[str, int]:
         """Return the position: the epoch, and the number of its batches that were consumed."""
         position = self._position or {"epoch": self._order.epoch, "batch": self._order.first}
-        epoch, batch = self._normalized(position)
+        epoch, batch = self._normalize(position)
         if batch and self.num_workers > 1 and not getattr(self, "in_order", True):
             warnings.warn(
                 "with in_order=False, resuming in the middle of an epoch may repeat or skip "
@@ -284,10 +284,10 @@ class Loader(DataLoader[Any]):
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         """Set the position at which the next iteration starts."""
-        self._order.epoch, self._order.first = self._normalized(state)
+        self._order.epoch, self._order.first = self._normalize(state)
         self._position = None
 
-    def _normalized(self, position: dict[str, int]) -> tuple[int, int]:
+    def _normalize(self, position: dict[str, int]) -> tuple[int, int]:
         """Return epoch and batch; the end of an epoch of known length is the start of the next."""
         if not isinstance(self.dataset, ShardedStream) and position["batch"] >= len(self):
             return position["epoch"] + 1, 0
@@ -323,7 +323,7 @@ _created: weakref.WeakKeyDictionary[Communicator, int] = weakref.WeakKeyDictiona
 
 
 @final
-class _Order:
+class _EpochOrder:
     """Where a loader's next iteration starts, and the randomness of each epoch.
 
     Attributes:
@@ -359,7 +359,9 @@ class _Order:
 class _BatchSampler(Sampler[Any]):
     """Yields the indices of ``batches`` full batches, wrapping around at the end of the epoch."""
 
-    def __init__(self, indices: _Indices, order: _Order, *, batches: int, batch_size: int) -> None:
+    def __init__(
+        self, indices: _Indices, order: _EpochOrder, *, batches: int, batch_size: int
+    ) -> None:
         self._indices = indices
         self._order = order
         self._batches = batches
@@ -370,9 +372,11 @@ class _BatchSampler(Sampler[Any]):
 
     def __iter__(self) -> Iterator[list[int]]:
         epoch, first = self._order.starting or self._order.advance()
-        return itertools.islice(self._drawn(epoch, *self._order.randomness(epoch)), first, None)
+        return itertools.islice(
+            self._draw_batches(epoch, *self._order.randomness(epoch)), first, None
+        )
 
-    def _drawn(self, epoch: int, seed: int, rng: np.random.Generator) -> Iterator[list[int]]:
+    def _draw_batches(self, epoch: int, seed: int, rng: np.random.Generator) -> Iterator[list[int]]:
         left = np.zeros(0, np.intp)
         for batch in range(self._batches):
             while left.size < self._batch_size:

@@ -20,7 +20,7 @@ from dectool.optim._strategy import Strategy, averages_gradients
 
 
 @final
-class Engine:
+class DDPEngine:
     """Runs a strategy in the backward passes and optimizer steps that a script takes itself.
 
     As in PyTorch's DDP, a forward pass of the wrapper *arms* it for the next backward pass that

@@ -9,7 +9,7 @@ from typing import Any, final
 import torch
 
 from dectool.errors import ArgumentError
-from dectool.optim._ddp._engine import Engine
+from dectool.optim._ddp._engine import DDPEngine
 from dectool.optim._engine._serialization import KEY
 from dectool.optim._engine._step import FoundInf, Stepper
 from dectool.optim._optimizer import DistributedOptimizer
@@ -32,7 +32,7 @@ class OptimizerHandle(DistributedOptimizer):
 
     _step_supports_amp_scaling = False
 
-    def __init__(self, optimizer: torch.optim.Optimizer | None, engine: Engine) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer | None, engine: DDPEngine) -> None:
         self._optimizer = (lambda: None) if optimizer is None else weakref.ref(optimizer)
         self.assign(engine, [], set())
         self.forwards = 0
@@ -44,7 +44,7 @@ class OptimizerHandle(DistributedOptimizer):
         else:
             super().__setattr__(name, value)
 
-    def assign(self, engine: Engine, parameters: list[Any], members: set[torch.Tensor]) -> None:
+    def assign(self, engine: DDPEngine, parameters: list[Any], members: set[torch.Tensor]) -> None:
         """Set the attributes of these names."""
         self.engine, self.parameters, self.members = engine, parameters, members
         self.selected = engine.local.parameters

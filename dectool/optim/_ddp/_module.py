@@ -12,7 +12,7 @@ import torch
 from dectool._utils._torch_compat import ignored_by_ddp
 from dectool.communicator import Communicator, _ambient
 from dectool.errors import UnsupportedOperation
-from dectool.optim._ddp._engine import Engine
+from dectool.optim._ddp._engine import DDPEngine
 from dectool.optim._ddp._handle import OptimizerHandle
 from dectool.optim._ddp._updates import UpdateWatch
 from dectool.optim._engine._checks import describe_tensor
@@ -71,7 +71,7 @@ class WrappedModule:
         self.module, self.strategy, self.comm = module, strategy, comm
         self._broadcast, self._shares_buffers = broadcast, shares_buffers
         self._ignored = ignored_by_ddp(module)
-        self.engines: list[Engine] = []
+        self.engines: list[DDPEngine] = []
         self.handles: list[OptimizerHandle] = []
         self.running: Any = None
         self.updates = UpdateWatch(strategy)
@@ -135,9 +135,9 @@ class WrappedModule:
                     engine, kept + added if self.strategy.only_averages_gradients else kept
                 )
 
-    def _create_engine(self, parameters: Sequence[torch.nn.Parameter]) -> Engine:
+    def _create_engine(self, parameters: Sequence[torch.nn.Parameter]) -> DDPEngine:
         with torch.no_grad():
-            engine = Engine(
+            engine = DDPEngine(
                 self.module,
                 parameters,
                 self.strategy,
@@ -151,14 +151,14 @@ class WrappedModule:
             _ambient.script.add(OptimizerHandle(None, engine))
         return engine
 
-    def _select(self, engine: Engine, parameters: Sequence[torch.nn.Parameter]) -> None:
+    def _select(self, engine: DDPEngine, parameters: Sequence[torch.nn.Parameter]) -> None:
         if any(p.requires_grad for p in parameters):
             engine.stepper.lifecycle.finish_average()  # another engine may get the rest
             engine.local.select(list(parameters))
         else:
             self._retire([engine])
 
-    def _retire(self, engines: Sequence[Engine]) -> None:
+    def _retire(self, engines: Sequence[DDPEngine]) -> None:
         for engine in list(engines):
             engine.retire()
             self.engines.remove(engine)
@@ -299,7 +299,7 @@ class WrappedModule:
                 engine.stepper.start()
         return handle
 
-    def merge_engines(self, wanted: set[torch.Tensor], *, exactly: bool) -> Engine:
+    def merge_engines(self, wanted: set[torch.Tensor], *, exactly: bool) -> DDPEngine:
         """Return one engine for some parameters, with the state of the first that had any.
 
         Args:

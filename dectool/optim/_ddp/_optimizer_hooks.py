@@ -23,7 +23,7 @@ from torch.optim.optimizer import (
 from dectool._utils import _torch_compat
 from dectool.errors import UnsupportedOperation
 from dectool.optim._ddp import _module, _saved_state
-from dectool.optim._ddp._engine import Engine
+from dectool.optim._ddp._engine import DDPEngine
 from dectool.optim._ddp._handle import OptimizerHandle
 from dectool.optim._ddp._module import WrappedModule, find_modules
 from dectool.optim._engine._module_optimizer import stepping
@@ -63,7 +63,7 @@ def _check_supported(optimizer: torch.optim.Optimizer, module: WrappedModule) ->
     )
 
 
-def _warn_of_weight_copies(optimizer: torch.optim.Optimizer, engine: Engine) -> None:
+def _warn_of_weight_copies(optimizer: torch.optim.Optimizer, engine: DDPEngine) -> None:
     """Warn if an optimizer's state has a copy of the weights, which no strategy averages."""
     stepper, kind = engine.stepper, type(optimizer)
     if (
@@ -97,9 +97,11 @@ def meet(
     return _saved_state.meet(module, optimizer, taken)
 
 
-def _find_engines(optimizer: torch.optim.Optimizer, modules: list[WrappedModule]) -> list[Engine]:
+def _find_engines(
+    optimizer: torch.optim.Optimizer, modules: list[WrappedModule]
+) -> list[DDPEngine]:
     """Return the engines that take part in an optimizer's step; collective at the first."""
-    engines: list[Engine] = []
+    engines: list[DDPEngine] = []
     taken: set[torch.Tensor] = set()
     for module in modules:
         handle = meet(module, optimizer, taken) if module.takes_part(optimizer) else None
@@ -111,13 +113,13 @@ def _find_engines(optimizer: torch.optim.Optimizer, modules: list[WrappedModule]
 
 
 @final
-class _Step:
+class _StepCall:
     """One call of an optimizer's ``step``, with the engines that act around it."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, modules: list[WrappedModule]) -> None:
         self.optimizer, self._modules = optimizer, modules
         self.frame = next(_torch_compat.optimizer_step_frames(), None)
-        self._engines: list[Engine] | None = None
+        self._engines: list[DDPEngine] | None = None
         self._is_first = modules[0].find_handle(optimizer) is None
         for module in modules:
             module.running = self
@@ -190,7 +192,7 @@ class _Step:
 
 def is_in_step(module: WrappedModule) -> bool:
     """Return whether the caller is inside the ``step`` of one of a module's optimizers."""
-    step: _Step | None = module.running
+    step: _StepCall | None = module.running
     if step is not None and step.frame not in [*_torch_compat.optimizer_step_frames()]:
         step.abandon()
     return module.running is not None
@@ -209,7 +211,7 @@ def _before_step(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> An
         return None
     if _torch_compat.is_initializing_state():
         return None
-    step = _Step(optimizer, modules)
+    step = _StepCall(optimizer, modules)
     if len(args) > 1 and callable(args[1]):
         return (args[0], step.after(args[1]), *args[2:]), kwargs
     if callable(kwargs.get("closure")):
@@ -220,7 +222,7 @@ def _before_step(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> An
 
 def _after_step(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
     for module in _module._all.values():
-        step: _Step | None = module.running
+        step: _StepCall | None = module.running
         if step is not None and step.optimizer is optimizer:
             if step.frame is next(_torch_compat.optimizer_step_frames(), None):
                 step.end()

@@ -56,7 +56,7 @@ def shard_like(value: Any, like: Any) -> Any:
 
 
 @final
-class Shards(torch.optim.Optimizer):
+class ShardOptimizer(torch.optim.Optimizer):
     """An optimizer of copies of the local shards, whose step is that of the real optimizer.
 
     Args:
@@ -129,7 +129,7 @@ class Shards(torch.optim.Optimizer):
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
         """The real optimizer's groups with copies for parameters; options are written through."""
         return [
-            _Group(group, [self._copy_of(p) for p in group["params"]])
+            _ShardParamGroup(group, [self._copy_of(p) for p in group["params"]])
             for group in self._inner.param_groups
         ]
 
@@ -208,7 +208,7 @@ class Shards(torch.optim.Optimizer):
             copy.grad = local(parameter.grad)
 
 
-class _Group(dict[str, Any]):
+class _ShardParamGroup(dict[str, Any]):
     def __init__(self, real: dict[str, Any], copies: list[torch.nn.Parameter]) -> None:
         super().__init__(real, params=copies)
         self._real = real

@@ -30,7 +30,7 @@ _open: weakref.WeakKeyDictionary[Communicator, list[Join]] = weakref.WeakKeyDict
 """The blocks that a rank is in, one for each of its optimizers."""
 
 
-class Event(enum.IntEnum):
+class JoinEvent(enum.IntEnum):
     """What the training ranks do next."""
 
     NOTHING = 0
@@ -79,7 +79,7 @@ class Join:
             blocks.remove(self)
             r.passes.joining = self._idle = self._uneven = False
 
-    def announce(self, event: Event) -> None:
+    def announce(self, event: JoinEvent) -> None:
         """Tell the idle ranks what this rank does next, if it trains inside a block."""
         r, sync = self._r, self._stepper.sync
         if r.passes.joining and not self._idle:
@@ -88,21 +88,21 @@ class Join:
             self._last_step = r.k + 1
 
     def _follow(self, blocks: list[Join]) -> None:
-        idle = np.array([Event.NOTHING, 0, 0, 0, 1], np.int8)
+        idle = np.array([JoinEvent.NOTHING, 0, 0, 0, 1], np.int8)
         while (message := allreduce_survivors(self._r.comm, idle, "max"))[0]:
             event, index, done, pending, _ = message.tolist()
-            blocks[index]._shadow(Event(event), done=bool(done), pending=bool(pending))
+            blocks[index]._shadow(JoinEvent(event), done=bool(done), pending=bool(pending))
 
-    def _shadow(self, event: Event, *, done: bool, pending: bool) -> None:
+    def _shadow(self, event: JoinEvent, *, done: bool, pending: bool) -> None:
         """Take part in an event without a gradient of this rank's own."""
         r, stepper = self._r, self._stepper
         if not pending or not self._idle:
             stepper.drop_gradients()
         self._idle = self._uneven = True
         stepper.sync.done = done
-        if event is Event.SYNCHRONIZE:
+        if event is JoinEvent.SYNCHRONIZE:
             stepper.synchronize(again=True)
-        elif event is Event.STEP:
+        elif event is JoinEvent.STEP:
             own = self._options()
             stepper.step()
             stepper.end_step()
@@ -110,7 +110,7 @@ class Join:
             if stepper.replicas is None:
                 self._set_options(own)
         else:
-            voters = r.comm if event is Event.VOTE_OF_ALL else stepper.replicas
+            voters = r.comm if event is JoinEvent.VOTE_OF_ALL else stepper.replicas
             assert voters is not None
             stepper.loss_scale.vote(voters, None, averaged=done)
 

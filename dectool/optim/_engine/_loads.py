@@ -124,10 +124,14 @@ class LoadDetector:
             if not _equal(now, self._unloaded):
                 return Load.NONE if unchanged else Load.NEW_VALUES
             if not self._swapped:
-                return Load.SAME_VALUES if unchanged or not self._replaced(now) else Load.NEW_VALUES
-        return Load.NONE if unchanged or not self._replaced(now) else Load.NEW_VALUES
+                return (
+                    Load.SAME_VALUES
+                    if unchanged or not self._was_replaced(now)
+                    else Load.NEW_VALUES
+                )
+        return Load.NONE if unchanged or not self._was_replaced(now) else Load.NEW_VALUES
 
-    def _replaced(self, now: _Sample) -> bool:
+    def _was_replaced(self, now: _Sample) -> bool:
         """Return whether any parameter has values that are unrelated to its previous ones."""
         old, new = _rows(self._reference), _rows(now)
         if not old.isfinite().all():

@@ -75,7 +75,9 @@ class ModuleOptimizer(torch.optim.Optimizer):
         self._groups = []
         for _, run in itertools.groupby(self.parameters, lambda p: id(self._options.get(p))):
             members = list(run)
-            self._groups.append(_Group({"params": members}, self._options.get(members[0], {})))
+            self._groups.append(
+                _ChainedParamGroup({"params": members}, self._options.get(members[0], {}))
+            )
 
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Take the local step."""
@@ -99,6 +101,6 @@ class ModuleOptimizer(torch.optim.Optimizer):
                 parameter.grad.zero_()
 
 
-class _Group(ChainMap[str, Any]):
+class _ChainedParamGroup(ChainMap[str, Any]):
     def __setitem__(self, name: str, value: Any) -> None:
         self.maps[1][name] = value

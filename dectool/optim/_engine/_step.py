@@ -23,9 +23,9 @@ from dectool.errors import UnsupportedOperation
 from dectool.optim._engine import _dcp, _serialization
 from dectool.optim._engine._checks import check_topology
 from dectool.optim._engine._first_batch import FirstBatch
-from dectool.optim._engine._fsdp import Shards
+from dectool.optim._engine._fsdp import ShardOptimizer
 from dectool.optim._engine._host_copies import warn_of_host_copies
-from dectool.optim._engine._join import Event, Join
+from dectool.optim._engine._join import Join, JoinEvent
 from dectool.optim._engine._lifecycle import Lifecycle
 from dectool.optim._engine._model import Model
 from dectool.optim._engine._module_optimizer import ModuleOptimizer
@@ -78,7 +78,7 @@ class Stepper:
         if check:
             check_topology(strategy, comm)
         self._recovery = get_recovery(comm, strategy)
-        if isinstance(optimizer, Shards) and comm._operations.rejoining:
+        if isinstance(optimizer, ShardOptimizer) and comm._operations.rejoining:
             raise UnsupportedOperation("a rank cannot rejoin a model that FSDP2 shards")
         identity = _serialization.describe(_serialization.identity(strategy))
         lines = [f"strategy {identity}", f"sync={sync!r}"]
@@ -160,11 +160,11 @@ class Stepper:
     def synced(self) -> AbstractContextManager[None]:
         """Return a block in which the replica holds the shards of a model that FSDP manages."""
         local = self.r.optimizer
-        return local.synced() if isinstance(local, Shards) else nullcontext()
+        return local.synced() if isinstance(local, ShardOptimizer) else nullcontext()
 
     def _synced_step(self) -> AbstractContextManager[None]:
         r = self.r
-        if not isinstance(r.optimizer, Shards):
+        if not isinstance(r.optimizer, ShardOptimizer):
             return nullcontext()
         r.optimizer.caught_up = bind_weakly(self.lifecycle.accept_weights)
         length = self.strategy.round_length
@@ -173,7 +173,7 @@ class Stepper:
         return r.optimizer.synced(step=True, local_step=within and not changed)
 
     def _pull(self) -> None:
-        if isinstance(self.r.optimizer, Shards):
+        if isinstance(self.r.optimizer, ShardOptimizer):
             self.r.optimizer.pull()
 
     def adopt_parameters(self) -> None:
@@ -213,7 +213,7 @@ class Stepper:
             return
         if self._averages and (not self.sync.done or (again and not self._after_backward)):
             with self.r.timing.strategy(), self.synced():
-                self.join.announce(Event.SYNCHRONIZE)
+                self.join.announce(JoinEvent.SYNCHRONIZE)
                 self.prepare()
                 self.sync.average()
                 if self._shares_buffers_with_gradients:
@@ -240,7 +240,7 @@ class Stepper:
         with torch.no_grad():
             gradients = [p.grad for p in r.trained if p.grad is not None]
             overflow = not all(gradient.isfinite().all() for gradient in gradients)
-            self.join.announce(Event.VOTE_OF_REPLICAS)
+            self.join.announce(JoinEvent.VOTE_OF_REPLICAS)
             if self.loss_scale.vote(voters, overflow, averaged=False):
                 for gradient in gradients:
                     gradient.fill_(float("nan"))
@@ -259,7 +259,7 @@ class Stepper:
         everyone: Communicator | None = getattr(scaler, "_comm", None)
         self.loss_scale.voters = voters = everyone or self.replicas
         if voters is not None:
-            self.join.announce(Event.VOTE_OF_ALL if everyone else Event.VOTE_OF_REPLICAS)
+            self.join.announce(JoinEvent.VOTE_OF_ALL if everyone else JoinEvent.VOTE_OF_REPLICAS)
             skip = self.loss_scale.vote(voters, any(found.values()), averaged=self.sync.done)
             for flag in found.values():
                 flag.fill_(float(skip))
@@ -299,7 +299,7 @@ class Stepper:
 
     def _step(self) -> None:
         self.r.comm._operations.check_devices()  # after an abort, the weights are not valid
-        self.join.announce(Event.STEP)
+        self.join.announce(JoinEvent.STEP)
         self.prepare()
         self.join.before_step()
         if self._averages and not (self.sync.done or self._only_in_backward):
@@ -330,11 +330,11 @@ class Stepper:
         """Replace the parameters and buffers by their mean within the block; collective."""
         with torch.no_grad():
             self.lifecycle.finish_average()  # which is part of training, unlike the rest
-        with self.r.timing.costs.paused(), self._averaged():
+        with self.r.timing.costs.paused(), self._average_temporarily():
             yield
 
     @contextmanager
-    def _averaged(self) -> Iterator[None]:
+    def _average_temporarily(self) -> Iterator[None]:
         overlap = self.lifecycle.overlap
         with torch.no_grad(), self.synced():
             iterate = self.lifecycle.iterate()

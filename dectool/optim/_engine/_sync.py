@@ -104,7 +104,7 @@ class GradientSync:
         self.done = False
         r, buckets = self._r, self._r.pipeline.buckets
         matters = self.pending is not None and (self.pending or r.passes.joining)
-        if (matters or (buckets is not None and buckets.begun)) and self._cleared(first):
+        if (matters or (buckets is not None and buckets.begun)) and self._was_cleared(first):
             self.discard()
 
     def send(self, parameter: torch.Tensor, backward: object) -> None:
@@ -119,7 +119,7 @@ class GradientSync:
             buckets.begin_pass(backward, self._state)
         buckets.mark_ready(parameter)
 
-    def _cleared(self, first: torch.Tensor) -> bool:
+    def _was_cleared(self, first: torch.Tensor) -> bool:
         """Return whether gradients were reset before this pass, as by ``model.zero_grad()``."""
         others = [p.grad for p in self._r.trained if p is not first and p.grad is not None]
         if others:
@@ -135,7 +135,7 @@ class GradientSync:
             # Views of one buffer share a version, which each of their accumulations increments.
             self._versions[gradient.untyped_storage().data_ptr()] = version(gradient)
 
-    def _edited(self, gradient: torch.Tensor, mark: Any) -> bool:
+    def _was_edited(self, gradient: torch.Tensor, mark: Any) -> bool:
         if self._fingerprint(gradient) != mark:
             return True
         return mark is not None and (
@@ -157,7 +157,7 @@ class GradientSync:
         """Warn, once, if a gradient has changed since its backward pass."""
         for parameter, mark in self._marks.items():
             gradient = parameter.grad
-            if gradient is not None and self._edited(gradient, mark) and gradient.any():
+            if gradient is not None and self._was_edited(gradient, mark) and gradient.any():
                 self._watches_edits, self._marks = False, {}
                 warnings.warn(
                     f"gradients were modified before {self._strategy.name} averaged them, so an "

@@ -151,6 +151,6 @@ def dense(x: Buckets) -> Buckets:
 def as_buckets(flats: Sequence[torch.Tensor]) -> Buckets:
     """Return one bucket for each flat array, without a copy."""
     opened = [open_resident(flat, 0) for flat in flats]
-    return Buckets._listed(
+    return Buckets._from_list(
         [Bucket(buffer, layout_of([leaf], 1), (i,)) for i, (buffer, leaf) in enumerate(opened)]
     )

@@ -21,7 +21,7 @@ from dectool.communicator.arrays._spec import Spec
 from dectool.errors import ArgumentError
 
 
-class _Place(NamedTuple):
+class _ParameterView(NamedTuple):
     """A parameter, its view of the flat buffer, and the view's address."""
 
     parameter: torch.nn.Parameter
@@ -61,7 +61,7 @@ class Parameters:
         self.keeps_frozen = False
         self.all = parameters_of(optimizer)
         self.trained: list[torch.nn.Parameter] = []
-        self._places: list[_Place] = []
+        self._places: list[_ParameterView] = []
         self.lay_out(self.trainable())
 
     def name(self, parameter: torch.nn.Parameter) -> str:
@@ -137,7 +137,7 @@ class Parameters:
             view = view_like(from_dlpack(array) if has_dlpack else array, parameter)
             view.copy_(parameter.data)
             parameter.data = view
-            self._places.append(_Place(parameter, view, view.data_ptr()))
+            self._places.append(_ParameterView(parameter, view, view.data_ptr()))
 
     def _refuse_shared_memory(self) -> None:
         """Raise if two parameters share memory, which moving them would separate.

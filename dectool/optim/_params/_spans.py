@@ -23,7 +23,7 @@ UNSPLIT = 2 << 20
 """Size up to which a tensor is not split, however small the buckets are [byte]."""
 
 
-class Part(NamedTuple):
+class ParameterSlice(NamedTuple):
     """The elements from ``start`` to ``stop``, in memory order, of a trained parameter."""
 
     parameter: int
@@ -32,7 +32,7 @@ class Part(NamedTuple):
 
 
 @final
-class Span:
+class BucketSpan:
     """A bucket: consecutive elements of one flat buffer, not counting padding.
 
     Args:
@@ -48,7 +48,7 @@ class Span:
 
     def __init__(self, x: Buckets, buffer: int, start: int, stop: int) -> None:
         self.buffer, self.numel = buffer, stop - start
-        self.parts: list[Part] = []
+        self.parts: list[ParameterSlice] = []
         self._runs = _flat.runs(x[buffer], start, stop)
         bucket = x[buffer]
         counts = bucket.layout.groups[0].counts
@@ -56,7 +56,7 @@ class Span:
         for k in range(bisect_right(edges, start) - 1, min(bisect_left(edges, stop), len(counts))):
             first, last = max(start - edges[k], 0), min(stop - edges[k], counts[k])
             if first < last:
-                self.parts.append(Part(bucket.indices[k], first, last))
+                self.parts.append(ParameterSlice(bucket.indices[k], first, last))
 
     def read(self, x: Buckets) -> torch.Tensor:
         """Return these elements of ``x``: a view, or a copy if there is padding between them."""
@@ -76,7 +76,7 @@ def auto_bytes(x: Buckets) -> int:
     return min(max(x.nbytes // COUNT, SMALLEST), LARGEST)
 
 
-def split_by_tensors(x: Buckets, most: int | None) -> list[Span]:
+def split_by_tensors(x: Buckets, most: int | None) -> list[BucketSpan]:
     """Return buckets of at most ``most`` bytes, filled from the last parameter to the first.
 
     A larger tensor has buckets of its own. With ``None`` there is one bucket per dtype.
@@ -92,7 +92,7 @@ def split_by_tensors(x: Buckets, most: int | None) -> list[Span]:
         edges = {0, sum(counts)}
         if most is not None:
             edges.update(_edges(counts, most // itemsize, max(most, UNSPLIT) // itemsize))
-        spans += [Span(x, index, *pair) for pair in itertools.pairwise(sorted(edges))]
+        spans += [BucketSpan(x, index, *pair) for pair in itertools.pairwise(sorted(edges))]
     return spans
 
 
@@ -108,11 +108,11 @@ def _edges(counts: Sequence[int], most: int, unsplit: int) -> Iterator[int]:
             end = position
 
 
-def split_evenly(x: Buckets, nbytes: int | None = None) -> list[Span]:
+def split_evenly(x: Buckets, nbytes: int | None = None) -> list[BucketSpan]:
     """Return buckets of whole pieces (``PIECE``), of about a given or the automatic size."""
     spans, nbytes = [], nbytes or auto_bytes(x)
     for index, bucket in enumerate(x):
         size = PIECE * max(1, round(nbytes / (PIECE * bucket.flat.dtype.itemsize)))
         count = _flat.numel(bucket)
-        spans += [Span(x, index, k, min(k + size, count)) for k in range(0, count, size)]
+        spans += [BucketSpan(x, index, k, min(k + size, count)) for k in range(0, count, size)]
     return spans

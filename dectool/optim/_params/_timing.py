@@ -100,14 +100,14 @@ class Timing:
 
     def strategy(self) -> AbstractContextManager[None]:
         """Return a block in which the strategy runs."""
-        return _IDLE if self._now is None else self._counted(self._now, 1.0)
+        return _IDLE if self._now is None else self._count_exposed(self._now, 1.0)
 
     def computation(self) -> AbstractContextManager[None]:
         """Return a block, inside the strategy's, in which the rank computes."""
-        return self._counted(self._now, -1.0) if self._now and self._inside else _IDLE
+        return self._count_exposed(self._now, -1.0) if self._now and self._inside else _IDLE
 
     @contextmanager
-    def _counted(self, now: Callable[[], float], sign: float) -> Iterator[None]:
+    def _count_exposed(self, now: Callable[[], float], sign: float) -> Iterator[None]:
         start, self._inside = now(), sign > 0
         yield
         self._inside = sign < 0

@@ -13,7 +13,7 @@ from dectool.communicator import Communicator, Request
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.optim._params._parameters import Parameters
 from dectool.optim._params._passes import BackwardPasses
-from dectool.optim._params._spans import Span
+from dectool.optim._params._spans import BucketSpan
 
 
 class FlatModel(Protocol):
@@ -23,7 +23,7 @@ class FlatModel(Protocol):
     k: int
     parameters: Parameters
     passes: BackwardPasses
-    spans: list[Span]
+    spans: list[BucketSpan]
 
     @property
     def x(self) -> Buckets: ...
@@ -61,7 +61,7 @@ class Exchange(abc.ABC):
     """
 
     def __init__(
-        self, spans: Sequence[Span], *, blocking: bool, order: Sequence[int] | None = None
+        self, spans: Sequence[BucketSpan], *, blocking: bool, order: Sequence[int] | None = None
     ) -> None:
         self.spans = spans
         self.blocking = blocking

@@ -63,7 +63,7 @@ class Neighbors(ModelExchange):
 
 
 @final
-class Nodes(ModelExchange):
+class NodeAverage(ModelExchange):
     """The exact mean within each node, then an average of the nodes, whose ranks share the work."""
 
     def __init__(

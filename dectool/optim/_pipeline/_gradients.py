@@ -13,9 +13,9 @@ from dectool.communicator import Communicator, _stages
 from dectool.compression import Cast
 from dectool.errors import UnsupportedOperation
 from dectool.optim._params._checksums import ChangeGuard
-from dectool.optim._params._spans import Span, auto_bytes, split_by_tensors
+from dectool.optim._params._spans import BucketSpan, auto_bytes, split_by_tensors
 from dectool.optim._pipeline._exchange import FlatModel
-from dectool.optim._pipeline._mean import Mean, Reduction
+from dectool.optim._pipeline._mean import Mean, MeanOptions
 
 
 @final
@@ -41,7 +41,7 @@ class GradientBuckets:
     """
 
     def __init__(
-        self, r: FlatModel, comm: Communicator, most: int | str | None, how: Reduction
+        self, r: FlatModel, comm: Communicator, most: int | str | None, how: MeanOptions
     ) -> None:
         self.r, self.comm, self._most, self.how = r, comm, most, how
         self.factor = 1.0
@@ -109,7 +109,7 @@ class GradientBuckets:
             with torch.no_grad():
                 mean.post()
 
-    def _is_complete(self, span: Span) -> bool:
+    def _is_complete(self, span: BucketSpan) -> bool:
         return all(part.parameter in self._arrived for part in span.parts)
 
     def discard(self) -> None:
@@ -234,11 +234,11 @@ class _GradientMean(Mean):
         if self._fused and k == 0:
             parts.insert(0, self._own_flags(()).to(parts[0].dtype))
         if len(parts) == 1 and not self._early:
-            return self._watched(parts[0])
+            return self._record_sum(parts[0])
         size, key = sum(map(len, parts)), parts[0].dtype if self.blocking else k
         if key not in self._scratch or len(self._scratch[key]) < size:
             self._scratch[key] = parts[0].new_empty(size)
-        return self._watched(_gather(parts, self._scratch[key][:size]))
+        return self._record_sum(_gather(parts, self._scratch[key][:size]))
 
     def add(self, k: int, error: torch.Tensor, out: torch.Tensor) -> None:
         """Add the gradients of bucket k to their errors."""
@@ -247,9 +247,9 @@ class _GradientMean(Mean):
             torch.add(error, parts[0], alpha=self._factor, out=out)
         else:
             torch.add(error, _gather(parts, out), alpha=self._factor, out=out)
-        self._watched(out)
+        self._record_sum(out)
 
-    def _watched(self, values: torch.Tensor) -> torch.Tensor:
+    def _record_sum(self, values: torch.Tensor) -> torch.Tensor:
         if self._sums is not None:
             self._sums.append(values.sum(dtype=torch.promote_types(values.dtype, torch.float32)))
         return values

@@ -14,7 +14,7 @@ from dectool.communicator import Communicator, Request, _stages
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.compression import Compressor
 from dectool.optim._params import _flat
-from dectool.optim._params._spans import Span, split_by_tensors
+from dectool.optim._params._spans import BucketSpan, split_by_tensors
 from dectool.optim._pipeline._exchange import Exchange, FlatModel
 
 ERRORS: Mapping[str, Literal["local", "counter"]] = {"error": "local", "draws": "counter"}
@@ -23,7 +23,7 @@ ERRORS: Mapping[str, Literal["local", "counter"]] = {"error": "local", "draws": 
 
 @final
 @dataclass(frozen=True)
-class Reduction:
+class MeanOptions:
     """How a mean is computed; see :class:`dectool.optim.AllReduce`."""
 
     algorithm: str = "auto"
@@ -67,10 +67,10 @@ class Mean(Exchange):
         self,
         r: FlatModel,
         comm: Communicator,
-        how: Reduction,
+        how: MeanOptions,
         s: State,
         error: Buckets | None,
-        spans: Sequence[Span],
+        spans: Sequence[BucketSpan],
         *,
         blocking: bool,
         order: Sequence[int] | None = None,
@@ -181,7 +181,7 @@ def start_average(
     # Without data, one message has the same time and bytes, and is faster to simulate.
     whole = compressor is None and (on_gpus or x[0].flat.is_meta)
     spans = split_by_tensors(x, None) if whole else r.spans
-    s, how = State() if s is None else s, Reduction(compressor=compressor)
+    s, how = State() if s is None else s, MeanOptions(compressor=compressor)
     error = None if compressor is None else s.get("error")
     blocking = not later and (len(spans) == 1 or not r.concurrent)
     kind = _AtOnce if whole and on_gpus else _InPlace

@@ -9,7 +9,7 @@ from dectool.communicator import Communicator
 from dectool.optim._pipeline._deferred import Deferred
 from dectool.optim._pipeline._exchange import FlatModel
 from dectool.optim._pipeline._gradients import GradientBuckets
-from dectool.optim._pipeline._mean import Reduction
+from dectool.optim._pipeline._mean import MeanOptions
 
 
 @final
@@ -31,7 +31,7 @@ class Pipeline:
         self._after_backward: dict[Any, GradientBuckets] = {}
 
     def get_buckets(
-        self, r: FlatModel, comm: Communicator, most: int | str | None, how: Reduction
+        self, r: FlatModel, comm: Communicator, most: int | str | None, how: MeanOptions
     ) -> GradientBuckets:
         """Return the buckets for some arguments of :class:`GradientBuckets`.
 

@@ -36,7 +36,7 @@ from dectool.optim.strategies._options import as_compressor, check_options
 
 
 @dataclass(frozen=True)
-class Gossip(Strategy):
+class GossipStrategy(Strategy):
     """A strategy whose ranks average their models, or compressed differences of them."""
 
     compressor: Any = None
@@ -139,7 +139,7 @@ class FrozenAdam(Strategy):
             self._exact_moments(r, s, exact)
         frozen = {i for i in active if s.steps[i] >= self.warmup}
         if frozen:
-            self._compressed_momentum(r, s, sorted(frozen))
+            self._average_momentum(r, s, sorted(frozen))
         xs, ms, vs, groups = r.x.views, s.m.views, s.v.views, r.groups
         for i in () if r.trained[0].is_meta else active:
             lr, eps, decay = (float(groups[i][name]) for name in ("lr", "eps", "weight_decay"))
@@ -166,7 +166,7 @@ class FrozenAdam(Strategy):
             v[i].mul_(b2).addcmul_(g, g, value=1 - b2)
 
     @abc.abstractmethod
-    def _compressed_momentum(self, r: Replica, s: State, tensors: list[int]) -> None:
+    def _average_momentum(self, r: Replica, s: State, tensors: list[int]) -> None:
         """Replace m of some tensors by the compressed mean of β₁ m + (1 - β₁) g."""
 
     @abc.abstractmethod

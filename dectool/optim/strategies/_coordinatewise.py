@@ -11,7 +11,7 @@ from dectool.algorithms import State
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.optim._params import _flat
-from dectool.optim._params._spans import Span, split_evenly
+from dectool.optim._params._spans import BucketSpan, split_evenly
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._from_algorithm import OfAlgorithm
 
@@ -52,7 +52,7 @@ class Coordinatewise(OfAlgorithm):
         r.changed()
         return s
 
-    def _advance_bucket(self, r: Replica, s: State, k: int, span: Span, d: Any) -> None:
+    def _advance_bucket(self, r: Replica, s: State, k: int, span: BucketSpan, d: Any) -> None:
         part = {n: v[k] if isinstance(v, list) else _open(span.read(v)) for n, v in s.items()}
         new = self.advance(r.comm, State(**part), d)
         for name, field in s.items():
@@ -90,7 +90,7 @@ class Coordinatewise(OfAlgorithm):
         return State(**{name: converted(name, value) for name, value in saved["state"].items()})
 
 
-def _spans(r: Replica) -> list[Span]:
+def _spans(r: Replica) -> list[BucketSpan]:
     return split_evenly(r.x, max(_SMALLEST, r.x.nbytes // _COUNT))
 
 

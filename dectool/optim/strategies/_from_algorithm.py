@@ -81,7 +81,7 @@ class OfAlgorithm(Strategy):
 
     def init(self, r: Replica) -> State:
         """Start the algorithm, and run it until it first asks for a gradient."""
-        return Dialogue(self.algorithm, r).start()
+        return AlgorithmCoroutine(self.algorithm, r).start()
 
     def step(self, r: Replica, s: State) -> State:
         """Pass the optimizer's step to the algorithm, and run it until it asks again."""
@@ -112,7 +112,7 @@ class OfAlgorithm(Strategy):
         past = Past(**{**saved, "state": None if state is None else State(**state)})
         # It may have been saved on another kind of device.
         r.in_buckets = isinstance(past.start if past.state is None else past.state.x, Buckets)
-        return Dialogue(self.algorithm, r, past).start()
+        return AlgorithmCoroutine(self.algorithm, r, past).start()
 
 
 def _point(r: Replica, x: Buckets | None = None) -> Any:
@@ -233,7 +233,7 @@ class _Token:
 
 
 @final
-class Dialogue:
+class AlgorithmCoroutine:
     """An algorithm in a greenlet beside a training loop, which supplies its gradients.
 
     Args:

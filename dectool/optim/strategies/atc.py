@@ -7,13 +7,13 @@ from typing import final
 
 from dectool.algorithms import State
 from dectool.optim._replica import Replica
-from dectool.optim.strategies._base import Gossip
+from dectool.optim.strategies._base import GossipStrategy
 from dectool.optim.strategies._options import check_flag
 
 
 @final
 @dataclass(frozen=True)
-class ATC(Gossip):
+class ATC(GossipStrategy):
     r"""Adapt-then-combine (ATC): take the optimizer step, then average with the neighbors.
 
     .. math:: x_i^{k+1} = \sum_j W_{ij} \, \mathrm{step}(x_j^k, \nabla f_j(x_j^k))

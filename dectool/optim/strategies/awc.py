@@ -8,12 +8,12 @@ from typing import Any, final
 from dectool.algorithms import State
 from dectool.communicator import _stages
 from dectool.optim._replica import Replica
-from dectool.optim.strategies._base import Gossip
+from dectool.optim.strategies._base import GossipStrategy
 
 
 @final
 @dataclass(frozen=True)
-class AWC(Gossip):
+class AWC(GossipStrategy):
     r"""Adapt-while-communicate (AWC, or D-PSGD): average models while gradients are computed.
 
     .. math:: x_i^{k+1} = \mathrm{step}\Big(\sum_j W_{ij} x_j^k, \; \nabla f_i(x_i^k)\Big)

@@ -84,7 +84,7 @@ class DiLoCo(OuterSteps):
         device = "cpu" if self.offload and r.on_device else None
         m = _flat.zeros(r.x, device)
         if self.compressor is not None and self.topology is None:
-            return self._placed(r, common_start(r, State(m=m, **init_errors(r))))
+            return self._offload_state(r, common_start(r, State(m=m, **init_errors(r))))
         check_accurate(self.name, self.compressor)
         return State(start=_flat.copy(r.x, device), m=m)
 
@@ -106,17 +106,17 @@ class DiLoCo(OuterSteps):
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> State:
         """Return the saved state."""
-        return self._placed(r, restore_errors(r, saved))
+        return self._offload_state(r, restore_errors(r, saved))
 
     def resharded(self, r: Replica, saved: dict[str, Any]) -> State:
         """Keep the start of the round and the momentum."""
-        return self._placed(r, super().resharded(r, saved))
+        return self._offload_state(r, super().resharded(r, saved))
 
     def take_over(self, r: Replica, s: State, given: dict[str, Any]) -> State:
         """Continue a peer's round."""
-        return self._placed(r, super().take_over(r, s, given))
+        return self._offload_state(r, super().take_over(r, s, given))
 
-    def _placed(self, r: Replica, s: State) -> State:
+    def _offload_state(self, r: Replica, s: State) -> State:
         if not (self.offload and r.on_device):
             return s
         return s.replace(start=_flat.copy(s.start, "cpu"), m=_flat.copy(s.m, "cpu"))

@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Literal, final
 from dectool.algorithms import State
 from dectool.communicator._checks import default_topology
 from dectool.errors import ArgumentError
-from dectool.optim._pipeline._gossip import Nodes
+from dectool.optim._pipeline._gossip import NodeAverage
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy, Tolerance
 from dectool.optim.strategies._base import check_accurate
@@ -86,7 +86,7 @@ class Hierarchical(Strategy):
             self._exchange(r, later=False).wait()
         return s
 
-    def _exchange(self, r: Replica, *, later: bool) -> Nodes:
+    def _exchange(self, r: Replica, *, later: bool) -> NodeAverage:
         nodes = self.topology or default_topology(r.comm.num_nodes)
         graph = nodes.at(r.k) if isinstance(nodes, Schedule) else nodes
-        return Nodes(r, graph, self.compressor, later=later)
+        return NodeAverage(r, graph, self.compressor, later=later)

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, final
 import numpy as np
 
 from dectool.algorithms import State
-from dectool.communicator._request import Request, together
+from dectool.communicator._request import Request, combine_requests
 from dectool.optim._pipeline._exchange import Exchange
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, change
@@ -84,7 +84,9 @@ class _PairStep(Exchange):
 
     def start(self, k: int) -> Request[Any]:
         values = (self.spans[k].read(one) for one in (self._d, self._s.start))
-        return together(self._comm, [self._comm.ipair_gossip(x, self._peer) for x in values], list)
+        return combine_requests(
+            self._comm, [self._comm.ipair_gossip(x, self._peer) for x in values], list
+        )
 
     def apply(self, k: int, result: Any) -> None:
         (d, mean_start), span = result, self.spans[k]

@@ -69,7 +69,7 @@ class OneBitAdam(FrozenAdam):
     def _bias_corrections(self, betas: tuple[float, float], t: int) -> tuple[float, float]:
         return 1.0, 1.0
 
-    def _compressed_momentum(self, r: Replica, s: State, tensors: list[int]) -> None:
+    def _average_momentum(self, r: Replica, s: State, tensors: list[int]) -> None:
         m, v, z, groups = s.m.views, s.v.views, s.error.views, r.groups
         for i in () if r.trained[0].is_meta else tensors:
             if s.steps[i] == self.warmup:

@@ -101,7 +101,7 @@ class PowerSGD(Strategy):
             else:
                 g.copy_(next(exact))
         r.set_gradients(gradients, used)
-        return s.replace(error=error, right=[self._renewed(q) for q in right])
+        return s.replace(error=error, right=[self._reinitialize_zeros(q) for q in right])
 
     def step(self, r: Replica, s: State) -> State:
         """Descend along the mean gradient."""
@@ -123,19 +123,19 @@ class PowerSGD(Strategy):
     def _first(self, p: torch.nn.Parameter) -> torch.Tensor:
         columns = p.numel() // len(p)
         dtype = torch.promote_types(p.dtype, torch.float32)
-        return self._drawn(columns, min(self.rank, len(p), columns)).to(p.device, dtype)
+        return self._draw_q(columns, min(self.rank, len(p), columns)).to(p.device, dtype)
 
-    def _drawn(self, columns: int, rank: int) -> torch.Tensor:
+    def _draw_q(self, columns: int, rank: int) -> torch.Tensor:
         if self.start is None:
             return torch.from_numpy(np.random.default_rng(0).standard_normal((columns, rank)))
         return torch.as_tensor(np.asarray(self.start(columns, rank), np.float64))
 
-    def _renewed(self, q: torch.Tensor) -> torch.Tensor:
+    def _reinitialize_zeros(self, q: torch.Tensor) -> torch.Tensor:
         """Return Q with its zero columns reinitialized, since they would stay zero."""
         useful = q.ne(0).any(0)
         if q.is_meta or bool(useful.all()):
             return q
-        return torch.where(useful, q, self._drawn(*q.shape).to(q) / math.sqrt(len(q)))
+        return torch.where(useful, q, self._draw_q(*q.shape).to(q) / math.sqrt(len(q)))
 
 
 def _approximate(g: torch.Tensor, M: torch.Tensor, P: torch.Tensor, Q: torch.Tensor) -> None:

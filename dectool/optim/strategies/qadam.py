@@ -66,7 +66,7 @@ class QAdam(FrozenAdam):
     def _bias_corrections(self, betas: tuple[float, float], t: int) -> tuple[float, float]:
         return 1 - float(betas[0]) ** t, 1 - float(betas[1]) ** t
 
-    def _compressed_momentum(self, r: Replica, s: State, tensors: list[int]) -> None:
+    def _average_momentum(self, r: Replica, s: State, tensors: list[int]) -> None:
         m, groups = s.m.views, r.groups
         others = {i: m[i].clone() for i in set(range(len(m))).difference(tensors)}
         for i in () if r.trained[0].is_meta else tensors:

@@ -58,14 +58,14 @@ class SPARTA(Strategy):
     def step(self, r: Replica, s: State) -> State:
         """Descend, then average the entries drawn."""
         r.descend()
-        chosen = [self._drawn(r.k, bucket) for bucket in r.x]
+        chosen = [self._draw_indices(r.k, bucket) for bucket in r.x]
         means = r.comm.allreduce([flat[at] for flat, at in zip(r.x.flats, chosen, strict=True)])
         for flat, at, mean in zip(r.x.flats, chosen, means, strict=True):
             flat[at] = mean
         r.changed()
         return s
 
-    def _drawn(self, k: int, bucket: Bucket) -> torch.Tensor:
+    def _draw_indices(self, k: int, bucket: Bucket) -> torch.Tensor:
         count = _flat.numel(bucket)
         if self.places is not None:
             places = np.asarray(self.places(k, count))

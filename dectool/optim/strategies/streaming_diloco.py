@@ -96,7 +96,7 @@ class StreamingDiLoCo(OuterSteps):
             x, G = (self._fragment(one, p) for one in (r.x, s.common))
             # The model holds G rounded to its dtype, and that rounding is no local progress.
             d = _flat.widen(_flat.round_like(G, x)) - _flat.widen(x)
-            s = s.replace(flight=self._sent(r, d))
+            s = s.replace(flight=self._start_allreduce(r, d))
         return self.outer(r, s) if place + 1 == self._turn else s
 
     def outer(self, r: Replica, s: State) -> State:
@@ -119,7 +119,9 @@ class StreamingDiLoCo(OuterSteps):
         last = saved["flight"]
         if last is not None:
             last = _flat.as_buckets([_flat.read(bucket) for bucket in last])
-        return State(**{**saved, "flight": None if last is None else self._sent(r, last)})
+        return State(
+            **{**saved, "flight": None if last is None else self._start_allreduce(r, last)}
+        )
 
     def _edge(self, bucket: Bucket, p: int) -> int:
         """Return the first element of fragment p."""
@@ -128,7 +130,7 @@ class StreamingDiLoCo(OuterSteps):
     def _fragment(self, x: Buckets, p: int) -> Buckets:
         return _flat.as_buckets([_flat.read(b, self._edge(b, p), self._edge(b, p + 1)) for b in x])
 
-    def _sent(self, r: Replica, d: Any) -> PendingAllReduce:
+    def _start_allreduce(self, r: Replica, d: Any) -> PendingAllReduce:
         if self.compressor is None:
             return PendingAllReduce(r, d)
         return PendingAllReduce(r, d, compressor=self.compressor, number=r.k // self._turn)

@@ -16,7 +16,7 @@ from typing import Any
 
 from dectool._utils._text import listing
 from dectool.errors import DataError
-from dectool.planning.calibration._records import Record, Series, Speeds, Stream, warn
+from dectool.planning.calibration._records import Record, Series, Speeds, Throughput, warn
 from dectool.sim import GPU, Codec, CollectiveTimes, Fabric, Link
 from dectool.sim.fabric._collective import OPERATIONS, predict
 from dectool.sim.fabric._link import from_zero
@@ -35,8 +35,8 @@ def fit(
     records: Sequence[Record], ranks_per_node: int | None = None, nics_per_node: int | None = None
 ) -> Fabric:
     """Return the fabric of the largest measured shape; see :func:`calibrate` for the arguments."""
-    series = _merged([one for one in records if isinstance(one, Series)])
-    streams = [one for one in records if isinstance(one, Stream)]
+    series = _merge_series([one for one in records if isinstance(one, Series)])
+    streams = [one for one in records if isinstance(one, Throughput)]
     speeds = next((one for one in records if isinstance(one, Speeds)), None)
     between = [one for one in series if one.shape[0] > 1]
     within = [one for one in series if one.shape[0] == 1]
@@ -73,14 +73,14 @@ def held_out_error(times: Mapping[int, float]) -> float | None:
     return round(median(abs(curve.seconds(size) / time - 1) for size, time in table[1::2]), 4)
 
 
-def _rounded(value: float) -> float:
+def _round(value: float) -> float:
     return float(f"{value:.6g}")
 
 
 def _collective(one: Series) -> CollectiveTimes:
     return CollectiveTimes(
         one.operation,
-        {size: _rounded(seconds) for size, seconds in one.times.items()},
+        {size: _round(seconds) for size, seconds in one.times.items()},
         nodes=one.shape[0],
         ranks_per_node=one.shape[1],
         library=one.library,
@@ -92,7 +92,7 @@ def _collective(one: Series) -> CollectiveTimes:
 # -- consistency ---------------------------------------------------------------------------------
 
 
-def _merged(series: Sequence[Series]) -> list[Series]:
+def _merge_series(series: Sequence[Series]) -> list[Series]:
     """Return one series per operation and shape, with the medians of repeated runs."""
     groups = defaultdict(list)
     for one in series:
@@ -171,7 +171,7 @@ def _nics(between: Sequence[Series], ranks: int, assumed: dict[str, str]) -> int
 
 def _nic(
     between: Sequence[Series],
-    streams: Sequence[Stream],
+    streams: Sequence[Throughput],
     nics: int,
     given: Mapping[str, Any],
     assumed: dict[str, str],
@@ -181,7 +181,7 @@ def _nic(
     link = _link("nic", between, nics, given, assumed)
     best = max(streams, key=lambda stream: stream.rate, default=None)
     if best is not None and best.rate > link.capacity:
-        more = {"bandwidth": _rounded(best.rate), "source": f"{link.source}; {best.source}"}
+        more = {"bandwidth": _round(best.rate), "source": f"{link.source}; {best.source}"}
         return Link(**link.to_dict() | more)
     if best is not None and between[0].library == "nccl":
         warn(f"{best.source} is ignored: {between[0].source} shows a faster network")
@@ -214,7 +214,7 @@ def _link(
         members = basis.shape[0] if key == "nic" else basis.shape[1]
         hops = OPERATIONS[basis.operation] * math.ceil(math.log2(members))
         latency = from_zero(tuple(basis.times.items()))[0][1] / hops
-        return Link(_rounded(rate), _rounded(latency), source=f"derived from {basis.source}")
+        return Link(_round(rate), _round(latency), source=f"derived from {basis.source}")
     one = max(sends, key=lambda one: one.shape)
     times = dict(one.times)
     if one.library == "dectool":
@@ -227,18 +227,18 @@ def _link(
             times = {size: max(seconds, size / steady) for size, seconds in times.items()}
     if min(times) > 2**16:
         assumed[key] = f"the latency, as no size is below {min(times) / 2**20:g} MiB; run with -b 8"
-    table = [(size, _rounded(seconds)) for size, seconds in from_zero(tuple(times.items()))]
+    table = [(size, _round(seconds)) for size, seconds in from_zero(tuple(times.items()))]
     link = Link(times=table, error=held_out_error(one.times), source=one.source)
     if one.library == "dectool" and key == "nic":  # the table's slope is too noisy for a capacity
         peak = max(size / seconds for size, seconds in table) * 1.0001
-        return Link(_rounded(max(rate, peak)), times=table, error=link.error, source=one.source)
+        return Link(_round(max(rate, peak)), times=table, error=link.error, source=one.source)
     if rate <= link.capacity * 1.001 or (key == "intra_node" and basis.operation == "allreduce"):
         return link
     source = f"times: {one.source}; bandwidth: {basis.source}"
-    return Link(_rounded(rate), times=table, error=link.error, source=source)
+    return Link(_round(rate), times=table, error=link.error, source=source)
 
 
-def _stream_link(streams: Sequence[Stream], assumed: dict[str, str]) -> Link:
+def _stream_link(streams: Sequence[Throughput], assumed: dict[str, str]) -> Link:
     """Return the link that iperf3 has measured."""
     by_flows = defaultdict(list)
     for stream in sorted(streams, key=lambda stream: stream.rate):
@@ -267,9 +267,9 @@ def _stream_link(streams: Sequence[Stream], assumed: dict[str, str]) -> Link:
         assumed["nic"] = "; and ".join(notes)
     best = max(rates.values())
     return Link(
-        _rounded(best),
-        _rounded(latency or _LATENCY),
-        flow_bandwidth=_rounded(rates[1]) if rates.get(1, best) < best else None,
+        _round(best),
+        _round(latency or _LATENCY),
+        flow_bandwidth=_round(rates[1]) if rates.get(1, best) < best else None,
         source=f"iperf3: {listing([one.source for one in streams])}",
     )
 

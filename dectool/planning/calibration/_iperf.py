@@ -7,7 +7,7 @@ import re
 from typing import Any
 
 from dectool.errors import DataError
-from dectool.planning.calibration._records import Stream
+from dectool.planning.calibration._records import Throughput
 
 _LEAST_LOSS = 1.0
 """Percentage of lost UDP packets from which the link, not the sender, has limited the rate."""
@@ -20,7 +20,7 @@ _TOTAL = re.compile(
 )
 
 
-def read_text(file: str, text: str) -> list[Stream]:
+def read_text(file: str, text: str) -> list[Throughput]:
     """Return the received throughput of each test in the text that iperf3 prints."""
     tests: list[tuple[int, list[str]]] = [(1, [])]
     for number, line in enumerate(text.split("\n"), 1):
@@ -34,7 +34,7 @@ def read_text(file: str, text: str) -> list[Stream]:
     ]
 
 
-def _read_test(where: str, text: str) -> Stream:
+def _read_test(where: str, text: str) -> Throughput:
     """Translate a test to the entries of its JSON, so that it has the same checks."""
     totals = list(_TOTAL.finditer(text))
     if error := re.search("iperf3: error - (.*)", text):
@@ -70,7 +70,7 @@ def _bits(total: re.Match[str]) -> float:
     return float(total[3]) * float(1000**power if total[5] == "bits" else 8 * 1024**power)
 
 
-def read_json(where: str, document: Any) -> Stream:
+def read_json(where: str, document: Any) -> Throughput:
     """Return the received throughput of a test; the lower one if it ran in both directions."""
     if document.get("error"):
         raise DataError(f"{where}: iperf3 failed with {document['error']!r}; run it again")
@@ -98,4 +98,4 @@ def read_json(where: str, document: Any) -> Stream:
         raise DataError(f"{where}: the test received nothing; use the output of the client")
     trips = [stream.get("sender", {}).get("min_rtt") for stream in end.get("streams", ())]
     latency = min((trip / 2e6 for trip in trips if trip), default=None)
-    return Stream(bits / 8, int(settings.get("num_streams", 1)), latency, where)
+    return Throughput(bits / 8, int(settings.get("num_streams", 1)), latency, where)

@@ -21,7 +21,7 @@ from dectool import compression, topology
 from dectool._utils._optional import require
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
-from dectool.planning.calibration._records import Record, Series, Speeds, Stream
+from dectool.planning.calibration._records import Record, Series, Speeds, Throughput
 from dectool.sim import GPU, Codec, _values as values
 from dectool.sim.fabric._calibration import compressor_name
 
@@ -64,7 +64,7 @@ def measure(comm: Communicator, max_size: int | None, progress: bool) -> list[Re
             size = max(between[0].times)
             seconds = bench.time(bench.call("sendrecv", rail, size))
             source = f"{bench.source}, {min(sizes)} ranks per node at once"
-            found.append(Stream(min(sizes) * size / seconds, min(sizes), None, source))
+            found.append(Throughput(min(sizes) * size / seconds, min(sizes), None, source))
     delay = bench.interference(widest, max(between[0].times)) if len(sizes) > 1 else 0.0
     return [*found, bench.speeds(widest)._replace(interference=delay), *bench.gpu()]
 

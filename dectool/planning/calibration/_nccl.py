@@ -40,7 +40,7 @@ _COLOR = re.compile(r"\x1b\[[\d;]*m")
 _CURRENT = "size count type redop root time algbw busbw #wrong time algbw busbw #wrong"
 
 
-class _Row(NamedTuple):
+class _NcclRow(NamedTuple):
     """One size [byte] with its time [s] and bandwidths [byte/s].
 
     ``unchecked`` says that only the out-of-place result was validated, as in sendrecv and alltoall.
@@ -66,7 +66,7 @@ class _Test:
     ranks: dict[int, tuple[int, str, str]] = field(default_factory=dict)
     slots: dict[int, tuple[Any, Any]] = field(default_factory=dict)
     columns: list[str] = field(default_factory=list)
-    rows: list[_Row] = field(default_factory=list)
+    rows: list[_NcclRow] = field(default_factory=list)
     ended: bool = False
 
     def at(self, line: int | None = None) -> str:
@@ -211,7 +211,7 @@ def _add_row(
     unchecked = None if wrong is None or len(timed) < 2 else timed[1][3] is None
     rooted = int(cells.get("root", -1)) >= 0
     test.rows.append(
-        _Row(line, size, seconds, algbw * 1e9, busbw * 1e9, reduces, rooted, unchecked)
+        _NcclRow(line, size, seconds, algbw * 1e9, busbw * 1e9, reduces, rooted, unchecked)
     )
 
 
@@ -241,7 +241,7 @@ def _usable(tests: list[_Test], ranks_per_node: int | None) -> list[Series]:
             failed = True
             continue
         nodes, devices = _placement(test, ranks_per_node)
-        operation = _identified(test, sum(nodes))
+        operation = _identify_operation(test, sum(nodes))
         if operation not in _USED:
             flaws.append(
                 f"{test.at()}: {operation} does not calibrate anything; run all_reduce_perf and "
@@ -285,7 +285,7 @@ def _runs(test: _Test) -> Iterator[_Test]:
 def _placement(test: _Test, ranks_per_node: int | None) -> tuple[tuple[int, ...], frozenset[str]]:
     """Return the ranks on each node and the names of the GPUs, for the first group of ranks."""
     if not test.ranks:
-        return _inferred_placement(test, ranks_per_node), frozenset()
+        return _infer_placement(test, ranks_per_node), frozenset()
     absent = sorted(set(range(max(test.ranks))) - test.ranks.keys())
     names = frozenset(name for _, _, name in test.ranks.values() if name)
     if absent and ranks_per_node is None:
@@ -294,7 +294,7 @@ def _placement(test: _Test, ranks_per_node: int | None) -> tuple[tuple[int, ...]
             "specify --ranks-per-node"
         )
     if absent:
-        return _inferred_placement(test, ranks_per_node, max(test.ranks) + 1), names
+        return _infer_placement(test, ranks_per_node, max(test.ranks) + 1), names
     ranks = [k for k in sorted(test.ranks) if test.ranks[k][0] == test.ranks[0][0]]
     if len(ranks) == 1:
         raise DataError(
@@ -321,9 +321,7 @@ def _placement(test: _Test, ranks_per_node: int | None) -> tuple[tuple[int, ...]
     return tuple(sizes.values()), names
 
 
-def _inferred_placement(
-    test: _Test, ranks_per_node: int | None, listed: int = 0
-) -> tuple[int, ...]:
+def _infer_placement(test: _Test, ranks_per_node: int | None, listed: int = 0) -> tuple[int, ...]:
     """Return the one placement that gives the bus bandwidth of an all-reduce, 2 (n - 1) / n."""
     missing = f"{test.at(test.rows[0].line)}: the Rank lines above this row are missing"
     row = max(test.rows, key=lambda row: row.algbw)
@@ -340,7 +338,7 @@ def _inferred_placement(
     return (min(n, ranks_per_node),) * -(-n // ranks_per_node)
 
 
-def _identified(test: _Test, n: int) -> str:
+def _identify_operation(test: _Test, n: int) -> str:
     """Return the operation of a test on n ranks."""
     row = max(test.rows, key=lambda row: row.algbw)
     ratios = dict.fromkeys(_BY_LETTERS.values(), 1 - 1 / n) | {"allreduce": 2 - 2 / n}

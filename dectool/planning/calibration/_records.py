@@ -34,7 +34,7 @@ class Series(NamedTuple):
         return len(self.node_sizes), max(self.node_sizes)
 
 
-class Stream(NamedTuple):
+class Throughput(NamedTuple):
     """A throughput between two nodes.
 
     Attributes:
@@ -60,7 +60,7 @@ class Speeds(NamedTuple):
     interference: float = 0.0
 
 
-Record = Series | Stream | Speeds | GPU
+Record = Series | Throughput | Speeds | GPU
 
 
 def warn(text: str) -> None:

@@ -12,7 +12,7 @@ from dectool._io._source import FilePath, Source
 from dectool._utils._optional import require
 from dectool.errors import ArgumentError, DataError
 from dectool.problems._arrays import positive_int
-from dectool.problems._memory import need_room
+from dectool.problems._memory import check_memory
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._matrix import freeze
 from dectool.problems.data._reading import Reading, at_line, number_fault, tidy_labels
@@ -171,7 +171,7 @@ def _words(line: str) -> list[str]:
 def _stays_sparse(rows: Any, wanted: bool | None) -> bool:
     array = 8 * rows.shape[0] * rows.shape[1]
     if wanted is False:  # Dataset copies the array.
-        need_room(
+        check_memory(
             2 * array, f"an array of {rows.shape[0]:,} x {rows.shape[1]:,}", "use sparse=True"
         )
     if wanted is not None:

@@ -13,7 +13,7 @@ from dectool._utils._text import nearest
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, Rows, positive_int, real_number
 from dectool.problems._calling import Rank, enter
-from dectool.problems._memory import need_room
+from dectool.problems._memory import check_memory
 from dectool.problems._optimum import Smooth, minimize
 from dectool.problems._problem import Curvature, Problem
 from dectool.problems._sampling import IntegerSource, draw_indices
@@ -85,7 +85,7 @@ class DataProblem(Problem):
         labels = self._read_targets(y, features.shape[0])
         parts = split(partition, labels, n, seed=seed, allow_empty=allow_empty)
         # A solve keeps three float64 arrays: the current, initial and previous iterates.
-        need_room(
+        check_memory(
             3 * 8 * len(parts) * self._features,
             f"{name}: the iterates of {len(parts)} ranks, of {self._features:,} features each,",
             "use fewer features or ranks; a single index that is too large may be a mistake",
@@ -264,7 +264,7 @@ class DataProblem(Problem):
 
     def _regularized_hessian(self, X: FloatArray, s: Samples) -> FloatArray:
         # Memory for the result, its blocks and the L2 term.
-        need_room(
+        check_memory(
             4 * X.shape[0] * X.shape[1] * self.dim**2 * X.itemsize,
             f"the Hessian of {self!r}",
             "request fewer ranks at a time, or use a gradient-based algorithm",

@@ -19,7 +19,7 @@ from dectool.problems._arrays import (
     real_number,
 )
 from dectool.problems._inverse import Spectra, check_positive, spectral_inverse
-from dectool.problems._memory import need_room
+from dectool.problems._memory import check_memory
 from dectool.problems._problem import Curvature, Problem
 
 
@@ -95,7 +95,7 @@ class Quadratic(Problem):
                 f"heterogeneity={spread:g} needs n >= 2: a single rank cannot be heterogeneous"
             )
         # Memory for curvatures, linear terms and temporaries.
-        need_room(40 * n * d, f"Quadratic.random: d={d} on {n} ranks", "use a smaller d")
+        check_memory(40 * n * d, f"Quadratic.random: d={d} on {n} ranks", "use a smaller d")
         rng = np.random.default_rng(seed)
         mean = np.geomspace(1.0, kappa, d)
         h = mean * (1.0 + _centered(rng.uniform(-0.5, 0.5, (n, d))))

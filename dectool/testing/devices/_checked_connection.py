@@ -25,7 +25,7 @@ class RuleError(BackendError):
 
 
 @final
-class Stream:
+class PendingWork:
     """Work that is still to be done.
 
     Attributes:
@@ -68,7 +68,7 @@ class Stream:
         return ()
 
 
-Mark = tuple[Stream, int]
+Mark = tuple[PendingWork, int]
 """A stream, and a number of its pieces of work."""
 
 
@@ -87,8 +87,8 @@ class CheckedConnection(Connection):
 
     def __init__(self, device: CheckingDevice, ranks: Ranks, members: Sequence[int]) -> None:
         self._device, self._ranks, self._members = device, ranks, members
-        self._group: list[tuple[str, Memory, int, Stream]] | None = None
-        self._leaving: dict[Stream, int] = {}
+        self._group: list[tuple[str, Memory, int, PendingWork]] | None = None
+        self._leaving: dict[PendingWork, int] = {}
         self._error: RuleError | None = None
         self._aborted = False
         ranks.meanwhile(self._go_on)
@@ -100,7 +100,7 @@ class CheckedConnection(Connection):
         Raises:
             RuleError: They are on several streams.
         """
-        group: list[tuple[str, Memory, int, Stream]] = []
+        group: list[tuple[str, Memory, int, PendingWork]] = []
         self._group = group
         try:
             yield
@@ -158,7 +158,7 @@ class CheckedConnection(Connection):
         """Send and receive nothing more."""
         self._aborted = True
 
-    def _access(self, memory: Memory, stream: Stream) -> Callable[[], Bytes]:
+    def _access(self, memory: Memory, stream: PendingWork) -> Callable[[], Bytes]:
         self._device.misaligned += memory.nbytes if memory.address % 16 else 0
         return self._device.access(memory, stream)
 
@@ -170,7 +170,7 @@ class CheckedConnection(Connection):
             )
         self._group.append((kind, memory, rank, stream))
 
-    def _call(self, name: str, kind: Any, stream: Stream, *transfer: Any) -> None:
+    def _call(self, name: str, kind: Any, stream: PendingWork, *transfer: Any) -> None:
         self._device.nccl_calls[name] += 1
         self._give(kind, stream, *transfer)
         if self._device.graph is not None:
@@ -179,7 +179,7 @@ class CheckedConnection(Connection):
     def _give(
         self,
         kind: Any,
-        stream: Stream,
+        stream: PendingWork,
         sends: _Ends,
         sizes: Sequence[tuple[int, int]],
         store: Callable[[Sequence[Bytes]], None],

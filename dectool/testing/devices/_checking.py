@@ -42,7 +42,12 @@ from dectool.backends.devices._device import (
 )
 from dectool.backends.mpi.memory._shared_memory import Place, SharedMemory, attach
 from dectool.communicator.arrays._packing import _FAST
-from dectool.testing.devices._checked_connection import CheckedConnection, Mark, RuleError, Stream
+from dectool.testing.devices._checked_connection import (
+    CheckedConnection,
+    Mark,
+    PendingWork,
+    RuleError,
+)
 
 STALE = 0xAB
 """Byte of which memory consists before it has been written to."""
@@ -50,15 +55,15 @@ STALE = 0xAB
 _PLACE = struct.Struct("<3q16s")
 
 
-class _Event(NamedTuple):
+class _StreamProgress(NamedTuple):
     """How much work a stream had been given, and how much of the program's it had waited for."""
 
-    stream: Stream
+    stream: PendingWork
     given: int
     seen: int
 
 
-class _Allocation:
+class _TrackedAllocation:
     """Memory that lives as long as an object; ``used`` is when the program's stream last did."""
 
     def __init__(self, owner: Any, freed: Callable[[Any], Any]) -> None:
@@ -94,11 +99,11 @@ class CheckingDevice(Device):
     def __init__(self, number: int | None = 0) -> None:
         _FAST.clear()  # an earlier run may have taken these NumPy arrays for the host's
         self._number = number
-        self._program = Stream()
-        self._streams: weakref.WeakSet[Stream] = weakref.WeakSet()
+        self._program = PendingWork()
+        self._streams: weakref.WeakSet[PendingWork] = weakref.WeakSet()
         self._thread = threading.local()
         self._lock = threading.Lock()
-        self._allocations: dict[int, _Allocation] = {}
+        self._allocations: dict[int, _TrackedAllocation] = {}
         self._shared: dict[int, tuple[Any, SharedMemory | None]] = {}
         self.waits = self.drains = self.misaligned = self.allocated = self.peak = 0
         self.nccl_calls: Counter[str] = Counter()
@@ -192,13 +197,13 @@ class CheckingDevice(Device):
         allocation = getattr(root.base, "allocation", None) or self._allocation(root)
         return Memory(flat.ctypes.data, flat.nbytes, allocation)
 
-    def _allocation(self, owner: Any) -> _Allocation:
+    def _allocation(self, owner: Any) -> _TrackedAllocation:
         known, key = self._allocations, id(owner)
         if key not in known:
-            known[key] = _Allocation(owner, partial(known.pop, key))
+            known[key] = _TrackedAllocation(owner, partial(known.pop, key))
         return known[key]
 
-    def access(self, memory: Memory, stream: Stream) -> Callable[[], Bytes]:
+    def access(self, memory: Memory, stream: PendingWork) -> Callable[[], Bytes]:
         """Return the function by which work that is given to a stream now gets bytes later."""
         allocation = memory.allocation
         if stream is self._program:
@@ -225,7 +230,7 @@ class CheckingDevice(Device):
 
     def stream(self) -> Any:
         """Return a new stream."""
-        self._streams.add(stream := Stream())
+        self._streams.add(stream := PendingWork())
         return stream
 
     @contextmanager
@@ -240,7 +245,7 @@ class CheckingDevice(Device):
     def record(self, stream: Any) -> Any:
         """Return an event."""
         self.drains += stream is self._program and not getattr(self._thread, "apart", False)
-        return _Event(stream, stream.given, stream.seen)
+        return _StreamProgress(stream, stream.given, stream.seen)
 
     def wait(self, stream: Any, event: Any) -> None:
         """Let later work on a stream begin after an event."""
@@ -293,7 +298,7 @@ class CheckingDevice(Device):
         """Run the twin of a kernel."""
         self._do(stream, partial(_twins.run, kernel), out, *inputs)
 
-    def _do(self, stream: Stream, function: Callable[..., None], *used: Memory) -> None:
+    def _do(self, stream: PendingWork, function: Callable[..., None], *used: Memory) -> None:
         accesses = [self.access(memory, stream) for memory in used]
 
         def work() -> None:

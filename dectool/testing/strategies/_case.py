@@ -16,7 +16,7 @@ from dectool.optim import DistributedOptimizer, Strategy
 from dectool.optim.strategies._from_algorithm import as_strategy
 from dectool.sim import Constant
 from dectool.testing._runner import BackendRunner, Runner
-from dectool.testing.strategies._loop import MLP, Loop
+from dectool.testing.strategies._loop import MLP, TrainingLoop
 from dectool.topology import Schedule, Topology, path
 
 ROUNDING = 1e-9
@@ -85,8 +85,8 @@ class StrategyCase:
         return f"StrategyCase({self.strategy!r})"
 
     @functools.cached_property
-    def _trial(self) -> Trial:
-        return Trial(self)
+    def _trial(self) -> CaseRunner:
+        return CaseRunner(self)
 
 
 def _accepted_optimizer(strategy: Strategy) -> Callable[..., torch.optim.Optimizer]:
@@ -110,10 +110,10 @@ class _Probe(NamedTuple):
 
 
 @final
-class Trial:
+class CaseRunner:
     """Runs the scenarios of a case and compares their results.
 
-    A scenario is a function of a :class:`Loop` and further arguments.
+    A scenario is a function of a :class:`TrainingLoop` and further arguments.
 
     Attributes:
         period: Steps of a round.
@@ -129,7 +129,7 @@ class Trial:
         self.case = case
         self.period, self.before, self.steps = case.period, case.period + 1, 2 * case.period + 1
 
-        def probe(loop: Loop, steps: int) -> _Probe:
+        def probe(loop: TrainingLoop, steps: int) -> _Probe:
             weights = loop.wrap().train(steps).weights()
             loop.loss().backward()
             loop.optimizer.synchronize()
@@ -153,7 +153,7 @@ class Trial:
             def wrap(model: MLP, parameters: Any, **options: Any) -> DistributedOptimizer:
                 return DistributedOptimizer(make(parameters), comm, strategy, model, **options)
 
-            return scenario(Loop(comm, [comm.rank], wrap), *args)
+            return scenario(TrainingLoop(comm, [comm.rank], wrap), *args)
 
         graph = case.topology if n is None else path(n)
         return [
@@ -167,7 +167,7 @@ class Trial:
             AssertionError: They are not finite, or an exact strategy differs from that process.
         """
 
-        def final_weights(loop: Loop) -> Any:
+        def final_weights(loop: TrainingLoop) -> Any:
             scenario(loop, *args)
             return loop.weights()
 
@@ -197,6 +197,6 @@ class Trial:
         distance = abs(difference).max()
         assert distance <= atol, f"{fault}: weights differ by {distance:.3g} (allowed: {atol:.3g})"
 
-    def _single(self) -> Loop:
+    def _single(self) -> TrainingLoop:
         ranks, make = range(self.case.topology.size), self.case.optimizer
-        return Loop(None, ranks, lambda model, parameters, **options: make(parameters))
+        return TrainingLoop(None, ranks, lambda model, parameters, **options: make(parameters))

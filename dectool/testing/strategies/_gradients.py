@@ -9,16 +9,16 @@ from typing import Any
 import torch
 
 from dectool import optim
-from dectool.testing.strategies._case import Trial
-from dectool.testing.strategies._loop import Loop
+from dectool.testing.strategies._case import CaseRunner
+from dectool.testing.strategies._loop import TrainingLoop
 
 SYNC = ("step", "backward")
 
 
-def accumulation_equals_one_batch(t: Trial) -> None:
+def accumulation_equals_one_batch(t: CaseRunner) -> None:
     """Two half batches, the first within ``no_sync()``, give the step of the whole batch."""
 
-    def accumulate(loop: Loop, steps: int, sync: str) -> None:
+    def accumulate(loop: TrainingLoop, steps: int, sync: str) -> None:
         loop.wrap(sync=sync)
         for _ in range(steps):
             loop.accumulate()
@@ -28,10 +28,10 @@ def accumulation_equals_one_batch(t: Trial) -> None:
         t.same(t.weights(accumulate, t.steps, sync), t.baseline, f"accumulation with {sync=}")
 
 
-def torch_clipping_works_with_sync_backward(t: Trial) -> None:
+def torch_clipping_works_with_sync_backward(t: CaseRunner) -> None:
     """PyTorch's ``clip_grad_norm_`` then equals the optimizer's method of that name."""
 
-    def clip(loop: Loop, steps: int, sync: str) -> None:
+    def clip(loop: TrainingLoop, steps: int, sync: str) -> None:
         loop.wrap(sync=sync)
         for _ in range(steps):
             loop.loss().backward()
@@ -42,10 +42,10 @@ def torch_clipping_works_with_sync_backward(t: Trial) -> None:
     t.same(got, expected, "gradients are not averaged when backward() returns")
 
 
-def torch_grad_scaler_changes_nothing(t: Trial) -> None:
+def torch_grad_scaler_changes_nothing(t: CaseRunner) -> None:
     """Without an overflow, a growing loss scale gives the unscaled run."""
 
-    def scale(loop: Loop, steps: int, sync: str) -> None:
+    def scale(loop: TrainingLoop, steps: int, sync: str) -> None:
         loop.wrap(sync=sync)
         scaler = torch.amp.GradScaler("cpu", growth_interval=2)
         for k in range(steps):
@@ -58,7 +58,7 @@ def torch_grad_scaler_changes_nothing(t: Trial) -> None:
         t.same(t.weights(scale, t.steps, sync), t.baseline, f"the loss scale matters with {sync=}")
 
 
-def _overflow(loop: Loop, steps: int, sync: str, agree: bool) -> None:
+def _overflow(loop: TrainingLoop, steps: int, sync: str, agree: bool) -> None:
     """Train with one additional batch, whose gradient overflows on rank 1."""
     loop.wrap(sync=sync)
     scaler = _scaler(loop, agree)
@@ -71,12 +71,12 @@ def _overflow(loop: Loop, steps: int, sync: str, agree: bool) -> None:
         loop.step(scaler)
 
 
-def _scaler(loop: Loop, agree: bool) -> Any:
+def _scaler(loop: TrainingLoop, agree: bool) -> Any:
     distributed = agree and loop.comm is not None
     return optim.GradScaler(loop.comm) if distributed else torch.amp.GradScaler("cpu")
 
 
-def torch_grad_scaler_survives_an_overflow(t: Trial) -> None:
+def torch_grad_scaler_survives_an_overflow(t: CaseRunner) -> None:
     """Ranks stay in step and finite; if they average gradients, all skip the batch."""
     for sync in SYNC:
         found = t.weights(_overflow, t.steps, sync, False)
@@ -84,16 +84,16 @@ def torch_grad_scaler_survives_an_overflow(t: Trial) -> None:
             t.same(found, t.baseline, f"the overflow left a trace with {sync=}")
 
 
-def a_skipped_step_leaves_no_trace(t: Trial) -> None:
+def a_skipped_step_leaves_no_trace(t: CaseRunner) -> None:
     """Gradients that were averaged and then discarded do not reach the strategy's state."""
     found = t.weights(_overflow, t.steps, "backward", True)
     t.same(found, t.baseline, "a skipped step changed the state", retimed=True)
 
 
-def join_handles_uneven_inputs(t: Trial) -> None:
+def join_handles_uneven_inputs(t: CaseRunner) -> None:
     """Rank 0 runs out of batches in a loop with clipping, a scaler and a scheduler."""
 
-    def uneven(loop: Loop, steps: int, sync: str) -> None:
+    def uneven(loop: TrainingLoop, steps: int, sync: str) -> None:
         optimizer, scaler = loop.wrap(sync=sync).optimizer, _scaler(loop, sync == "step")
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)
         with contextlib.nullcontext() if loop.comm is None else optimizer.join():

@@ -51,7 +51,7 @@ def deserialized(content: bytes) -> Any:
 
 
 @final
-class Loop:
+class TrainingLoop:
     """One rank's training loop, or that of a single process that trains on the batches of all.
 
     Args:
@@ -69,11 +69,11 @@ class Loop:
         self.optimizer: Any = None
         self.k = 0
 
-    def sibling(self) -> Loop:
+    def sibling(self) -> TrainingLoop:
         """Return a new loop on the same rank."""
-        return Loop(self.comm, self.ranks, self._wrap)
+        return TrainingLoop(self.comm, self.ranks, self._wrap)
 
-    def wrap(self, parameters: Sequence[Tensor] | None = None, **options: Any) -> Loop:
+    def wrap(self, parameters: Sequence[Tensor] | None = None, **options: Any) -> TrainingLoop:
         """Create the optimizer, by default for all parameters."""
         self.optimizer = self._wrap(self.model, parameters or [*self.model.parameters()], **options)
         return self
@@ -85,7 +85,7 @@ class Loop:
             losses = [factor(rank) * loss for rank, loss in zip(self.ranks, losses, strict=True)]
         return losses[0] if len(losses) == 1 else sum(losses) / len(losses)
 
-    def train(self, steps: int) -> Loop:
+    def train(self, steps: int) -> TrainingLoop:
         """Take plain steps."""
         for _ in range(steps):
             self.loss().backward()

@@ -7,14 +7,14 @@ import weakref
 
 import torch
 
-from dectool.testing.strategies._case import Trial
-from dectool.testing.strategies._loop import MLP, Loop
+from dectool.testing.strategies._case import CaseRunner
+from dectool.testing.strategies._loop import MLP, TrainingLoop
 
 
-def loading_after_wrapping_equals_loading_before(t: Trial) -> None:
+def loading_after_wrapping_equals_loading_before(t: CaseRunner) -> None:
     """Pretrained weights may be loaded before or after the optimizer is created."""
 
-    def load_late(loop: Loop, steps: int) -> None:
+    def load_late(loop: TrainingLoop, steps: int) -> None:
         pretrained, loop.model = loop.model.state_dict(), MLP(1)
         loop.wrap().model.load_state_dict(pretrained)
         loop.train(steps)
@@ -22,10 +22,10 @@ def loading_after_wrapping_equals_loading_before(t: Trial) -> None:
     t.same(t.weights(load_late, t.steps), t.baseline, "the state remembers the initial weights")
 
 
-def a_load_resets_the_state(t: Trial) -> None:
+def a_load_resets_the_state(t: CaseRunner) -> None:
     """Runs with different pasts agree after they load the same weights, by either method."""
 
-    def load(loop: Loop, steps: int, in_place: bool) -> None:
+    def load(loop: TrainingLoop, steps: int, in_place: bool) -> None:
         loop.model = MLP(1 + in_place)
         loop.wrap().train(steps)
         if in_place:
@@ -41,15 +41,15 @@ def a_load_resets_the_state(t: Trial) -> None:
     t.same(first, second, "state from before a load still affects the run")
 
 
-def small_edits_are_part_of_the_step(t: Trial) -> None:
+def small_edits_are_part_of_the_step(t: CaseRunner) -> None:
     """An edit neither resets the strategy nor is undone by it."""
 
-    def nudge(loop: Loop, steps: int) -> None:
+    def nudge(loop: TrainingLoop, steps: int) -> None:
         loop.wrap()
         for _ in range(steps):
             loop.train(1).model.head.detach().mul_(1 + 1e-13)
 
-    def clamp(loop: Loop, steps: int) -> None:
+    def clamp(loop: TrainingLoop, steps: int) -> None:
         loop.wrap().train(1).model.unused.detach().add_(0.01)
         for _ in range(steps - 1):
             loop.train(1).model.hidden.detach().clamp_(-0.5, 0.5)
@@ -59,10 +59,10 @@ def small_edits_are_part_of_the_step(t: Trial) -> None:
     assert kept > 0.001, f"of an edit by 0.01 on all ranks, {kept:.3g} remains"
 
 
-def parameters_can_be_unfrozen_and_added(t: Trial) -> None:
+def parameters_can_be_unfrozen_and_added(t: CaseRunner) -> None:
     """``requires_grad_`` and ``add_param_group`` are equivalent, and all layers keep training."""
 
-    def grow(loop: Loop, steps: int, by_group: bool) -> None:
+    def grow(loop: TrainingLoop, steps: int, by_group: bool) -> None:
         model = loop.model
         late, early = model.head.requires_grad_(False), [model.hidden, model.bias]
         loop.wrap(early if by_group else [*early, late]).train(steps)
@@ -81,10 +81,10 @@ def parameters_can_be_unfrozen_and_added(t: Trial) -> None:
     t.same(added, unfrozen, "add_param_group differs from unfreezing")
 
 
-def parameters_can_be_frozen(t: Trial) -> None:
+def parameters_can_be_frozen(t: CaseRunner) -> None:
     """A parameter that is frozen during the run becomes equal on all ranks."""
 
-    def freeze(loop: Loop, steps: int) -> None:
+    def freeze(loop: TrainingLoop, steps: int) -> None:
         loop.wrap().train(steps).model.hidden.requires_grad_(False)
         frozen = loop.train(1).model.hidden.clone()
         assert torch.equal(loop.train(steps - 2).model.hidden, frozen), "a frozen parameter moves"
@@ -93,10 +93,10 @@ def parameters_can_be_frozen(t: Trial) -> None:
     t.same(frozen, frozen[0], "ranks have different values of a frozen parameter")
 
 
-def two_optimizers_are_independent(t: Trial) -> None:
+def two_optimizers_are_independent(t: CaseRunner) -> None:
     """Two models train in turns on one communicator, as in a GAN."""
 
-    def alternate(loop: Loop, steps: int) -> None:
+    def alternate(loop: TrainingLoop, steps: int) -> None:
         other = loop.wrap().sibling()
         other.model = MLP(1)
         other.wrap()
@@ -107,10 +107,10 @@ def two_optimizers_are_independent(t: Trial) -> None:
     t.same(t.weights(alternate, t.steps), t.baseline, "the optimizers interfere", retimed=True)
 
 
-def a_second_optimizer_takes_over(t: Trial) -> None:
+def a_second_optimizer_takes_over(t: CaseRunner) -> None:
     """A new optimizer for the same model is unaffected by the previous one."""
 
-    def second_phase(loop: Loop, steps: int) -> None:
+    def second_phase(loop: TrainingLoop, steps: int) -> None:
         previous = loop.wrap(sync="backward").train(3).optimizer
         loop.model.load_state_dict(MLP(0).state_dict())
         loop.k = 0
@@ -120,10 +120,10 @@ def a_second_optimizer_takes_over(t: Trial) -> None:
     t.same(t.weights(second_phase, t.steps), t.baseline, "the first one interferes", retimed=True)
 
 
-def the_model_stays_ordinary(t: Trial) -> None:
+def the_model_stays_ordinary(t: CaseRunner) -> None:
     """Storages are separate and aligned, buffers resizable, equal frozen weights not sent."""
 
-    def inspect(loop: Loop) -> None:
+    def inspect(loop: TrainingLoop) -> None:
         model, comm = loop.model.float(), loop.comm
         model.register_buffer("cache", cache := torch.zeros(1))
         model.base = base = torch.nn.Parameter(torch.ones(1 << 15), requires_grad=False)
@@ -140,10 +140,10 @@ def the_model_stays_ordinary(t: Trial) -> None:
     t.run(inspect)
 
 
-def a_finished_model_is_freed(t: Trial) -> None:
+def a_finished_model_is_freed(t: CaseRunner) -> None:
     """Nothing keeps the parameters alive after the model and the optimizer are dropped."""
 
-    def drop(loop: Loop, steps: int) -> None:
+    def drop(loop: TrainingLoop, steps: int) -> None:
         parameter = weakref.ref(loop.sibling().wrap().train(steps).model.head)
         loop.comm.barrier()
         for _ in range(3):  # finalizers release more objects

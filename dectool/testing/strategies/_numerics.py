@@ -7,14 +7,14 @@ from typing import Any
 
 import torch
 
-from dectool.testing.strategies._case import Trial
-from dectool.testing.strategies._loop import MLP, Loop
+from dectool.testing.strategies._case import CaseRunner
+from dectool.testing.strategies._loop import MLP, TrainingLoop
 
 
-def the_learning_rate_may_be_zero(t: Trial) -> None:
+def the_learning_rate_may_be_zero(t: CaseRunner) -> None:
     """The loss falls under a schedule that is zero at the start and at the end of a round."""
 
-    def schedule(loop: Loop, steps: int) -> None:
+    def schedule(loop: TrainingLoop, steps: int) -> None:
         before = loop.wrap().test_loss()
         scheduler = torch.optim.lr_scheduler.LambdaLR(
             loop.optimizer, lambda k: float(k not in (0, steps - 2))
@@ -28,13 +28,13 @@ def the_learning_rate_may_be_zero(t: Trial) -> None:
     t.run(schedule, t.steps)
 
 
-def parameters_without_gradients_stay(t: Trial) -> None:
+def parameters_without_gradients_stay(t: CaseRunner) -> None:
     """Weight decay skips a parameter that no rank uses; one that a single rank uses trains."""
     initial = MLP(0).unused.detach().numpy()
     drift = abs(t.baseline[:, -3:].mean(0) - initial).max()
     assert drift < 1e-6, f"a parameter without any gradient moved by {drift:.3g}"
 
-    def used_by_rank_1(loop: Loop, steps: int) -> None:
+    def used_by_rank_1(loop: TrainingLoop, steps: int) -> None:
         loop.wrap()
         for k in range(steps):
             used = 1 in loop.ranks and k % 3 != 2
@@ -45,10 +45,10 @@ def parameters_without_gradients_stay(t: Trial) -> None:
     assert moved > 1e-4, f"a parameter with a gradient on one rank descended by {moved:.3g}"
 
 
-def bfloat16_models_have_float32_state(t: Trial) -> None:
+def bfloat16_models_have_float32_state(t: CaseRunner) -> None:
     """A bfloat16 model trains, and the strategy keeps no half-precision tensors."""
 
-    def train(loop: Loop, steps: int) -> None:
+    def train(loop: TrainingLoop, steps: int) -> None:
         loop.model.bfloat16()
         before, after = loop.wrap().test_loss(), loop.train(steps).test_loss()
         assert after < before, f"the loss went from {before:.3g} to {after:.3g}"

@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool import optim
 from dectool.testing.strategies._case import StrategyCase
-from dectool.testing.strategies._loop import MLP, Loop, deserialized, serialized
+from dectool.testing.strategies._loop import MLP, TrainingLoop, deserialized, serialized
 
 _TRAINING = ("step", "step", "step", "accumulate", "clip", "clamp", "load", "freeze", "unfreeze")
 _INTERRUPTIONS = ("skip", "evaluate", "state_dict", "checkpoint")
@@ -44,7 +44,7 @@ def check_random_events(case: StrategyCase, seed: int = 0, length: int = 26) -> 
         raise
 
 
-def _play(loop: Loop, events: Sequence[str], sync: str, directory: str) -> None:
+def _play(loop: TrainingLoop, events: Sequence[str], sync: str, directory: str) -> None:
     loop.model.hidden.requires_grad_(False)
     loop.wrap(sync=sync)
     for event in events:
@@ -54,7 +54,7 @@ def _play(loop: Loop, events: Sequence[str], sync: str, directory: str) -> None:
             _interrupt(loop, event, sync, directory)
 
 
-def _train(loop: Loop, event: str, sync: str) -> None:
+def _train(loop: TrainingLoop, event: str, sync: str) -> None:
     if event == "step":
         loop.train(1)
     elif event == "accumulate":
@@ -75,7 +75,7 @@ def _train(loop: Loop, event: str, sync: str) -> None:
         loop.model.requires_grad_(True)
 
 
-def _interrupt(loop: Loop, event: str, sync: str, directory: str) -> None:
+def _interrupt(loop: TrainingLoop, event: str, sync: str, directory: str) -> None:
     if event == "skip":
         (3 * loop.loss()).backward()
         loop.optimizer.synchronize()
@@ -91,7 +91,7 @@ def _interrupt(loop: Loop, event: str, sync: str, directory: str) -> None:
         loop.optimizer.load_state_dict(saved[1])
 
 
-def _restarted(loop: Loop, sync: str) -> Loop:
+def _restarted(loop: TrainingLoop, sync: str) -> TrainingLoop:
     """Replace the model and the optimizer by new ones with the same frozen parameters."""
     old, loop.model = loop.model, MLP(1)
     for new, previous in zip(loop.model.parameters(), old.parameters(), strict=True):

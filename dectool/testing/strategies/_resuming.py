@@ -10,18 +10,18 @@ import numpy as np
 import torch
 
 from dectool import optim
-from dectool.testing.strategies._case import Trial
-from dectool.testing.strategies._loop import MLP, Loop, deserialized, serialized
+from dectool.testing.strategies._case import CaseRunner
+from dectool.testing.strategies._loop import MLP, TrainingLoop, deserialized, serialized
 
 
-def state_dict_resumes_exactly(t: Trial) -> None:
+def state_dict_resumes_exactly(t: CaseRunner) -> None:
     """Dicts saved in mid-round load with ``weights_only=True``, in either order."""
 
-    def save(loop: Loop, steps: int) -> bytes:
+    def save(loop: TrainingLoop, steps: int) -> bytes:
         loop.wrap().train(steps)
         return serialized((loop.model.state_dict(), loop.optimizer.state_dict(), loop.k))
 
-    def resume(loop: Loop, saved: list[bytes], steps: int, order: int) -> Any:
+    def resume(loop: TrainingLoop, saved: list[bytes], steps: int, order: int) -> Any:
         *dicts, loop.k = deserialized(saved[loop.comm.rank])
         loop.model = MLP(1)
         for target, state in [*zip((loop.model, loop.wrap().optimizer), dicts, strict=True)][
@@ -36,10 +36,10 @@ def state_dict_resumes_exactly(t: Trial) -> None:
         t.same(found, t.baseline, "state_dict() is incomplete", 0.0, retimed=True)
 
 
-def state_dict_is_local(t: Trial) -> None:
+def state_dict_is_local(t: CaseRunner) -> None:
     """One rank may call it on its own, and the dict of a plain optimizer loads."""
 
-    def save_on_rank_0(loop: Loop, steps: int, make: Any) -> None:
+    def save_on_rank_0(loop: TrainingLoop, steps: int, make: Any) -> None:
         loop.wrap().optimizer.load_state_dict(make([*MLP(0).parameters()]).state_dict())
         for _ in range(steps):
             if 0 in loop.train(1).ranks:
@@ -49,13 +49,13 @@ def state_dict_is_local(t: Trial) -> None:
     t.same(found, t.baseline, "state_dict() changes the run", 0.0, retimed=True)
 
 
-def checkpoints_resume_exactly(t: Trial) -> None:
+def checkpoints_resume_exactly(t: CaseRunner) -> None:
     """``optim.load`` restores the strategy, a scheduler and the three global generators."""
 
     def noise(rank: int) -> float:
         return (random.random() + np.random.random() + float(torch.rand(()))) / 1.5  # noqa: NPY002
 
-    def train(loop: Loop, directory: str, steps: int, resume: bool) -> Any:
+    def train(loop: TrainingLoop, directory: str, steps: int, resume: bool) -> Any:
         loop.model = MLP(int(resume))
         scheduler = torch.optim.lr_scheduler.StepLR(loop.wrap().optimizer, 3, 0.8)
         if resume:
@@ -73,15 +73,15 @@ def checkpoints_resume_exactly(t: Trial) -> None:
     t.same(resumed, whole, "the checkpoint is incomplete", 0.0)
 
 
-def checkpoints_load_on_another_world_size(t: Trial) -> None:
+def checkpoints_load_on_another_world_size(t: CaseRunner) -> None:
     """Training continues from the saved model with one node less (or more, if there are two)."""
 
-    def save(loop: Loop, directory: str, steps: int) -> float:
+    def save(loop: TrainingLoop, directory: str, steps: int) -> float:
         untrained = loop.wrap().test_loss()
         optim.save(directory, loop.train(steps).optimizer)
         return untrained
 
-    def resume(loop: Loop, directory: str, steps: int) -> float:
+    def resume(loop: TrainingLoop, directory: str, steps: int) -> float:
         loop.model.head.detach().mul_(10)
         optim.load(directory, loop.wrap().optimizer)
         return loop.train(steps).test_loss()

@@ -13,11 +13,11 @@ from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.testing._runner import Runner
 from dectool.testing.strategies import _gradients, _model_edits, _numerics, _resuming
-from dectool.testing.strategies._case import StrategyCase, Trial
+from dectool.testing.strategies._case import CaseRunner, StrategyCase
 from dectool.testing.strategies._random_events import check_random_events
 
 
-def _of_case(body: Callable[[Trial], None]) -> Callable[[StrategyCase], None]:
+def _of_case(body: Callable[[CaseRunner], None]) -> Callable[[StrategyCase], None]:
     def check(case: StrategyCase) -> None:
         body(case._trial)
 

@@ -9,7 +9,7 @@ from dectool.topology._topology import Topology
 from dectool.topology.spectra import _spectrum
 
 
-def need_topology(who: str, topology: object) -> None:
+def check_topology(who: str, topology: object) -> None:
     """Raise ArgumentTypeError unless given a Topology."""
     if not isinstance(topology, Topology):
         raise ArgumentTypeError(
@@ -21,7 +21,7 @@ def need_topology(who: str, topology: object) -> None:
 def check_type(who: str, topology: object) -> None:
     """Raise ArgumentTypeError unless given a Topology or a Schedule."""
     if not isinstance(topology, Schedule):
-        need_topology(who, topology)
+        check_topology(who, topology)
 
 
 def check_size(who: str, topology: Topology | Schedule, hint: str = "use rho") -> None:
@@ -35,7 +35,7 @@ def check_size(who: str, topology: Topology | Schedule, hint: str = "use rho") -
 
 def check_doubly_stochastic(who: str, topology: Topology) -> None:
     """Reject W whose rows and columns do not all sum to 1."""
-    need_topology(who, topology)
+    check_topology(who, topology)
     if not topology.is_doubly_stochastic:
         raise TopologyError(
             f"{who} needs rows and columns that sum to 1, and those of {topology.name} "
@@ -45,7 +45,7 @@ def check_doubly_stochastic(who: str, topology: Topology) -> None:
 
 def check_markov(who: str, topology: Topology) -> None:
     """Reject a W that is not a transition matrix of a Markov chain."""
-    need_topology(who, topology)
+    check_topology(who, topology)
     if not (topology.is_row_stochastic and topology.is_nonnegative):
         raise TopologyError(
             f"{who} needs W >= 0 with rows that sum to 1, and that of {topology.name} "
@@ -56,7 +56,7 @@ def check_markov(who: str, topology: Topology) -> None:
 
 def check_undirected(who: str, topology: Topology) -> None:
     """Reject graphs that are directed or not connected."""
-    need_topology(who, topology)
+    check_topology(who, topology)
     if topology.is_directed or not topology.is_connected:
         raise TopologyError(
             f"{who} needs a connected undirected graph, but {topology.name} is not; use "

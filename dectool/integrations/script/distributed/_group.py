@@ -267,7 +267,7 @@ class Group(dist.ProcessGroup):
 
     @functools.cached_property
     def _direct(self) -> Communicator:
-        return self.comm._again("direct")
+        return self.comm._dup("direct")
 
     @_operation
     def gather(self, outputs: Any, inputs: list[Tensor], opts: Any) -> Started:

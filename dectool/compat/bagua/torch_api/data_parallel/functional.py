@@ -7,9 +7,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from dectool._utils._batch_norm import AllReduce
+from dectool._utils._batch_norm import DifferentiableAllReduce
 
 
 def all_reduce(tensor: torch.Tensor, op: Any = dist.ReduceOp.SUM, group: Any = None) -> Any:
     """Return the reduction over a ``torch.distributed`` group; gradients are reduced alike."""
-    return AllReduce.apply(tensor, op, group)  # type: ignore[no-untyped-call]
+    return DifferentiableAllReduce.apply(tensor, op, group)  # type: ignore[no-untyped-call]
