@@ -33,11 +33,11 @@ from dectool.communicator.operations import (
     _rounds,
 )
 from dectool.communicator.operations._group import GroupMember
-from dectool.communicator.operations._missing import Missing, present_rows, present_terms
+from dectool.communicator.operations._missing import present_rows
 from dectool.communicator.operations._plans import (
     NeighborPlan,
 )
-from dectool.communicator.operations._types import Channel, Pending, Started
+from dectool.communicator.operations._types import Channel, Started
 from dectool.kernels._casts import is_half
 
 if TYPE_CHECKING:
@@ -109,48 +109,6 @@ class ByMessages(GroupMember):
             return (), lambda received: mine
         message, pending = self.swap(buffers, layout, plan, "neighbor_allreduce")
         return pending, lambda received: self.reduce(message, received, plan)
-
-    def swap(
-        self,
-        buffers: Sequence[Buffer],
-        layout: Layout | None,
-        plan: NeighborPlan,
-        operation: str,
-    ) -> tuple[Message, list[Pending]]:
-        """Send this rank's value to all destinations; return the message and the receipts."""
-        channel, number = self.next(operation, plan)
-        message = Message(own(buffers), layout, number)
-        return message, self.to_neighbors(message, plan, channel)
-
-    def reduce(
-        self, message: Message, received: Sequence[Any], plan: NeighborPlan
-    ) -> Sequence[Buffer]:
-        """Return the weighted sum of this rank's and the received values, in the order of ranks."""
-        if self.loses:
-            policy = plan.missing or self.missing
-            if plan.pair and policy != "error" and type(received[0]) is Missing:
-                return own(message.buffers)
-            received, plan = present_terms(message, received, plan, policy)
-        layout, sequence = message.layout, message.sequence
-        terms: list[Sequence[Buffer]] = []
-        for other in received:
-            if other.layout is not layout or other.sequence != sequence:
-                self.check(message, other, plan.sources[len(terms)])
-            terms.append(other.buffers)
-        if self.clock.times_sums:
-            self.clock.spend("sum", len(terms) * message.nbytes)
-        if plan.place is not None:
-            terms.insert(plan.place, message.buffers)
-        weights = plan.weights
-        if not terms:
-            terms, weights = [message.buffers], (0.0,)
-        reduced = []
-        for index, dtype in enumerate(layout.dtypes if layout is not None else ("float64",)):
-            column = []
-            for buffers in terms:  # a comprehension is slower here
-                column.append(buffers[index])  # noqa: PERF401
-            reduced.append(average(weights, column, dtype))
-        return reduced
 
     def start_gather(
         self, buffers: Sequence[Buffer], layout: Layout, plan: NeighborPlan

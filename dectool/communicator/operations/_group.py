@@ -1,4 +1,4 @@
-"""One rank in a group of ranks: subgroups, matching of messages to calls, and cached plans."""
+"""One rank in a group of ranks: subgroups, messages and their matching to calls, cached plans."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ from dectool.communicator.arrays._packing import (
     Layout,
     Message,
     Phantom,
+    average,
+    own,
     pack,
     same_layout,
     scale,
 )
+from dectool.communicator.operations._missing import Missing, present_terms
 from dectool.communicator.operations._node_rounds import block_placement
 from dectool.communicator.operations._operations import Operations
 from dectool.communicator.operations._plans import (
@@ -173,7 +176,7 @@ class GroupMember(Operations):
                 "must list its source"
             )
 
-    # -- plans -----------------------------------------------------------------------------------
+    # -- messages ----------------------------------------------------------------------------------
 
     def exchange(
         self,
@@ -206,6 +209,48 @@ class GroupMember(Operations):
         ]
         return self.exchange(sends, [(j, message) for j in plan.sources], channel, message)
 
+    def swap(
+        self,
+        buffers: Sequence[Buffer],
+        layout: Layout | None,
+        plan: NeighborPlan,
+        operation: str,
+    ) -> tuple[Message, list[Pending]]:
+        """Send this rank's value to all destinations; return the message and the receipts."""
+        channel, number = self.next(operation, plan)
+        message = Message(own(buffers), layout, number)
+        return message, self.to_neighbors(message, plan, channel)
+
+    def reduce(
+        self, message: Message, received: Sequence[Any], plan: NeighborPlan
+    ) -> Sequence[Buffer]:
+        """Return the weighted sum of this rank's and the received values, in the order of ranks."""
+        if self.loses:
+            policy = plan.missing or self.missing
+            if plan.pair and policy != "error" and type(received[0]) is Missing:
+                return own(message.buffers)
+            received, plan = present_terms(message, received, plan, policy)
+        layout, sequence = message.layout, message.sequence
+        terms: list[Sequence[Buffer]] = []
+        for other in received:
+            if other.layout is not layout or other.sequence != sequence:
+                self.check(message, other, plan.sources[len(terms)])
+            terms.append(other.buffers)
+        if self.clock.times_sums:
+            self.clock.spend("sum", len(terms) * message.nbytes)
+        if plan.place is not None:
+            terms.insert(plan.place, message.buffers)
+        weights = plan.weights
+        if not terms:
+            terms, weights = [message.buffers], (0.0,)
+        reduced = []
+        for index, dtype in enumerate(layout.dtypes if layout is not None else ("float64",)):
+            column = []
+            for buffers in terms:  # a comprehension is slower here
+                column.append(buffers[index])  # noqa: PERF401
+            reduced.append(average(weights, column, dtype))
+        return reduced
+
     def check_rows(self, buffers: Sequence[Buffer], count: int, meaning: str) -> None:
         """Raise unless arrays have one row per neighbor.
 
@@ -218,6 +263,8 @@ class GroupMember(Operations):
                     f"rank {self.rank} has {count} {meaning}, but got an array with leading axis "
                     f"{buffer.shape[0]}; it must have one row for each"
                 )
+
+    # -- buffers and plans -------------------------------------------------------------------------
 
     def pack(self, x: Any, rows: int = 0) -> tuple[tuple[Buffer, ...], Layout]:
         """Return the flat buffers of ``x`` and their layout."""
