@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
-from numbers import Integral, Real
 from typing import Any
 
 import numpy as np
 
 from dectool._utils import _units as units
+from dectool._utils._checks import check_int, check_real
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, ArgumentTypeError
 
@@ -42,20 +42,12 @@ def is_list(value: Any) -> bool:
 
 def count(key: str, value: Any) -> int:
     """Return an integer from 1 to ``MAX_RANKS``."""
-    if isinstance(value, bool) or not isinstance(value, Integral):
-        raise ArgumentTypeError(f"{key}={value!r} must be an integer{_unquote(value)}")
-    if not 1 <= int(value) <= MAX_RANKS:
-        raise ArgumentError(f"{key}={value} must be at least 1 and at most {MAX_RANKS:,}")
-    return int(value)
+    return check_int(key, value, 1, MAX_RANKS)
 
 
 def factor(key: str, value: Any) -> float:
     """Return a finite positive number."""
-    if isinstance(value, bool) or not isinstance(value, Real):
-        raise ArgumentTypeError(f"{key}={value!r} must be a number{_unquote(value)}")
-    if not 0.0 < float(value) < math.inf:
-        raise ArgumentError(f"{key}={value} must be finite and positive")
-    return float(value)
+    return check_real(key, value, above=0)
 
 
 def error(key: str, value: Any) -> float:
@@ -94,17 +86,13 @@ def text(key: str, value: Any) -> str:
     return str(value)
 
 
-def _unquote(value: Any) -> str:
-    return ", without quotes" if isinstance(value, str) else ", such as 1"
-
-
 def _quantity(key: str, value: Any, parse: Callable[[str], float], example: str) -> float:
     if isinstance(value, str):
         with located(key):
             return parse(value)
-    if isinstance(value, bool) or not isinstance(value, Real):
-        raise ArgumentTypeError(f"{key}={value!r} must be a number or a string such as {example!r}")
-    return float(value)
+    return check_real(
+        key, value, finite=False, expected=f"a number or a string such as {example!r}"
+    )
 
 
 def spelled_rate(value: float) -> str | float:

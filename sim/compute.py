@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._utils._checks import check_scalar
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.sim._numbers import check_number
 
 if TYPE_CHECKING:
     from dectool.sim.gpu import GPU
@@ -79,7 +79,7 @@ class Constant(ComputeModel):
     """
 
     def __init__(self, seconds: float) -> None:
-        self.time = _at_least_zero("Constant", "seconds", seconds)
+        self.time = check_scalar("Constant: seconds", seconds, least=0)
 
     def __repr__(self) -> str:
         return f"Constant(seconds={self.time})"
@@ -109,7 +109,7 @@ class PerRank(ComputeModel):
         base: ComputeModel | None = None,
     ) -> None:
         self.factors = {
-            rank: _at_least_zero("PerRank", f"factors[{rank}]", factor)
+            rank: check_scalar(f"PerRank: factors[{rank}]", factor, least=0)
             for rank, factor in _by_rank(factors)
         }
         self._length = None if isinstance(factors, Mapping) else len(self.factors)
@@ -153,7 +153,7 @@ class Exponential(ComputeModel):
     """
 
     def __init__(self, mean: float) -> None:
-        self.mean = _at_least_zero("Exponential", "mean", mean)
+        self.mean = check_scalar("Exponential: mean", mean, least=0)
 
     def draw(self, rng: np.random.Generator, size: int) -> Times:
         """Return independent exponential times."""
@@ -180,8 +180,8 @@ class ShiftedExponential(ComputeModel):
     """
 
     def __init__(self, shift: float, mean: float) -> None:
-        self.shift = _at_least_zero("ShiftedExponential", "shift", shift)
-        self.mean = _at_least_zero("ShiftedExponential", "mean", mean)
+        self.shift = check_scalar("ShiftedExponential: shift", shift, least=0)
+        self.mean = check_scalar("ShiftedExponential: mean", mean, least=0)
 
     def draw(self, rng: np.random.Generator, size: int) -> Times:
         """Return independent shifted exponential times."""
@@ -208,11 +208,8 @@ class LogNormal(ComputeModel):
     """
 
     def __init__(self, median: float, sigma: float) -> None:
-        check_number("LogNormal", "median", median)
-        if not 0.0 < median < math.inf:
-            raise ArgumentError(f"LogNormal: median={median} must be finite and above 0 seconds")
-        self.median = float(median)
-        self.sigma = _at_least_zero("LogNormal", "sigma", sigma)
+        self.median = check_scalar("LogNormal: median", median, above=0, unit="seconds")
+        self.sigma = check_scalar("LogNormal: sigma", sigma, least=0)
 
     def draw(self, rng: np.random.Generator, size: int) -> Times:
         """Return independent log-normal times."""
@@ -239,14 +236,8 @@ class Pareto(ComputeModel):
     """
 
     def __init__(self, minimum: float, shape: float) -> None:
-        check_number("Pareto", "minimum", minimum)
-        check_number("Pareto", "shape", shape)
-        if not 0.0 < minimum < math.inf:
-            raise ArgumentError(f"Pareto: minimum={minimum} must be finite and above 0 seconds")
-        if not 1.0 < shape < math.inf:
-            raise ArgumentError(
-                f"Pareto: shape={shape} must be above 1, otherwise the mean is infinite"
-            )
+        check_scalar("Pareto: minimum", minimum, above=0, unit="seconds")
+        check_scalar("Pareto: shape", shape, above=1, hint="otherwise the mean is infinite")
         self.minimum, self.shape = float(minimum), float(shape)
 
     def draw(self, rng: np.random.Generator, size: int) -> Times:
@@ -274,10 +265,7 @@ class FlopRate(ComputeModel):
     """
 
     def __init__(self, rate: float) -> None:
-        check_number("FlopRate", "rate", rate)
-        if not 0.0 < rate < math.inf:
-            raise ArgumentError(f"FlopRate: rate={rate} must be finite and above 0 per second")
-        self.rate = float(rate)
+        self.rate = check_scalar("FlopRate: rate", rate, above=0, unit="per second")
 
     def draw(self, rng: np.random.Generator, size: int) -> Times:
         """Return the duration [s] of one floating-point operation."""
@@ -308,13 +296,6 @@ def _by_rank(factors: Any) -> list[tuple[int, Any]]:
             f"PerRank: factors is {factors!r}; expected one factor per rank, or a dict of rank: "
             "factor"
         ) from None
-
-
-def _at_least_zero(model: str, name: str, value: float) -> float:
-    check_number(model, name, value)
-    if not 0.0 <= value < math.inf:
-        raise ArgumentError(f"{model}: {name}={value} must be finite and at least 0")
-    return float(value)
 
 
 class ComputeTimes:

@@ -9,8 +9,8 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._utils._checks import check_scalar
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.sim._numbers import check_number
 
 Parameter = float | np.ndarray[Any, np.dtype[np.float64]]
 
@@ -41,9 +41,7 @@ class Codec:
         """Check the speeds."""
         for name in ("compress", "decompress"):
             value = getattr(self, name)
-            check_number("Codec", name, value)
-            if not value > 0.0:
-                raise ArgumentError(f"Codec: {name}={value} must be above 0 bytes per second")
+            check_scalar(f"Codec: {name}", value, above=0, finite=False, unit="bytes per second")
 
 
 class NetworkModel(abc.ABC):
@@ -335,9 +333,7 @@ class LogGP(NetworkModel):
     ) -> None:
         self.codec = codec or Codec()
         for name, value in (("L", L), ("o", o), ("g", g), ("G", G)):
-            check_number("LogGP", name, value)
-            if not 0.0 <= value < math.inf:
-                raise ArgumentError(f"LogGP: {name}={value} must be finite and at least 0 seconds")
+            check_scalar(f"LogGP: {name}", value, least=0, unit="seconds")
         self.L, self.o, self.g, self.G = float(L), float(o), float(g), float(G)
         self.send_overhead = self.receive_overhead = self.o
 
@@ -364,9 +360,7 @@ class _Scaled(NetworkModel):
     """A network that scales message sizes; see :meth:`NetworkModel.scaled`."""
 
     def __init__(self, network: NetworkModel, factor: float) -> None:
-        check_number("scaled", "factor", factor)
-        if not 0.0 < factor < math.inf:
-            raise ArgumentError(f"scaled: factor={factor} must be finite and above 0")
+        check_scalar("scaled: factor", factor, above=0)
         self._network, self._factor = network, float(factor)
         self.serial_send = network.serial_send
         self.serial_receive = network.serial_receive

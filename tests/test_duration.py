@@ -87,7 +87,7 @@ def test_dead_ranks_do_not_hold_up_the_others():
         ({"duration": None}, ArgumentError, "steps=None and duration=None: specify exactly one"),
         ({"steps": 5}, ArgumentError, "steps=5 and duration=20.0: specify exactly one"),
         ({"duration": -1.0}, ArgumentError, "duration=-1.0 must be finite and above 0"),
-        ({"duration": "long"}, ArgumentTypeError, "duration is 'long'"),
+        ({"duration": "long"}, ArgumentTypeError, "duration='long' must be a number"),
         ({"record_interval": 0.0}, ArgumentError, "record_interval=0.0 must be"),
         ({"record_interval": 21.0}, ArgumentError, "longer than duration=20.0"),
         ({"record_every": 2}, ArgumentError, "record_every=2 counts steps"),

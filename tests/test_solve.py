@@ -56,7 +56,7 @@ from tests.solving import (
         ({"compute": 1e-3}, TypeError, ["compute is 0.001", "Exponential("]),
         ({"network": Constant(1.0)}, TypeError, ["network is Constant(seconds=1.0)"]),
         ({"seed": -1}, ValueError, ["seed=-1 must be at least 0"]),
-        ({"seed": 0.5}, TypeError, ["seed is 0.5", "must be an integer"]),
+        ({"seed": 0.5}, TypeError, ["seed=0.5 must be an integer, at least 0"]),
         ({"ranks_per_node": 0}, ValueError, ["ranks_per_node=0"]),
         (
             {"batch_size": 4},
@@ -100,7 +100,7 @@ def test_bad_step_size(lr):
 
 @pytest.mark.parametrize("lr", ["0.1", None, True, [0.1]])
 def test_step_size_that_is_no_number(lr):
-    with pytest.raises(ArgumentTypeError, match=r"EXTRA: lr is .*; expected a number"):
+    with pytest.raises(ArgumentTypeError, match=r"EXTRA: lr=.* must be a number or a function"):
         algorithms.EXTRA(lr=lr)
 
 

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import inspect
-import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
+from dectool._utils._checks import check_int, check_seconds
 from dectool.backends import backend_of
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology import Schedule, Topology
@@ -51,7 +49,7 @@ def checked_size(n: int | None, topology: Any) -> int:
         if topology is None:
             raise ArgumentError("the number of ranks is unknown; pass n= or topology=")
         return topology.size
-    size = checked_whole("n", n, 1)
+    size = check_int("n", n, 1)
     if topology is not None and topology.size != size:
         raise ArgumentError(
             f"n={n}, but topology is a {topology.name} with {topology.size} ranks; omit n, or "
@@ -69,7 +67,7 @@ def checked_local_size(ranks_per_node: Any, node_sizes: tuple[int, ...] | None) 
     sizes = sorted(set(node_sizes or ()))
     if ranks_per_node is None:
         return sizes[0] if len(sizes) == 1 else None
-    given = checked_whole("ranks_per_node", ranks_per_node, 1)
+    given = check_int("ranks_per_node", ranks_per_node, 1)
     if sizes and sizes != [given]:
         raise ArgumentError(
             f"ranks_per_node={given}, but the network's nodes have {' or '.join(map(str, sizes))} "
@@ -81,20 +79,6 @@ def checked_local_size(ranks_per_node: Any, node_sizes: tuple[int, ...] | None) 
 def default_backend(*networks: Any) -> str:
     """Return "stacked", or "sim" if one of the network models is a fabric."""
     return "sim" if any(getattr(model, "node_sizes", None) for model in networks) else "stacked"
-
-
-def checked_whole(name: str, value: Any, least: int) -> int:
-    """Return an integer of at least ``least``.
-
-    Raises:
-        ArgumentTypeError: It is no integer.
-        ArgumentError: It is below ``least``.
-    """
-    if isinstance(value, bool) or not isinstance(value, (int, np.integer)):
-        raise ArgumentTypeError(f"{name} is {value!r}; it must be an integer, at least {least}")
-    if value < least:
-        raise ArgumentError(f"{name}={value} must be at least {least}")
-    return int(value)
 
 
 def checked_model(name: str, model: Any, kind: str) -> Any:
@@ -143,33 +127,9 @@ def checked_faults(faults: Any, backend: str) -> tuple[Fault, ...]:
     return tuple(faults)
 
 
-def checked_detection(detection: Any) -> float:
-    """Return the time [s] after which lost messages are noticed.
-
-    Raises:
-        ArgumentTypeError: It is no number.
-        ArgumentError: It is negative or not finite.
-    """
-    number = isinstance(detection, (int, float, np.number)) and not isinstance(detection, bool)
-    if not number:
-        raise ArgumentTypeError(f"detection is {detection!r}; expected a number of seconds")
-    if not 0.0 <= detection < float("inf"):
-        raise ArgumentError(f"detection={detection} must be finite and at least 0 seconds")
-    return float(detection)
-
-
-def checked_seconds(name: str, seconds: Any) -> float:
-    """Return a time limit [s].
-
-    Raises:
-        ArgumentTypeError: It is no number.
-        ArgumentError: It is not above 0.
-    """
-    if isinstance(seconds, (bool, str)) or not hasattr(seconds, "__float__"):
-        raise ArgumentTypeError(f"{name} is {seconds!r}; it must be a number of seconds")
-    if math.isnan(seconds) or seconds <= 0.0:
-        raise ArgumentError(f"{name}={seconds} must be above 0 seconds; use inf for no limit")
-    return float(seconds)
+def check_timeout(name: str, seconds: Any) -> float:
+    """Return a time limit [s], which may be infinite."""
+    return check_seconds(name, seconds, above=0, finite=False, hint="use inf for no limit")
 
 
 def checked_variables(env: Any) -> dict[str, str]:

@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Any, Self, final
 
 from dectool._display._tracebacks import UsersTraceback
 from dectool._runtime._arguments import (
-    checked_seconds as checked_seconds,
+    check_timeout,
     checked_variables as checked_variables,
 )
 from dectool._runtime._pool import STALL_TIMEOUT as STALL_TIMEOUT, TIMEOUT as TIMEOUT, BaseCluster
 from dectool._runtime._run import Result, run
+from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool.backends import backend_of, names
 from dectool.backends._hosts import check_slots, checked_hosts, checked_launcher, slots_of
@@ -73,10 +74,8 @@ class Cluster(BaseCluster):
         self._launcher = checked_launcher(launcher, self._hosts)
         if n is None and self._hosts:
             n = slots_of(self._hosts)
-        if isinstance(n, bool) or not isinstance(n, int) or n < 1:
-            raise ArgumentError(
-                f"n={n!r} must be an integer, at least 1, unless hosts= is specified"
-            )
+        hint = "omit it only with hosts="
+        n = check_int("n", n, 1, hint=hint, types=(int,), type_error=ArgumentError)
         check_slots(n, self._hosts)
         self.n = n
         self.backend = backend
@@ -205,3 +204,6 @@ def check_backend(backend: Any) -> None:
         UnsupportedOperation: The backend is not implemented.
     """
     backend_of(backend)
+
+
+checked_seconds = check_timeout  # released as dectool.cluster.checked_seconds

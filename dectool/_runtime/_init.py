@@ -12,9 +12,10 @@ from typing import Any
 
 import numpy as np
 
-from dectool._runtime._arguments import checked_seconds, checked_size, checked_whole
+from dectool._runtime._arguments import check_timeout, checked_size
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._pool import STALL_TIMEOUT
+from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool.communicator import Communicator, Settings, _ambient
 from dectool.errors import ArgumentError, BackendError
@@ -61,7 +62,7 @@ def init(
         >>> comm = dectool.init(dectool.topology.one_peer_exponential)  # doctest: +SKIP
         >>> comm.neighbor_allreduce(float(comm.rank))  # doctest: +SKIP
     """
-    seed, timeout = checked_whole("seed", seed, 0), checked_seconds("timeout", timeout)
+    seed, timeout = check_int("seed", seed, 0), check_timeout("timeout", timeout)
     comm = _ambient.program.get()
     if comm is None:
         if _ambient.script is None:

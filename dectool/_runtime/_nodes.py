@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
-from dectool._runtime._arguments import checked_whole
+from dectool._utils._checks import check_int
 from dectool.backends._hosts import checked_hosts
 from dectool.communicator import Communicator
 
@@ -47,7 +47,7 @@ class Nodes:
             ((range(0, 2), range(2, 4), range(4, 5)), 1)
         """
         if ranks_per_node is not None:
-            each = checked_whole("ranks_per_node", ranks_per_node, 1)
+            each = check_int("ranks_per_node", ranks_per_node, 1)
             return cls.filled(size, itertools.repeat(each))
         slots = [host.slots for host in checked_hosts(hosts)]
         return cls.filled(size, getattr(network, "node_sizes", None) or slots or [size])

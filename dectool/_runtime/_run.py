@@ -10,16 +10,15 @@ from dectool._display._html import display, outline, panel, picture_of, table_of
 from dectool._display._tracebacks import UsersTraceback
 from dectool._runtime._arguments import (
     check_program,
-    checked_detection,
+    check_timeout,
     checked_faults as checked_faults,
     checked_local_size,
     checked_model,
-    checked_seconds,
     checked_size,
     checked_variables,
-    checked_whole,
 )
 from dectool._runtime._pool import STALL_TIMEOUT, TIMEOUT, BaseCluster
+from dectool._utils._checks import check_float, check_int
 from dectool._utils._text import listing
 from dectool.backends import backend_of, names
 from dectool.backends._hosts import Host, check_slots, checked_hosts, checked_launcher, slots_of
@@ -257,21 +256,21 @@ def start(
         schedule=topology if isinstance(topology, Schedule) else None,
         network=network,
         compute=checked_model("compute", compute, "ComputeModel"),
-        seed=checked_whole("seed", seed, 0),
+        seed=check_int("seed", seed, 0),
         local_size=checked_local_size(ranks_per_node, node_sizes),
         node_sizes=node_sizes,
         trace=trace,
         observer=observer,
-        timeout=checked_seconds("timeout", timeout),
-        stall_timeout=checked_seconds("stall_timeout", stall_timeout),
+        timeout=check_timeout("timeout", timeout),
+        stall_timeout=check_timeout("stall_timeout", stall_timeout),
         env=checked_variables(env),
         faults=checked_faults(faults, chosen.name),
-        detection=checked_detection(detection),
+        detection=check_float("detection", detection, least=0, unit="seconds"),
         missing=checked_policy(missing),
         hosts=machines,
         launcher=agent,
         deterministic=bool(deterministic),
-        min_workers=checked_whole("min_workers", min_workers, 1),
+        min_workers=check_int("min_workers", min_workers, 1),
     )
     if settings.min_workers > settings.size:
         raise ArgumentError(f"min_workers={min_workers} must be at most the {settings.size} ranks")

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Literal, Protocol, Self, final
 
 import numpy as np
 
-from dectool.algorithms._checks import check_number
+from dectool._utils._checks import check_real
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
 from dectool.topology import Schedule, Topology
@@ -163,7 +163,9 @@ class Algorithm(abc.ABC):
         rate: Any = getattr(self, "lr", None)
         at_rest = self.may_rest and rate is not False and rate == 0
         if hasattr(self, "lr") and not callable(rate) and not at_rest:
-            check_number(self.name, "lr", rate, advice="or a function of the step")
+            check_real(
+                f"{self.name}: lr", rate, above=0, expected="a number or a function of the step"
+            )
 
     @classmethod
     def suggested(cls, problem: Curved, topology: Topology | Schedule) -> dict[str, Any]:

@@ -6,8 +6,8 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Any, Self
 
+from dectool._utils._checks import check_int
 from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
-from dectool.algorithms._checks import check_whole
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 
@@ -40,8 +40,8 @@ class PeriodicAlgorithm(Algorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_whole(self.name, "period", self.period, 1)
-        check_whole(self.name, "phase", self.phase, 0)
+        check_int(f"{self.name}: period", self.period, 1)
+        check_int(f"{self.name}: phase", self.phase, 0)
         if self.phase >= self.period:
             raise ArgumentError(
                 f"{self.name}: phase={self.phase} must be below period={self.period}; omit it to "

@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from dectool._utils._checks import check_int, check_real
 from dectool.algorithms._algorithm import Algorithm
-from dectool.algorithms._checks import check_at_least, check_steps
 from dectool.communicator import Communicator
+from dectool.errors import ArgumentError
 from dectool.topology import Topology
 
 
@@ -48,7 +49,7 @@ def check_rounds(name: str, rounds: Any) -> None:
         ArgumentError: It is neither.
     """
     if not callable(rounds):
-        check_steps(name, at_least=1, rounds=rounds)
+        check_int(f"{name}: rounds", rounds, 1, type_error=ArgumentError)
 
 
 def check_condition(name: str, condition: Any) -> None:
@@ -58,7 +59,7 @@ def check_condition(name: str, condition: Any) -> None:
         ArgumentTypeError: It is not a number.
         ArgumentError: It is below 1 or not finite.
     """
-    check_at_least(name, "condition", condition, 1.0, ": L / mu, or more")
+    check_real(f"{name}: condition", condition, least=1, hint="pass L / mu, or more")
 
 
 def _no_gradient(x: Any) -> Any:

@@ -8,8 +8,8 @@ from typing import Any, ClassVar, Literal, final
 
 import numpy as np
 
+from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Algorithm, Curved, Gradient, State
-from dectool.algorithms._checks import check_number
 from dectool.algorithms._graph_weights import degrees, laplacian, reweight
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
@@ -63,7 +63,7 @@ class DecentralizedADMM(Algorithm):
     def __post_init__(self) -> None:
         """Check the penalty."""
         super().__post_init__()
-        check_number(self.name, "penalty", self.penalty)
+        check_real(f"{self.name}: penalty", self.penalty, above=0)
 
     @classmethod
     def suggested(cls, problem: Curved, topology: Topology | Schedule) -> dict[str, Any]:

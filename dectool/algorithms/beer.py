@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Gradient, State, StepSize
-from dectool.algorithms._checks import check_number
 from dectool.algorithms._compressed import CompressedAlgorithm, Compression, pull
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
@@ -59,7 +59,7 @@ class BEER(CompressedAlgorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_number("BEER", "gamma", self.gamma, most=1.0)
+        check_real("BEER: gamma", self.gamma, above=0, most=1)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, with v set to the gradient and the replicas at zero."""

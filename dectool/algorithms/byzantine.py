@@ -8,8 +8,8 @@ from typing import Any, ClassVar, final
 
 import numpy as np
 
+from dectool._utils._checks import check_int, check_real
 from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
-from dectool.algorithms._checks import check_below_one, check_number, check_whole
 from dectool.algorithms._edges import InEdges
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
@@ -33,9 +33,9 @@ class _Clipped(Algorithm):
         super().__post_init__()
         radius = getattr(self, "radius", None)
         if radius is not None and not callable(radius):
-            advice = "a function of the step, or None; infinity is plain gossip"
-            check_number(self.name, "radius", radius, finite=False, advice=advice)
-        check_whole(self.name, "farthest", getattr(self, "farthest", 1), 0)
+            expected = "a number (infinity is plain gossip), a function of the step, or None"
+            check_real(f"{self.name}: radius", radius, above=0, finite=False, expected=expected)
+        check_int(f"{self.name}: farthest", getattr(self, "farthest", 1), 0)
 
 
 @final
@@ -134,7 +134,7 @@ class ClippedGossipSGD(_Clipped):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_below_one(self.name, "beta", self.beta)
+        check_real(f"{self.name}: beta", self.beta, least=0, below=1)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x`` with momentum 0."""
@@ -191,7 +191,7 @@ class BRIDGE(Algorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_whole(self.name, "trim", self.trim, 0)
+        check_int(f"{self.name}: trim", self.trim, 0)
         if self.screening not in _SCREENINGS:
             raise ArgumentError(
                 f"{self.name}: screening={self.screening!r} is not known; expected "

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Gradient, State, StepSize
-from dectool.algorithms._checks import check_number
 from dectool.algorithms._compressed import CompressedAlgorithm, Compression, pull
 from dectool.algorithms._needs import Needs, find_violations
 from dectool.communicator import Communicator
@@ -26,7 +26,7 @@ class _Choco(CompressedAlgorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_number(self.name, "gamma", getattr(self, "gamma", None), most=1.0)
+        check_real(f"{self.name}: gamma", getattr(self, "gamma", None), above=0, most=1)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, with replicas at zero."""

@@ -7,8 +7,8 @@ from typing import Any, ClassVar, final
 
 import numpy as np
 
+from dectool._utils._checks import check_int, check_real
 from dectool.algorithms._algorithm import Gradient, State, StepSize
-from dectool.algorithms._checks import check_below_one, check_number, check_whole
 from dectool.algorithms._compressed import CompressedAlgorithm, Compression
 from dectool.algorithms._needs import Needs
 from dectool.algorithms._two_phases import first_errors, mean_with_feedback
@@ -27,9 +27,9 @@ class _Adam(CompressedAlgorithm):
         """Check the parameters."""
         super().__post_init__()
         for name in ("beta1", "beta2"):
-            check_below_one(self.name, name, getattr(self, name))
-        check_number(self.name, "epsilon", getattr(self, "epsilon", None))
-        check_whole(self.name, "warmup", getattr(self, "warmup", None), 1)
+            check_real(f"{self.name}: {name}", getattr(self, name), least=0, below=1)
+        check_real(f"{self.name}: epsilon", getattr(self, "epsilon", None), above=0)
+        check_int(f"{self.name}: warmup", getattr(self, "warmup", None), 1)
 
 
 @final

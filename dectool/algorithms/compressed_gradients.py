@@ -7,8 +7,8 @@ from typing import Any, ClassVar, final
 
 import numpy as np
 
+from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Gradient, State, StepSize
-from dectool.algorithms._checks import check_below_one
 from dectool.algorithms._compressed import CompressedAlgorithm, Compression, mean_over_ranks
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
@@ -200,7 +200,7 @@ class DGC(CompressedAlgorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_below_one("DGC", "momentum", self.momentum)
+        check_real("DGC: momentum", self.momentum, least=0, below=1)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``; differences between ranks persist."""

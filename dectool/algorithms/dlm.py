@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Algorithm, Curved, Gradient, State, StepSize
-from dectool.algorithms._checks import check_number
 from dectool.algorithms._graph_weights import degrees, laplacian
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
@@ -58,7 +58,7 @@ class DLM(Algorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_number(self.name, "penalty", self.penalty)
+        check_real(f"{self.name}: penalty", self.penalty, above=0)
 
     @classmethod
     def suggested(cls, problem: Curved, topology: Topology | Schedule) -> dict[str, Any]:

@@ -7,8 +7,8 @@ from abc import abstractmethod
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal, final
 
+from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Algorithm, Curved, Gradient, State, StepSize
-from dectool.algorithms._checks import check_below_one
 from dectool.algorithms._needs import Needs
 from dectool.algorithms._rounds import chebyshev_spectrum, check_rounds, run_gossip
 from dectool.algorithms.gossip import ChebyshevGossip
@@ -33,7 +33,7 @@ class _DualAscent(Algorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_below_one(self.name, "momentum", self.momentum)
+        check_real(f"{self.name}: momentum", self.momentum, least=0, below=1)
 
     @abstractmethod
     def _disagreement(self, comm: Communicator, x: Any) -> Any:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Gradient, State, StepSize
-from dectool.algorithms._checks import check_number
 from dectool.algorithms._compressed import CompressedAlgorithm, Compression, pull
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
@@ -23,8 +23,8 @@ class _Lead(CompressedAlgorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_number(self.name, "gamma", getattr(self, "gamma", None))
-        check_number(self.name, "rate", getattr(self, "rate", None), most=1.0)
+        check_real(f"{self.name}: gamma", getattr(self, "gamma", None), above=0)
+        check_real(f"{self.name}: rate", getattr(self, "rate", None), above=0, most=1)
 
     def _communicate(self, comm: Communicator, s: State, y: Any, a: float) -> tuple[Any, State]:
         """Return (W - I) y_hat, and the state with updated replicas; COMM in both papers.

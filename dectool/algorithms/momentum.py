@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
-from dectool.algorithms._checks import check_below_one
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
 
@@ -24,7 +24,7 @@ class _Momentum(Algorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_below_one(self.name, "beta", self.beta)
+        check_real(f"{self.name}: beta", self.beta, least=0, below=1)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x`` with momentum 0."""

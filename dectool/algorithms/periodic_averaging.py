@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
 from dectool._utils._aliases import aliases
+from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Gradient, State
-from dectool.algorithms._checks import check_below_one, check_number
 from dectool.algorithms._needs import Needs
 from dectool.algorithms._periodic import PeriodicAlgorithm
 from dectool.communicator import Communicator
@@ -204,8 +204,8 @@ class SlowMo(PeriodicAlgorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_below_one(self.name, "beta", self.beta)
-        check_number(self.name, "slow_lr", self.slow_lr)
+        check_real(f"{self.name}: beta", self.beta, least=0, below=1)
+        check_real(f"{self.name}: slow_lr", self.slow_lr, above=0)
         if self.inner not in _INNER:
             raise ArgumentError(
                 f"{self.name}: inner={self.inner!r} is not known; expected {' or '.join(_INNER)}"

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._checks import check_seconds
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology import Schedule, Topology, ring
 
@@ -52,25 +53,9 @@ def checked_seconds(seconds: Any, lead: tuple[int, ...]) -> Any:
         for rank in np.flatnonzero(~(np.isfinite(times) & (times >= 0.0)))[:1]:
             checked_seconds(float(times[rank]), ())
         return times
-    if isinstance(seconds, (str, bytes)) or np.ndim(seconds) or not hasattr(seconds, "__float__"):
-        raise ArgumentTypeError(
-            f"elapse(seconds={seconds!r}): seconds must be a scalar for this rank"
-        )
-    value = float(seconds)
-    if not 0.0 <= value < float("inf"):
-        raise ArgumentError(f"elapse(seconds={seconds}): seconds must be finite and at least 0")
-    return value
-
-
-def checked_whole(name: str, value: Any, wanted: str) -> None:
-    """Raise unless ``value`` is an integer, or ``None`` if ``wanted`` mentions it.
-
-    Raises:
-        ArgumentTypeError: Names the argument and its value.
-    """
-    optional = value is None and "None" in wanted
-    if not optional and not isinstance(value, (int, np.integer)):
-        raise ArgumentTypeError(f"{name} is {value!r}; expected {wanted}")
+    if np.ndim(seconds):
+        raise ArgumentTypeError(f"elapse: seconds={seconds!r} must be a scalar for this rank")
+    return check_seconds("elapse: seconds", seconds, least=0, unit="", bools=True)
 
 
 @lru_cache(maxsize=8)

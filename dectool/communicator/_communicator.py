@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 import numpy as np
 
+from dectool._utils._checks import check_int
 from dectool.communicator import _surviving
 from dectool.communicator._checks import (
     checked_seconds,
     checked_topology,
-    checked_whole,
     default_topology,
 )
 from dectool.communicator._job import Settings
@@ -179,10 +179,9 @@ class Communicator:
         """
         ops = self._operations
         self._require_single_ranks("split")
-        checked_whole("color", color, "a non-negative integer or None")
-        checked_whole("key", key, "an integer")
-        if color is not None and color < 0:
-            raise ArgumentError(f"color is {color}; expected a non-negative integer or None")
+        if color is not None:
+            check_int("color", color, 0, expected="None or an integer", bools=True)
+        check_int("key", key, bools=True)
         if ops.rejoining:
             raise UnsupportedOperation(
                 f"rank {ops.rank} has restarted, and the others will not repeat split(); create "
@@ -225,9 +224,7 @@ class Communicator:
                     f"ranks is {members} on rank {ops.rank}; list each member once, and call "
                     "subgroup only on the members"
                 )
-        checked_whole("ranks_per_node", ranks_per_node, "a positive integer")
-        if ranks_per_node < 1:
-            raise ArgumentError(f"ranks_per_node is {ranks_per_node}; expected a positive integer")
+        check_int("ranks_per_node", ranks_per_node, 1, bools=True)
         listed = "all" if ranks is None else str(members)
         group = ops.subgroup(members, (*ops.context, "subgroup", name, listed))
         group.local_size = min(int(ranks_per_node), len(members))

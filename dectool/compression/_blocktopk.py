@@ -7,12 +7,11 @@ from typing import final
 
 import numpy as np
 
-from dectool.compression._checks import check_count
+from dectool._utils._checks import check_int
 from dectool.compression._draw import Draw
 from dectool.compression._formats import Array
 from dectool.compression._packing import pack, packed_size, padding_is_zero, unpack
 from dectool.compression._sparsifier import Rows, Sparsifier
-from dectool.errors import ArgumentError
 from dectool.kernels import largest_places
 
 
@@ -56,12 +55,8 @@ class BlockTopK(Sparsifier):
 
     def __post_init__(self) -> None:
         """Check the parameters."""
-        check_count("BlockTopK", "k", self.k)
-        check_count("BlockTopK", "block", self.block)
-        if not self.k <= self.block <= 65536:
-            raise ArgumentError(
-                f"BlockTopK(k={self.k}, block={self.block}): block must be from k to 65536"
-            )
+        check_int("BlockTopK: k", self.k, 1)
+        check_int("BlockTopK: block", self.block, self.k, 65536)
 
     def contraction(self, count: int) -> float:
         """Return the smallest fraction kept in any block."""

@@ -5,11 +5,10 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, final
 
-from dectool.compression._checks import check_positive
+from dectool._utils._checks import check_real
 from dectool.compression._compressor import Compressor, Payload
 from dectool.compression._stateful import Memory, StatefulCompressor, as_stateful, zeros
 from dectool.compression._warm_start import WarmStart
-from dectool.errors import ArgumentError
 
 
 @dataclasses.dataclass(frozen=True)
@@ -100,9 +99,7 @@ class Difference(_ReplicaCompressor):
     def __post_init__(self) -> None:
         """Check the inner compressor and the rate."""
         super().__post_init__()
-        check_positive("Difference", "rate", self.rate)
-        if self.rate > 1:
-            raise ArgumentError(f"Difference(rate={self.rate}): rate must be above 0 and at most 1")
+        check_real("Difference: rate", self.rate, above=0, most=1)
 
     def _rate(self) -> float:
         return self.rate

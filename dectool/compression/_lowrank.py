@@ -8,8 +8,8 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._utils._checks import check_int
 from dectool.compression import _norms
-from dectool.compression._checks import check_count
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import Draw
 from dectool.compression._formats import ITEMSIZE, LARGEST, Array, from_bytes, to_bytes
@@ -61,7 +61,7 @@ class LowRank(Compressor):
 
     def __post_init__(self) -> None:
         """Check the parameters."""
-        check_count("LowRank", "rank", self.rank)
+        check_int("LowRank: rank", self.rank, 1)
         if self.shape is None:
             return
         shape: Any = self.shape
@@ -70,7 +70,7 @@ class LowRank(Compressor):
                 f"LowRank(shape={self.shape!r}): shape must be (rows, columns), such as (64, 100)"
             )
         for extent in self.shape:
-            check_count("LowRank", "shape", extent)
+            check_int("LowRank: shape", extent, 1)
 
     @property
     def uses_rng(self) -> bool:

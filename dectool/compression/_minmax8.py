@@ -7,7 +7,7 @@ from typing import final
 
 import numpy as np
 
-from dectool.compression._checks import check_count
+from dectool._utils._checks import check_int
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import Draw
 from dectool.compression._formats import ITEMSIZE, Array, from_bytes
@@ -74,7 +74,8 @@ class MinMax8(Compressor):
 
     def __post_init__(self) -> None:
         """Check the block."""
-        check_count("MinMax8", "block", self.block, optional=True)
+        if self.block is not None:
+            check_int("MinMax8: block", self.block, 1)
 
     @property
     def device_dtypes(self) -> tuple[str, ...]:

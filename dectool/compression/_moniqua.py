@@ -7,7 +7,7 @@ from typing import ClassVar, final
 
 import numpy as np
 
-from dectool.compression._checks import check_count, check_positive
+from dectool._utils._checks import check_int, check_real
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import Draw
 from dectool.compression._formats import Array, tiles, working
@@ -61,8 +61,8 @@ class Moniqua(Compressor):
 
     def __post_init__(self) -> None:
         """Check the parameters."""
-        check_positive("Moniqua", "theta", self.theta)
-        check_count("Moniqua", "bits", self.bits)
+        check_real("Moniqua: theta", self.theta, above=0)
+        check_int("Moniqua: bits", self.bits, 1)
         if self.bits > 16 or self.rounding >= 0.5:
             least = 2 if self.stochastic else 1
             raise ArgumentError(f"Moniqua(bits={self.bits}): bits must be from {least} to 16")

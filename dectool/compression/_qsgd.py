@@ -9,9 +9,9 @@ from typing import final
 
 import numpy as np
 
+from dectool._utils._checks import check_int
 from dectool._utils._text import nearest
 from dectool.compression import _elias, _norms
-from dectool.compression._checks import check_count
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import Draw
 from dectool.compression._formats import Array, raw, tiles, unraw, working
@@ -82,8 +82,9 @@ class QSGD(Compressor):
 
     def __post_init__(self) -> None:
         """Check the parameters."""
-        check_count("QSGD", "levels", self.levels)
-        check_count("QSGD", "block", self.block, optional=True)
+        check_int("QSGD: levels", self.levels, 1)
+        if self.block is not None:
+            check_int("QSGD: block", self.block, 1)
         if self.levels > 32767:
             raise ArgumentError(
                 f"QSGD(levels={self.levels}): levels must be at most 32767, since a code has 16 "

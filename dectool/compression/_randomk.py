@@ -8,10 +8,9 @@ from typing import final
 
 import numpy as np
 
-from dectool.compression._checks import check_count_or_fraction, kept
 from dectool.compression._draw import Draw
 from dectool.compression._formats import Array, raw, unraw
-from dectool.compression._sparsifier import Rows, Sparsifier
+from dectool.compression._sparsifier import Rows, Sparsifier, check_count_or_fraction, kept
 
 
 @final

@@ -8,6 +8,7 @@ from typing import Any, ClassVar, final
 
 import numpy as np
 
+from dectool._utils._checks import check_int, check_real, is_int
 from dectool.compression._compressor import Compressor, not_a_sparsifier
 from dectool.compression._draw import Draw
 from dectool.compression._formats import ITEMSIZE, Array, from_bytes, to_bytes, working
@@ -266,3 +267,24 @@ class Compose(Compressor):
                 return f"{len(row)} bytes do not match {many} indices and values"
         fault = self.first.wrong_places(row[:head], count, many)
         return fault or (self.second._wrong(row[head:], many, dtype) if many else "")
+
+
+def check_count_or_fraction(who: str, k: object) -> None:
+    """Raise unless k is a positive integer or a fraction in (0, 1)."""
+    if is_int(k):
+        check_int(f"{who}: k", k, 1)
+    else:
+        hint = "for a count pass an integer, and to send everything use compression.Identity()"
+        expected = "an integer count or a fraction"
+        check_real(f"{who}: k", k, above=0, below=1, expected=expected, hint=hint)
+
+
+def kept(k: int | float, count: int) -> int:
+    """Convert k, a count or a fraction, to a number of elements between 1 and ``count``.
+
+    Example:
+        >>> kept(5, 3), kept(0.01, 1000), kept(0.01, 10)
+        (3, 10, 1)
+    """
+    many = round(k * count) if 0 < k < 1 else int(k)
+    return min(count, max(1, many))

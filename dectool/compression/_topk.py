@@ -7,11 +7,11 @@ from typing import final
 
 import numpy as np
 
-from dectool.compression._checks import check_count_or_fraction, check_positive, kept
+from dectool._utils._checks import check_real
 from dectool.compression._draw import Draw
 from dectool.compression._formats import Array
 from dectool.compression._packing import place_size, read_places, write_places
-from dectool.compression._sparsifier import Rows, WithPlaces
+from dectool.compression._sparsifier import Rows, WithPlaces, check_count_or_fraction, kept
 from dectool.kernels import at_least, largest_places, magnitudes
 
 
@@ -106,7 +106,7 @@ class Threshold(WithPlaces):
 
     def __post_init__(self) -> None:
         """Check the threshold."""
-        check_positive("Threshold", "threshold", self.threshold)
+        check_real("Threshold: threshold", self.threshold, above=0)
 
     @property
     def fixed_size(self) -> bool:

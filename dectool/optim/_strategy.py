@@ -14,8 +14,8 @@ from typing import Any, ClassVar, Literal, NamedTuple, Self, TypeAlias, final, g
 
 import torch
 
+from dectool._utils._checks import check_int
 from dectool.algorithms import Needs, State
-from dectool.algorithms._checks import check_whole
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError
@@ -217,7 +217,7 @@ class Periodic(Strategy):
 
     def __post_init__(self) -> None:
         """Check the length of a round."""
-        check_whole(self.name, "every", self.every, 1)
+        check_int(f"{self.name}: every", self.every, 1)
 
     @property
     def round_length(self) -> int | None:

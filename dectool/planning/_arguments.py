@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from dectool._runtime._arguments import checked_whole
+from dectool._utils._checks import check_flag, check_int
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.planning._goodput import Failures
@@ -58,8 +58,7 @@ def precision(dtype: Any, autocast: Any, network: Fabric, *, sharded: bool) -> P
     name = str(dtype).removeprefix("torch.").lower()
     if dtype is not None and name not in _DTYPES:
         raise ArgumentError(f"dtype={dtype!r} is not supported; {nearest(name, _DTYPES)}")
-    if not isinstance(autocast, bool):
-        raise ArgumentTypeError(f"autocast={autocast!r} must be True or False")
+    check_flag("autocast", autocast)
     gpus = set(network._gpus())
     halves = [one for one in ("bfloat16", "float16") if all(one in gpu.flops for gpu in gpus)]
     half = _DTYPES[halves[0]] if autocast and halves else None
@@ -175,7 +174,7 @@ def jitter(value: Any) -> float | None:
 
 def steps(value: Any) -> int | None:
     """Return a positive number of steps, or ``None``."""
-    return None if value is None else checked_whole("steps", value, 1)
+    return None if value is None else check_int("steps", value, 1)
 
 
 def check_training(train: Any, target: Any, seeds: Any) -> None:
@@ -186,4 +185,4 @@ def check_training(train: Any, target: Any, seeds: Any) -> None:
         )
     if not (isinstance(target, Real) and math.isfinite(target)):
         raise ArgumentError(f"target={target!r} must be the loss that train is to reach, as 0.5")
-    checked_whole("seeds", seeds, 1)
+    check_int("seeds", seeds, 1)

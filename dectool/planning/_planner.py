@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from dectool._runtime._arguments import checked_whole
+from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ def plan(
     options: dict[str, Any] = {
         "given_time": _arguments.step_time(step_time),
         "optimizer": _arguments.optimizer(optimizer),
-        "accumulate": checked_whole("accumulate", accumulate, 1),
+        "accumulate": check_int("accumulate", accumulate, 1),
         "stragglers": _arguments.stragglers(stragglers, fabric.size),
         "jitter": _arguments.jitter(jitter),
         "steps": _arguments.steps(steps),

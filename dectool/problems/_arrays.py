@@ -1,4 +1,4 @@
-"""Validation of array and scalar arguments, and cached copies of arrays in other dtypes."""
+"""Validation of array arguments, and cached copies of arrays in other dtypes."""
 
 from __future__ import annotations
 
@@ -67,44 +67,6 @@ def check_finite(values: NDArray[Any], name: str) -> None:
         f"{at(name, index)} is {values[index]} ({count} of {values.size} entries are not finite); "
         "every entry must be a finite number: remove or replace it first"
     )
-
-
-def positive_int(value: object, name: str, least: int = 1) -> int:
-    """Return ``value`` as an int of at least ``least``.
-
-    Raises:
-        ArgumentTypeError: It is not an integer.
-        ArgumentError: It is below ``least``.
-
-    Example:
-        >>> positive_int(np.int64(3), "n")
-        3
-    """
-    if isinstance(value, bool | np.bool_) or not isinstance(value, int | np.integer):
-        raise ArgumentTypeError(f"{name}={value!r} must be an integer of at least {least}")
-    if value < least:
-        raise ArgumentError(f"{name}={value} must be an integer of at least {least}")
-    return int(value)
-
-
-def real_number(value: object, name: str, *, least: float = 0.0, strict: bool = False) -> float:
-    """Return ``value`` as a finite float of at least (``strict``: above) ``least``.
-
-    Raises:
-        ArgumentTypeError: It is not a real number.
-        ArgumentError: It is NaN, infinite or too small.
-
-    Example:
-        >>> real_number(1, "l2")
-        1.0
-    """
-    if isinstance(value, bool) or not isinstance(value, int | float | np.integer | np.floating):
-        raise ArgumentTypeError(f"{name}={value!r} must be a real number")
-    number = float(value)
-    if not np.isfinite(number) or number < least or (strict and number == least):
-        rule = f"above {least:g}" if strict else f"at least {least:g}"
-        raise ArgumentError(f"{name}={number!r} must be a finite number {rule}")
-    return number
 
 
 class Casts:

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from dectool.problems._arrays import FloatArray, IndexArray, Rows, positive_int
+from dectool._utils._checks import check_int
+from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._calling import Rank, enter, enter_point, select
 from dectool.problems._inverse import newton_inverse, weights_of
 from dectool.problems._optimum import Smooth, Vector, minimize
@@ -60,7 +61,7 @@ class Problem(ABC):
     """
 
     def __init__(self, size: int, shape: tuple[int, ...], name: str) -> None:
-        self._ranks = np.arange(positive_int(size, "n"))
+        self._ranks = np.arange(check_int("n", size, 1))
         self._ranks.flags.writeable = False
         self._shape = tuple(shape)
         self._name = name

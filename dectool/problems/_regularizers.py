@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import numbers
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Any, final
 
 import numpy as np
 
-from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.problems._arrays import real_number
+from dectool._utils._checks import check_float, check_real
+from dectool.errors import ArgumentError
 
 
 class Regularizer(ABC):
@@ -56,7 +55,7 @@ class L1(Regularizer):
 
     def __post_init__(self) -> None:
         """Check the weight."""
-        real_number(self.weight, "L1: weight")
+        check_float("L1: weight", self.weight, least=0)
 
     def value(self, X: Any) -> Any:
         """Return w times the sum of absolute values over the last axis."""
@@ -97,10 +96,7 @@ class Box(Regularizer):
         """Check the interval."""
         ends: tuple[tuple[str, Any], ...] = (("low", self.low), ("high", self.high))
         for name, end in ends:
-            if isinstance(end, bool) or not isinstance(end, numbers.Real):
-                raise ArgumentTypeError(
-                    f"Box: {name} is {end!r}; expected a number, or infinity for no bound"
-                )
+            check_real(f"Box: {name}", end, finite=False, hint="use infinity for no bound")
         if not self.low <= self.high or self.low == np.inf or self.high == -np.inf:
             raise ArgumentError(
                 f"Box: low={self.low} and high={self.high} define an empty interval; pass "

@@ -13,9 +13,9 @@ from typing import Any, TypeAlias, final
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from dectool._utils._checks import check_float, check_int
 from dectool._utils._text import listing
 from dectool.errors import ArgumentError
-from dectool.problems._arrays import positive_int, real_number
 
 __all__ = ["ByClass", "Contiguous", "Dirichlet", "Partitioner", "Shuffled"]
 
@@ -48,7 +48,7 @@ class Partitioner(ABC):
         y = np.asarray(labels)
         if y.ndim != 1 or y.size == 0:
             raise ArgumentError(f"labels has shape {y.shape}; it must be (m,) with m >= 1")
-        n = positive_int(n, "n")
+        n = check_int("n", n, 1)
         if n > y.size and not self.allow_empty:
             raise ArgumentError(
                 f"n={n} ranks but only {y.size} samples: every rank needs one; "
@@ -148,7 +148,7 @@ class ByClass(Partitioner):
 
     def __post_init__(self) -> None:
         if self.classes_per_rank is not None:
-            positive_int(self.classes_per_rank, "classes_per_rank")
+            check_int("classes_per_rank", self.classes_per_rank, 1)
 
     def _split(self, labels: NDArray[Any], n: int) -> Parts:
         inverse, count = _class_indices(labels, "ByClass")
@@ -207,8 +207,8 @@ class Dirichlet(Partitioner):
     allow_empty: bool = False
 
     def __post_init__(self) -> None:
-        real_number(self.alpha, "alpha", strict=True)
-        positive_int(self.min_samples, "min_samples", least=0)
+        check_float("alpha", self.alpha, above=0)
+        check_int("min_samples", self.min_samples, 0)
 
     def _split(self, labels: NDArray[Any], n: int) -> Parts:
         inverse, count = _class_indices(labels, "Dirichlet")

@@ -305,9 +305,11 @@ def wrong_exchanges_are_refused(runner: Runner) -> None:
 @check("split")
 def wrong_splits_are_refused(runner: Runner) -> None:
     """Colors and keys must be integers, and colors not negative."""
-    refused(runner, lambda c, x: c.split(-2), ArgumentError, "color is -2")
-    refused(runner, lambda c, x: c.split("a"), ArgumentTypeError, "color is 'a'")
-    refused(runner, lambda c, x: c.split(0, key=1.5), ArgumentTypeError, "key is 1.5")
+    refused(runner, lambda c, x: c.split(-2), ArgumentError, "color=-2 must be at least 0")
+    refused(runner, lambda c, x: c.split("a"), ArgumentTypeError, "color='a' must be None or an")
+    refused(
+        runner, lambda c, x: c.split(0, key=1.5), ArgumentTypeError, "key=1.5 must be an integer"
+    )
 
 
 @check("isend")

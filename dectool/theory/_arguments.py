@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import operator
 from collections.abc import Sequence
 from typing import Any
 
@@ -14,27 +13,6 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Problem
 
 Floats = np.ndarray[Any, np.dtype[np.float64]]
-_NUMBERS = (int, float, np.integer, np.floating)
-
-
-def check_int(name: str, value: Any, least: int) -> int:
-    """Validate and return an integer argument of at least ``least``."""
-    try:
-        number = operator.index(value)
-    except TypeError:
-        raise ArgumentTypeError(f"{name} must be an integer, got {value!r}") from None
-    if isinstance(value, bool):
-        raise ArgumentTypeError(f"{name} must be an integer, got {value!r}")
-    if number < least:
-        raise ArgumentError(f"{name} must be at least {least}, got {number}")
-    return number
-
-
-def check_real(name: str, value: Any) -> float:
-    """Validate a real-valued argument and return it as a float."""
-    if isinstance(value, bool) or not isinstance(value, _NUMBERS):
-        raise ArgumentTypeError(f"{name} must be a number, got {value!r}")
-    return float(value)
 
 
 def as_floats(name: str, value: Any) -> Floats:

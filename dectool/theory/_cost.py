@@ -18,12 +18,13 @@ from typing import Any, Literal, final
 import numpy as np
 
 from dectool._experiments.solving._solve import solve
+from dectool._utils._checks import check_count, check_float
 from dectool.algorithms import Algorithm
 from dectool.communicator.operations._rounds import choose_allreduce
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.history import History
 from dectool.problems import Averaging, Problem, Quadratic
-from dectool.theory._arguments import check_algorithm, check_int, check_problem, check_real
+from dectool.theory._arguments import check_algorithm, check_problem
 from dectool.theory._predict import Prediction, predict
 from dectool.theory._round_time import ITEM, check_network, rounds_to_time
 from dectool.topology import Schedule, Topology, as_schedule
@@ -139,14 +140,12 @@ def cost_to_accuracy(
     if problem is not None:
         check_problem(problem)
     check_network(network)
-    eps = check_real("eps", eps)
-    if not 0.0 < eps < 1.0:
-        raise ArgumentError(f"eps={eps} must be above 0 and below 1")
-    most = check_int("most", most, 1)
+    eps = check_float("eps", eps, above=0, below=1)
+    most = check_count("most", most, 1)
     graph = as_schedule(topology)
     task = _resolve_problem(algorithm, problem, graph)
     if nbytes is not None:
-        nbytes = check_int("nbytes", nbytes, 1)
+        nbytes = check_count("nbytes", nbytes, 1)
         algorithm = _resolve_allreduce(algorithm, nbytes, graph.size)
     runs = _Runs(algorithm, graph, network, compute, seed, nbytes)
     try:

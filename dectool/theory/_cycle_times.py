@@ -16,8 +16,9 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse import csgraph
 
+from dectool._utils._checks import check_count
 from dectool.errors import ArgumentError
-from dectool.theory._arguments import Floats, as_floats, check_int, check_seconds
+from dectool.theory._arguments import Floats, as_floats, check_seconds
 from dectool.theory._jump_chain import Ints, wait_edges
 from dectool.topology import Schedule, Topology, as_schedule
 
@@ -104,7 +105,7 @@ def _solve(
     topology: Topology | Schedule, seconds: Any, delay: Any, staleness: int
 ) -> tuple[float, tuple[int, ...]]:
     n = as_schedule(topology).size
-    ahead = check_int("staleness", staleness, 0)
+    ahead = check_count("staleness", staleness, 0)
     steps = wait_edges(topology, ahead)
     c = check_seconds("seconds", seconds, n)
     d = _check_delays(delay, n)

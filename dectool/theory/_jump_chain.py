@@ -10,8 +10,9 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse import csgraph
 
+from dectool._utils._checks import check_count
 from dectool.errors import ArgumentError, TopologyError
-from dectool.theory._arguments import Floats, check_int, check_seconds
+from dectool.theory._arguments import Floats, check_seconds
 from dectool.topology import Schedule, Topology, as_schedule
 
 Ints = np.ndarray[Any, np.dtype[np.int64]]
@@ -101,11 +102,11 @@ def exponential_cycle_time(
         D. P. Bertsekas, J. N. Tsitsiklis, Parallel and Distributed Computation, 1989, section 1.4.
     """
     n = as_schedule(topology).size
-    ahead = check_int("staleness", staleness, 0)
+    ahead = check_count("staleness", staleness, 0)
     steps = wait_edges(topology, ahead)
     rates = 1.0 / check_seconds("mean", mean, n)
     turns = n if np.ptp(rates) == 0.0 and all(_is_circulant(n, *step) for step in steps) else 1
-    most = check_int("max_states", max_states, 1)
+    most = check_count("max_states", max_states, 1)
     return _Chain(topology.name, n, steps, rates, ahead, turns, most).cycle_time()
 
 

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 from scipy import special
 
+from dectool._utils._checks import check_count
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.theory._arguments import check_int
 
 # Φ(-37.5) is about the smallest Gaussian tail probability that is not subnormal in float64.
 _REACH = 37.5
@@ -81,8 +81,8 @@ def expected_order_statistic(compute: Any, n: int, k: int) -> float:
         H. A. David, H. N. Nagaraja, Order Statistics, 3rd edition, Wiley, 2003.
         J. Chen et al., Revisiting distributed synchronous SGD, 2016 (backup workers).
     """
-    n = check_int("n", n, 1)
-    k = check_int("k", k, 1)
+    n = check_count("n", n, 1)
+    k = check_count("k", k, 1)
     if k > n:
         raise ArgumentError(f"k={k} of n={n} computations: k must be at most n")
     law = _resolve_distribution(compute)
@@ -113,7 +113,7 @@ def variance_of_maximum(compute: Any, n: int) -> float:
         >>> variance_of_maximum(sim.Exponential(mean=1.0), 4)  # 205/144
         1.4236111111111
     """
-    n = check_int("n", n, 1)
+    n = check_count("n", n, 1)
     law = _resolve_distribution(compute)
     if law.dist.name == "expon":
         return _parameters(law)["scale"] ** 2 * float(

@@ -8,11 +8,12 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._utils._checks import check_count
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.metrics import measure
 from dectool.problems import Problem, Quadratic
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._fixed_point import FixedPoint, solve_fixed_point
 from dectool.theory._iteration import Iteration, linearize, probe_algorithm
 from dectool.theory._probe import ProbedMap
@@ -88,7 +89,7 @@ class Prediction:
         M, c = self._found.matrix, self._found.constant
         s, done, last, found = self._found.warm, len(self._found.first) - 1, 0, []
         for given in steps:
-            step = last = check_int("steps", given, last)
+            step = last = check_count("steps", given, last)
             if step < len(self._found.first):
                 found.append(self._found.first[step])
                 continue

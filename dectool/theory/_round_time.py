@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from dectool._runtime._run import run
+from dectool._utils._checks import check_count
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentTypeError
-from dectool.theory._arguments import check_int
 from dectool.topology import Schedule, Topology, as_schedule
 
 ITEM = 8
@@ -62,7 +62,7 @@ def seconds_per_round(
         0.08001
     """
     schedule = as_schedule(topology)
-    size = check_int("nbytes", nbytes, 1)
+    size = check_count("nbytes", nbytes, 1)
     check_network(network)
     rounds = rounds_to_time(schedule)
     # The faster stacked backend cannot model queueing at the receiver.

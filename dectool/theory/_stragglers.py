@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from dectool.errors import ArgumentError
-from dectool.theory._arguments import Floats, check_int, check_real, check_seconds
+from dectool._utils._checks import check_count, check_float
+from dectool.theory._arguments import Floats, check_seconds
 from dectool.theory._order_statistics import expected_maximum
 
 
@@ -30,7 +30,7 @@ def local_sgd_round_time(n: int, steps: int, mean: float = 1.0) -> float:
         >>> local_sgd_round_time(n=2, steps=5)
         6.23046875
     """
-    n, steps = check_int("n", n, 1), check_int("steps", steps, 1)
+    n, steps = check_count("n", n, 1), check_count("steps", steps, 1)
     scale = float(check_seconds("mean", mean, 1)[0])
     if n == 2:
         share = float(math.comb(2 * steps, steps) / 4**steps)
@@ -107,9 +107,7 @@ def asynchronous_speedup(n: int, slowdown: float) -> float:
         >>> 1 / asynchronous_speedup(128, 2.0)  # an epoch takes half the time
         0.50196078431
     """
-    n = check_int("n", n, 1)
-    slowdown = check_real("slowdown", slowdown)
-    if not 1.0 <= slowdown < math.inf:
-        raise ArgumentError(f"slowdown={slowdown} must be finite and at least 1")
+    n = check_count("n", n, 1)
+    slowdown = check_float("slowdown", slowdown, least=1)
     times = [1.0] * (n - 1) + [slowdown]
     return asynchronous_throughput(times) / synchronous_throughput(times)

@@ -14,10 +14,11 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._checks import check_count, check_float
 from dectool.algorithms import Algorithm, AllReduceGD
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Problem, Quadratic
-from dectool.theory._arguments import Floats, check_algorithm, check_int, check_problem, check_real
+from dectool.theory._arguments import Floats, check_algorithm, check_problem
 from dectool.theory._fixed_point import solve_fixed_point
 from dectool.theory._iteration import linearize
 from dectool.theory._noise import DivergesError, NoisyMap, build_noisy_map
@@ -64,7 +65,7 @@ def mean_square_error(
         >>> round(mean_square_error(algorithms.ATC(lr=0.5), q, topology.complete(2), 100), 9)
         0.166666667
     """
-    k = check_int("steps", steps, 0)
+    k = check_count("steps", steps, 0)
     spread = build_noisy_map(algorithm, problem, topology, noise, x0)
     return _error_after(spread, algorithm, problem, k)
 
@@ -127,12 +128,10 @@ def transient_time(
     check_problem(problem)
     if not any(field.name == "lr" for field in dataclasses.fields(algorithm)):
         raise ArgumentError(f"{algorithm.name} has no step size lr to set from the horizon")
-    factor = check_real("factor", factor)
-    if not factor > 1.0:
-        raise ArgumentError(
-            f"factor={factor} must be above 1: no method outperforms gradient all-reduce"
-        )
-    most = check_int("most", most, 1)
+    factor = check_float(
+        "factor", factor, above=1, finite=False, hint="no method outperforms gradient all-reduce"
+    )
+    most = check_count("most", most, 1)
     target = problem if isinstance(problem, Quadratic) else linearize(problem)
     start = problem.initial(problem.ranks).reshape(problem.size, -1) if x0 is None else x0
     step = _default_lr(target) if lr is None else lr

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import operator
 import os
 from dataclasses import dataclass
 from functools import cached_property
@@ -15,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy import sparse
 
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -133,35 +132,6 @@ def memory() -> float:
         with contextlib.suppress(OSError, ValueError):
             found = min(found, float(Path("/sys/fs/cgroup", limit).read_text()))
     return found
-
-
-def count(name: str, value: object, minimum: int) -> int:
-    """Return ``value`` as an int, at least ``minimum``.
-
-    Raises:
-        ArgumentTypeError: Not an integer.
-        ArgumentError: Too small.
-    """
-    try:
-        number = operator.index(value)  # type: ignore[arg-type]
-    except TypeError:
-        raise ArgumentTypeError(
-            f"{name} must be an integer, got {value!r} ({type(value).__name__}); use int({name})"
-        ) from None
-    if number < minimum:
-        raise ArgumentError(f"{name} must be at least {minimum}, got {number}")
-    return number
-
-
-def real(name: str, value: object) -> float:
-    """Return ``value`` as a float.
-
-    Raises:
-        ArgumentTypeError: Not a number.
-    """
-    if not isinstance(value, int | float | np.integer | np.floating):
-        raise ArgumentTypeError(f"{name} must be a number, got {value!r} ({type(value).__name__})")
-    return float(value)
 
 
 def _distinct(codes: Ints) -> Ints:

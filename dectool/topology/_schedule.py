@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, final
 
 import numpy as np
 
+from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
-from dectool.topology._edges import ARRAYS, Floats, check_memory, count
+from dectool.topology._edges import ARRAYS, Floats, check_memory
 from dectool.topology._topology import Topology
 from dectool.topology.schedules._law import Law
 from dectool.topology.spectra import _spectrum
@@ -66,9 +67,9 @@ class Schedule:
                 "Topology use topology.static(t), for several topology.periodic([t, u])"
             )
         self._make = make
-        self._size = count("size", size, 1)
+        self._size = check_index("size", size, 1)
         check_memory(name, size, ARRAYS, size)
-        self._period = None if period is None else count("period", period, 1)
+        self._period = None if period is None else check_index("period", period, 1)
         self._name = name
         self._law = law if law is None or callable(law) else self._check_law(law)
         self._cache: dict[int, Topology] = {}
@@ -140,7 +141,7 @@ class Schedule:
             >>> topology.one_peer_exponential(8).at(1).out_neighbors(0)
             (2,)
         """
-        step = count("step k", k, 0)
+        step = check_index("step k", k, 0)
         step = step if self.period is None else step % self.period
         found = self._cache.get(step)
         if found is None:
@@ -167,8 +168,8 @@ class Schedule:
         """
         if length is None and self.period is None:
             raise ArgumentError(f"length must be given: {self.name} has no period")
-        start = count("start", start, 0)
-        length = count("length", self.period if length is None else length, 0)
+        start = check_index("start", start, 0)
+        length = check_index("length", self.period if length is None else length, 0)
         matrices = [self.at(k).W for k in range(start, start + length)]
         n = self.size
         if n <= _spectrum.DENSE:

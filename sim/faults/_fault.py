@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._checks import check_scalar
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.sim._numbers import check_number
 
 
 class Fault(abc.ABC):
@@ -102,6 +102,6 @@ def checked_ends(fault: Any) -> None:
 
 
 def _check_number(fault: Fault, name: str, value: Any) -> None:
-    check_number(type(fault).__name__, name, value)
+    check_scalar(f"{type(fault).__name__}: {name}", value, finite=False)
     if math.isnan(value):
         raise ArgumentError(f"{type(fault).__name__}: {name} is NaN; it must be a number")

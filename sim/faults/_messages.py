@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, final
 
+from dectool._utils._checks import check_scalar
 from dectool.errors import ArgumentError
-from dectool.sim._numbers import check_number
 from dectool.sim.faults._fault import (
     Fault,
     checked_ends,
@@ -51,7 +51,7 @@ class MessageLoss(Fault):
     both: bool = False
 
     def _check(self) -> None:
-        check_number("MessageLoss", "probability", self.probability)
+        check_scalar("MessageLoss: probability", self.probability, finite=False)
         if not 0.0 <= self.probability <= 1.0:
             raise ArgumentError(f"MessageLoss: probability={self.probability} must be from 0 to 1")
         checked_rank(self, "source", "dest", optional=True)

@@ -149,7 +149,7 @@ def test_a_step_without_init_is_refused():
         ("AsynchronousGradientPush", {"lr": 0.1, "floor": -1.0}, "floor=-1.0"),
         ("AsynchronousADMM", {"lr": 0.1, "rho": 0.0}, "rho=0.0 must be finite and above 0"),
         ("RandomizedGossip", {"rate": -1.0}, "rate=-1.0"),
-        ("BroadcastGossip", {"gamma": 1.0}, "gamma=1.0 must lie between 0 and 1"),
+        ("BroadcastGossip", {"gamma": 1.0}, "gamma=1.0 must be above 0 and below 1"),
         ("ADPSGD", {"lr": -0.1}, "lr=-0.1"),
     ],
 )
@@ -166,16 +166,28 @@ def test_wrong_parameters(kind, options, part):
         (
             "NewestModelAverage",
             {"lr": 0.1, "horizon": "long"},
-            "horizon is 'long'; expected a number",
+            "horizon='long' must be a number, above 0 seconds",
         ),
         (
             "AsynchronousGradientPush",
             {"lr": 0.1, "floor": None},
-            "floor is None; expected a number",
+            "floor=None must be a number, finite and at least 0",
         ),
-        ("AsynchronousADMM", {"lr": 0.1, "rho": "1"}, "rho is '1'; expected a number"),
-        ("RandomizedGossip", {"interval": [1.0]}, "interval is [1.0]; expected a number"),
-        ("BroadcastGossip", {"gamma": "half"}, "gamma is 'half'; expected a number"),
+        (
+            "AsynchronousADMM",
+            {"lr": 0.1, "rho": "1"},
+            "rho='1' must be a number, finite and above 0",
+        ),
+        (
+            "RandomizedGossip",
+            {"interval": [1.0]},
+            "interval=[1.0] must be a number, finite and above 0",
+        ),
+        (
+            "BroadcastGossip",
+            {"gamma": "half"},
+            "gamma='half' must be a number, above 0 and below 1",
+        ),
     ],
 )
 def test_what_is_no_number(kind, options, part):

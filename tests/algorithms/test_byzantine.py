@@ -172,7 +172,7 @@ def test_too_few_neighbors_to_trim(backend):
         (
             lambda: ClippedGossip(radius="far"),
             ArgumentTypeError,
-            "radius is 'far'; expected a number",
+            r"radius='far' must be a number \(infinity is plain gossip\), a function of the step",
         ),
         (lambda: ClippedGossip(farthest=-1), ArgumentError, "farthest=-1 must be at least 0"),
         (lambda: ClippedGossipSGD(lr=0.1, beta=1.0), ArgumentError, r"beta=1\.0 must be at least"),

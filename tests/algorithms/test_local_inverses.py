@@ -339,10 +339,10 @@ def test_wrong_graphs():
     ("make", "kind", "message"),
     [
         (lambda: DecentralizedADMM(0.0), ArgumentError, "penalty=0.0 must be finite and above 0"),
-        (lambda: DecentralizedADMM("1"), ArgumentTypeError, "penalty is '1'; expected a number"),
+        (lambda: DecentralizedADMM("1"), ArgumentTypeError, "penalty='1' must be a number, finite"),
         (lambda: SSDA(lr=0.1, momentum=1.0), ArgumentError, "SSDA: momentum=1.0 must be at least"),
         (lambda: SSDA(lr=0.1, momentum=None), ArgumentTypeError,
-         "momentum is None; expected a numb"),
+         "momentum=None must be a number, at least 0 and below 1"),
         (lambda: MSDA(lr=0.1, momentum=-0.1), ArgumentError, "MSDA: momentum=-0.1"),
         (lambda: MSDA(lr=0.1, rounds=0), ArgumentError, "MSDA: rounds=0 must be an integer"),
         (lambda: SSDA(lr=-1.0), ArgumentError, "SSDA: lr=-1.0"),

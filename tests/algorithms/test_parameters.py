@@ -25,20 +25,28 @@ PAIR = "'symmetric', 'tight' or a pair (lowest, highest)"
         (
             lambda: algorithms.DLM(lr=0.1, penalty="1"),
             ArgumentTypeError,
-            "penalty is '1'; expected a",
+            "penalty='1' must be a number, finite and above 0; write it without quotes",
         ),
         (
             lambda: algorithms.DLM(lr=0.1, penalty=True),
             ArgumentTypeError,
-            "penalty is True; expected",
+            "penalty=True must be a number, finite and above 0",
         ),
         (
             lambda: algorithms.Mudag(0.1, condition="9"),
             ArgumentTypeError,
-            "condition is '9'; expected",
+            "condition='9' must be a number, finite and at least 1",
         ),
-        (lambda: algorithms.OPAPC(0.1, condition=0.5), ArgumentError, "least 1: L / mu, or more"),
-        (lambda: algorithms.DGD(lr=1 + 1j), ArgumentTypeError, "lr is (1+1j); expected a number"),
+        (
+            lambda: algorithms.OPAPC(0.1, condition=0.5),
+            ArgumentError,
+            "least 1; pass L / mu, or more",
+        ),
+        (
+            lambda: algorithms.DGD(lr=1 + 1j),
+            ArgumentTypeError,
+            "lr=(1+1j) must be a number or a function of the step",
+        ),
     ],
 )
 def test_what_is_refused(make, kind, message):

@@ -153,7 +153,11 @@ def test_largest_step_of_a_round():
     ("parameters", "kind", "message"),
     [
         ({"period": 0}, ArgumentError, "LocalSGD: period=0 must be at least 1"),
-        ({"period": 2.5}, ArgumentTypeError, r"LocalSGD: period is 2\.5; expected an integer"),
+        (
+            {"period": 2.5},
+            ArgumentTypeError,
+            r"LocalSGD: period=2\.5 must be an integer, at least 1",
+        ),
         ({"phase": -1}, ArgumentError, "LocalSGD: phase=-1 must be at least 0"),
         ({"period": 3, "phase": 3}, ArgumentError, "phase=3 must be below period=3; omit it "),
         ({"lr": 0.0}, ArgumentError, r"LocalSGD: lr=0\.0 must be finite and above 0"),

@@ -116,7 +116,7 @@ def test_file_sees_its_neighbors_and_its_dataclasses(cli, tmp_path):
         ("--backend stacked", ["backend 'stacked'"]),
         ("--backend stakced", ["backend='stakced' is unknown", "did you mean 'stacked'"]),
         ("--backend nccl", ["'nccl'", "is not available in this version"]),
-        ("-n 0", ["n must be at least 1", "got 0"]),
+        ("-n 0", ["n=0 must be at least 1"]),
         ("-n 5 --topology torus:2x2", ["has 4 ranks, but n=5"]),
         ("--seed -1", ["seed=-1"]),
         ("--detection 0.5", ["--detection 0.5 has no effect", "--fault"]),

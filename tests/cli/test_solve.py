@@ -215,7 +215,7 @@ def test_divergence_is_a_warning_and_a_status(cli):
         ),
         (f"{QUICK} --lr -1", ["EXTRA: lr=-1.0 must be finite and above 0"]),
         (f"{QUICK} --set foo=3", ["EXTRA has no parameter 'foo'", "known: lr"]),
-        (f"{QUICK} --set lr=fast", ["lr is 'fast'"]),
+        (f"{QUICK} --set lr=fast", ["lr='fast' must be a number or a function of the step"]),
         (f"{QUICK} --set lr", ["--set 'lr' must be NAME=VALUE"]),
         (f"{QUICK} --lr 0.1 --set lr=0.2", ["--lr 0.1 and --set lr=0.2 are mutually exclusive"]),
         (f"{QUICK} --detection 0.5", ["--detection 0.5 has no effect", "--fault"]),

@@ -419,9 +419,7 @@ MUTATIONS: dict[str, list[Mutation]] = {
     "wrong_times_and_purposes_are_refused": [lax("checked_seconds")],
     "wrong_messages_are_refused": [lax("checked_peer")],
     "wrong_exchanges_are_refused": [lax("checked_peer")],
-    "wrong_splits_are_refused": [
-        instead(_communicator, "checked_whole", lambda name, value, wanted: None)
-    ],
+    "wrong_splits_are_refused": [lax("check_int")],
     "ranks_that_disagree_are_told_so": [
         instead(_group, "same_layout", lambda mine, other, who: None),
     ],

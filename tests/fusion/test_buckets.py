@@ -225,7 +225,7 @@ def test_ranks_with_other_buckets_are_told_so():
 @pytest.mark.parametrize(
     ("given", "error", "text"),
     [
-        ({"bucket_bytes": 0}, ArgumentError, "bucket_bytes=0 must be at least 1 byte"),
+        ({"bucket_bytes": 0}, ArgumentError, "bucket_bytes=0 must be at least 1; or pass 'auto'"),
         ({"bucket_bytes": 1.5}, ArgumentTypeError, "bucket_bytes=1.5 must be a number of bytes"),
         ({"bucket_bytes": True}, ArgumentTypeError, "bucket_bytes=True"),
         ({"bucket_bytes": "auto"}, ArgumentError, "pass network="),

@@ -102,7 +102,7 @@ def test_powersgd_is_exact_during_its_warmup_only():
 def test_streaming_diloco_with_mix_1_trains_locally():
     mixed = iterates(optim.StreamingDiLoCo(4, fragments=2, mix=1), RING, steps=9)
     np.testing.assert_allclose(mixed, iterates(optim.LocalSGD(10), RING, steps=9), atol=1e-15)
-    with pytest.raises(ArgumentError, match=r"mix=1\.5 must be between 0 and 1"):
+    with pytest.raises(ArgumentError, match=r"mix=1\.5 must be at least 0 and at most 1"):
         optim.StreamingDiLoCo(mix=1.5)
 
 

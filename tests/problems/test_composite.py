@@ -122,11 +122,11 @@ class Odd(problems.Problem):
     ("call", "kind_", "message"),
     [
         (lambda: L1(-1.0), ArgumentError, "L1: weight=-1.0 must be"),
-        (lambda: L1("a"), ArgumentTypeError, "L1: weight='a' must be a real number"),
+        (lambda: L1("a"), ArgumentTypeError, "L1: weight='a' must be a number, finite and at"),
         (lambda: Box(1.0, 0.0), ArgumentError,
          "Box: low=1.0 and high=0.0 define an empty interval"),
         (lambda: Box(low=np.nan), ArgumentError, "Box: low=nan"),
-        (lambda: Box(high="1"), ArgumentTypeError, "Box: high is '1'; expected a number"),
+        (lambda: Box(high="1"), ArgumentTypeError, "Box: high='1' must be a number; write it"),
         (lambda: problems.Among(Odd(), [0.5]), ArgumentTypeError,
          "Among: ranks contains 0.5; expected integer"),
         (lambda: Composite(L1(1.0), L1(1.0)), ArgumentTypeError, "smooth is a L1"),

@@ -86,7 +86,9 @@ WRONG = {
     "LogNormal: median=0": lambda: sim.LogNormal(0, 1),
     "LogNormal: sigma=-1": lambda: sim.LogNormal(1, -1),
     "Pareto: minimum=0": lambda: sim.Pareto(0, 2),
-    "Pareto: shape=1 must be above 1, otherwise the mean is infinite": lambda: sim.Pareto(1, 1),
+    "Pareto: shape=1 must be finite and above 1; otherwise the mean is infinite": lambda: (
+        sim.Pareto(1, 1)
+    ),
     "FlopRate: rate=0": lambda: sim.FlopRate(0),
     r"PerRank: factors\[1\]=-3": lambda: sim.PerRank([1, -3]),
 }

@@ -102,7 +102,7 @@ def test_other_backends_have_no_faults(backend: str) -> None:
 def test_detection_and_missing_are_checked() -> None:
     with pytest.raises(ArgumentError, match="detection=-1 must be finite and at least 0"):
         run(detection=-1)
-    with pytest.raises(ArgumentTypeError, match="detection is 'soon'"):
+    with pytest.raises(ArgumentTypeError, match="detection='soon' must be a number"):
         run(detection="soon")
     with pytest.raises(
         ArgumentError, match=r"missing='selfish' is not a valid policy; did you mean 'self'"

@@ -43,22 +43,31 @@ def test_algorithms_problems_and_topologies(call):
         (lambda: theory.linearize(RING), "problem is a Topology"),
         (lambda: theory.compare("run", "prediction"), "takes a History and a Prediction"),
         (lambda: theory.steady_state(EXTRA, QUADRATIC, RING, noise="loud"), "noise must be numb"),
-        (lambda: theory.mean_square_error(EXTRA, QUADRATIC, RING, True), "steps must be an int"),
+        (
+            lambda: theory.mean_square_error(EXTRA, QUADRATIC, RING, True),
+            "steps=True must be an integer",
+        ),
         (lambda: theory.cycle_time("ring", 1.0), "topology must be a Topology, got str"),
         (lambda: theory.cycle_time(RING, "slow"), "seconds must be numbers, got 'slow'"),
         (lambda: theory.cycle_time(RING, 1.0, delay="late"), "delay must be numbers, got 'late'"),
         (lambda: theory.exponential_cycle_time("ring"), "topology must be a Topology, got str"),
         (lambda: theory.synchronous_throughput(["slow"]), "seconds must be numbers"),
-        (lambda: theory.asynchronous_speedup(4, "slow"), "slowdown must be a number, got 'slow'"),
-        (lambda: theory.exponential_cycle_time(RING, max_states=1e5), "max_states must be an int"),
-        (lambda: theory.transient_time(EXTRA, QUADRATIC, RING, factor="2"), "factor must be a num"),
+        (lambda: theory.asynchronous_speedup(4, "slow"), "slowdown='slow' must be a number"),
+        (
+            lambda: theory.exponential_cycle_time(RING, max_states=1e5),
+            "max_states=100000.0 must be an integer",
+        ),
+        (
+            lambda: theory.transient_time(EXTRA, QUADRATIC, RING, factor="2"),
+            "factor='2' must be a number, above 1",
+        ),
         (
             lambda: theory.cost_to_accuracy(EXTRA, RING, NETWORK, QUADRATIC, eps="1e-6"),
-            "eps must be a number, got '1e-6'",
+            "eps='1e-6' must be a number",
         ),
         (
             lambda: theory.claims.gradient_tracking_needs_one_over_p_steps(condition=[1.0]),
-            r"condition must be a number, got \[1.0\]",
+            r"condition=\[1.0\] must be a number",
         ),
     ],
 )

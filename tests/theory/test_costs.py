@@ -197,7 +197,7 @@ def test_arguments():
         theory.cost_to_accuracy(gossip, RING, None)
     with pytest.raises(ArgumentTypeError, match="expected a network model"):
         theory.seconds_per_round(RING, sim.AlphaBeta, 8)
-    with pytest.raises(ArgumentError, match="nbytes must be at least 1"):
+    with pytest.raises(ArgumentError, match="nbytes=0 must be at least 1"):
         theory.seconds_per_round(RING, NETWORK, 0)
     with pytest.raises(ArgumentError, match="problem is missing"):
         theory.cost_to_accuracy(extra, RING, NETWORK)

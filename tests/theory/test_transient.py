@@ -120,7 +120,7 @@ def test_arguments_of_transients():
         time(atc, FLAT, RING, lr=0.1)
     with pytest.raises(ArgumentError, match="has no step size lr"):
         time(algorithms.Gossip(), FLAT, RING)
-    with pytest.raises(ArgumentError, match="most must be at least 1"):
+    with pytest.raises(ArgumentError, match="most=0 must be at least 1"):
         time(atc, FLAT, RING, most=0)
-    with pytest.raises(ArgumentError, match="steps must be at least 0"):
+    with pytest.raises(ArgumentError, match="steps=-1 must be at least 0"):
         theory.mean_square_error(atc, FLAT, RING, -1)

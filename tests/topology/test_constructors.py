@@ -190,18 +190,18 @@ def test_from_matrix_inside_a_graph():
 @pytest.mark.parametrize(
     ("call", "error", "message"),
     [
-        (lambda: topology.ring(0), ArgumentError, r"n must be at least 1, got 0"),
-        (lambda: topology.path(-3), ArgumentError, r"n must be at least 1, got -3"),
-        (lambda: topology.star(8.0), ArgumentTypeError, r"n must be an integer, got 8.0 \(float\)"),
+        (lambda: topology.ring(0), ArgumentError, r"n=0 must be at least 1"),
+        (lambda: topology.path(-3), ArgumentError, r"n=-3 must be at least 1"),
+        (lambda: topology.star(8.0), ArgumentTypeError, r"n=8.0 must be an integer, at least 1"),
         (
             lambda: topology.complete("4"),
             ArgumentTypeError,
-            r"n must be an integer, got '4' \(str\)",
+            r"n='4' must be an integer, at least 1; write it without quotes",
         ),
-        (lambda: topology.grid(0, 3), ArgumentError, r"rows must be at least 1, got 0"),
-        (lambda: topology.torus(3, 0), ArgumentError, r"cols must be at least 1, got 0"),
-        (lambda: topology.hypercube(-1), ArgumentError, r"dimension must be at least 0, got -1"),
-        (lambda: topology.exponential(0), ArgumentError, r"n must be at least 1, got 0"),
+        (lambda: topology.grid(0, 3), ArgumentError, r"rows=0 must be at least 1"),
+        (lambda: topology.torus(3, 0), ArgumentError, r"cols=0 must be at least 1"),
+        (lambda: topology.hypercube(-1), ArgumentError, r"dimension=-1 must be at least 0"),
+        (lambda: topology.exponential(0), ArgumentError, r"n=0 must be at least 1"),
         (
             lambda: topology.random_regular(5, 3),
             ArgumentError,
@@ -217,17 +217,25 @@ def test_from_matrix_inside_a_graph():
             ArgumentError,
             r"degree=1 cannot connect n=6 ranks; use degree=2 or more",
         ),
-        (lambda: topology.random_regular(6, 3, seed=-2), ArgumentError, r"seed must be at least 0"),
+        (
+            lambda: topology.random_regular(6, 3, seed=-2),
+            ArgumentError,
+            "seed=-2 must be at least 0",
+        ),
         (
             lambda: topology.random_regular(6, 3, seed=None),
             ArgumentTypeError,
-            r"seed must be an int",
+            r"seed=\S+ must be an integer, at least 0",
         ),
-        (lambda: topology.erdos_renyi(9, 1.5), ArgumentError, r"p must be a prob.*got 1.5"),
+        (
+            lambda: topology.erdos_renyi(9, 1.5),
+            ArgumentError,
+            r"p=1.5 must be at least 0 and at most 1",
+        ),
         (
             lambda: topology.erdos_renyi(9, float("nan")),
             ArgumentError,
-            r"p must be a prob.*got nan",
+            r"p=nan must be at least 0 and at most 1",
         ),
         (
             lambda: topology.erdos_renyi(50, 0.01, seed=3),
@@ -235,9 +243,9 @@ def test_from_matrix_inside_a_graph():
             r"Erdos-Renyi graph of 50 \(p=0.01\): none of 100 draws from seed=3 was connected; use "
             r"p well above ln\(n\)/n = 0.0782, such as 0.16",
         ),
-        (lambda: topology.erdos_renyi(9, "1"), ArgumentTypeError, r"p must be a number, got '1'"),
-        (lambda: topology.geometric(9, None), ArgumentTypeError, r"radius must be a number.*None"),
-        (lambda: topology.geometric(9, 0), ArgumentError, r"radius must be above 0, got 0"),
+        (lambda: topology.erdos_renyi(9, "1"), ArgumentTypeError, r"p='1' must be a number"),
+        (lambda: topology.geometric(9, None), ArgumentTypeError, r"radius=None must be a number"),
+        (lambda: topology.geometric(9, 0), ArgumentError, r"radius=0 must be above 0"),
         (
             lambda: topology.geometric(30, 0.01),
             TopologyError,

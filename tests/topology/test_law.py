@@ -425,7 +425,7 @@ def identity(X):
         (lambda: topology.random_choice([topology.ring(4)], ["half"]), ArgumentTypeError,
          r"probabilities must be numbers, got \['half'\]"),
         (lambda: topology.random_broadcast(topology.ring(4), gamma=1), ArgumentError,
-         r"gamma must be at least 0 and below 1, got 1"),
+         r"gamma=1(\.0)? must be at least 0 and below 1"),
         (lambda: topology.random_broadcast(topology.exponential(8)), TopologyError,
          r"random_broadcast needs an undirected graph"),
         (lambda: topology.random_one_peer(6, symmetric=True), ArgumentError, r"power of two"),

@@ -125,7 +125,7 @@ def test_steps_use_matchings_as_often_as_planned():
 def test_one_rank_and_bad_arguments():
     assert topology.matcha(topology.ring(1), 0.5).at(3).to_dense().tolist() == [[1.0]]
     for budget in (0, -1, 1.5, float("nan")):
-        with pytest.raises(ArgumentError, match=r"budget must be above 0 and at most 1"):
+        with pytest.raises(ArgumentError, match=r"budget=\S+ must be above 0 and at most 1"):
             topology.matcha(topology.ring(4), budget)
     with pytest.raises(TopologyError, match=r"connected undirected graph, but exponential graph"):
         topology.matcha(topology.exponential(8), 0.5)

@@ -119,13 +119,17 @@ PARTS = topology.from_graph(nx.Graph([(0, 1), (2, 3)]), name="two pairs", requir
     ("call", "error", "message"),
     [
         (lambda: topology.alternating_ring(5), ArgumentError, r"n must be even.*got 5; use ring"),
-        (lambda: topology.one_peer_hypercube(-1), ArgumentError, r"dimension must be at least 0"),
+        (
+            lambda: topology.one_peer_hypercube(-1),
+            ArgumentError,
+            r"dimension=-1 must be at least 0",
+        ),
         (lambda: topology.inner_outer_ring(1, 8), ArgumentError, r"got 1 x 8.*exponential\(8\)"),
         (lambda: topology.inner_outer_exponential(4, 2), ArgumentError, r"got 4 x 2"),
         (lambda: topology.equistatic(4, 4), ArgumentError, r"degree must be below n, got degree=4"),
         (lambda: topology.equistatic(9, 3), ArgumentError, r"both odd.*use degree=4 or degree=2"),
         (lambda: topology.equistatic(8, 1), ArgumentError, r"degree=1 cannot connect n=8"),
-        (lambda: topology.equidyn(8, eta=0), ArgumentError, r"eta must be above 0"),
+        (lambda: topology.equidyn(8, eta=0), ArgumentError, r"eta=0 must be above 0 and at most 1"),
         (
             lambda: topology.equidyn(8, hops=[]),
             ArgumentError,
@@ -134,7 +138,7 @@ PARTS = topology.from_graph(nx.Graph([(0, 1), (2, 3)]), name="two pairs", requir
         (lambda: topology.equidyn(8, hops=[3, 8]), ArgumentError, r"got \[3, 8\]"),
         (lambda: topology.equidyn(8, hops=3), ArgumentTypeError, r"got 3; use \[3\]"),
         (lambda: topology.hyper_hypercube(10, k=2), ArgumentError, r"above k \+ 1 = 3; use base_k"),
-        (lambda: topology.base_k(5, k=0), ArgumentError, r"k must be at least 1, got 0"),
+        (lambda: topology.base_k(5, k=0), ArgumentError, r"k=0 must be at least 1"),
         *(
             (lambda make=make: make(PARTS), TopologyError, r"needs a connected graph, but two")
             for make in (
@@ -151,8 +155,12 @@ PARTS = topology.from_graph(nx.Graph([(0, 1), (2, 3)]), name="two pairs", requir
             TopologyError,
             r"random_pair needs",
         ),
-        (lambda: topology.geographic_gossip(8, -1), ArgumentError, r"radius must be above 0"),
-        (lambda: topology.b_connected(topology.ring(4), 0), ArgumentError, r"window must be at"),
+        (lambda: topology.geographic_gossip(8, -1), ArgumentError, r"radius=-1 must be above 0"),
+        (
+            lambda: topology.b_connected(topology.ring(4), 0),
+            ArgumentError,
+            r"window=0 must be at least 1",
+        ),
         (
             lambda: topology.b_connected(topology.ring(4), 2, weights="x"),
             ArgumentError,
@@ -174,7 +182,7 @@ PARTS = topology.from_graph(nx.Graph([(0, 1), (2, 3)]), name="two pairs", requir
             r"up to size 3000",
         ),
         (lambda: topology.named("peterson"), ArgumentError, r"did you mean 'petersen'"),
-        (lambda: topology.barbell(1), ArgumentError, r"clique must be at least 2"),
+        (lambda: topology.barbell(1), ArgumentError, r"clique=1 must be at least 2"),
         (lambda: topology.paley(15), ArgumentError, r"a prime that is 1 modulo 4.*got 15"),
         (lambda: topology.paley(11), ArgumentError, r"a prime that is 1 modulo 4.*got 11"),
         (
@@ -189,21 +197,33 @@ PARTS = topology.from_graph(nx.Graph([(0, 1), (2, 3)]), name="two pairs", requir
         ),
         (lambda: topology.barabasi_albert(4, 4), ArgumentError, r"m must be below n, got m=4"),
         (lambda: topology.watts_strogatz(9, 3, 0.1), ArgumentError, r"neighbors must be even"),
-        (lambda: topology.watts_strogatz(9, 4, 2), ArgumentError, r"p must be a probability"),
+        (
+            lambda: topology.watts_strogatz(9, 4, 2),
+            ArgumentError,
+            r"p=2 must be at least 0 and at most 1",
+        ),
         (lambda: topology.stochastic_block([], 0.5, 0.5), ArgumentError, r"at least 1 community"),
-        (lambda: topology.stochastic_block([3, 3], 0.5, 7), ArgumentError, r"p_out must be a prob"),
+        (
+            lambda: topology.stochastic_block([3, 3], 0.5, 7),
+            ArgumentError,
+            r"p_out=7 must be at least 0 and at most 1",
+        ),
         (
             lambda: topology.stochastic_block([5, 5], 0.9, 0),
             TopologyError,
             r"5 \+ 5 \(p_in=0.9, p_out=0\): none of 100 draws.*increase p_in or p_out",
         ),
-        (lambda: topology.random_digraph(9, -0.5), ArgumentError, r"p must be a probability"),
+        (
+            lambda: topology.random_digraph(9, -0.5),
+            ArgumentError,
+            r"p=-0.5 must be at least 0 and at most 1",
+        ),
         (
             lambda: topology.random_digraph(30, 0.01),
             TopologyError,
             r"random digraph of 30 \(p=0.01\): none of 100 draws",
         ),
-        (lambda: topology.de_bruijn(8, 1), ArgumentError, r"degree must be at least 2, got 1"),
+        (lambda: topology.de_bruijn(8, 1), ArgumentError, r"degree=1 must be at least 2"),
     ],
 )
 def test_bad_arguments(call, error, message):

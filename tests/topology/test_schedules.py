@@ -169,7 +169,7 @@ def test_own_schedule():
         wrong.at(2)
     with pytest.raises(ArgumentTypeError, match=r"step 0 must be a Topology, got int"):
         Schedule(lambda k: 3, size=4, period=1, name="mine").at(0)
-    with pytest.raises(ArgumentError, match=r"period must be at least 1, got 0"):
+    with pytest.raises(ArgumentError, match=r"period=0 must be at least 1"):
         Schedule(lambda k: ring, size=4, period=0, name="mine")
     with pytest.raises(
         ArgumentTypeError, match=r"make must be a function .* got Topology;.*static"
@@ -214,16 +214,16 @@ def test_a_law_must_be_that_of_the_schedule():
             ArgumentError,
             r"power of two.*got 6; use n=4 or n=8, symmetric=False, or random_matching",
         ),
-        (lambda: topology.one_peer_exponential(0), ArgumentError, r"n must be at least 1, got 0"),
+        (lambda: topology.one_peer_exponential(0), ArgumentError, r"n=0 must be at least 1"),
         (
             lambda: topology.one_peer_exponential(4).at(-1),
             ArgumentError,
-            r"step k must be at least 0, got -1",
+            r"step k=-1 must be at least 0",
         ),
         (
             lambda: topology.one_peer_exponential(4).at(0.5),
             ArgumentTypeError,
-            r"step k must be an integer, got 0.5",
+            r"step k=0.5 must be an integer",
         ),
         (
             lambda: topology.random_matching(topology.exponential(8)),
@@ -238,7 +238,7 @@ def test_a_law_must_be_that_of_the_schedule():
         (
             lambda: topology.random_matching(topology.ring(4), seed=-1),
             ArgumentError,
-            r"seed must be at least 0, got -1",
+            r"seed=-1 must be at least 0",
         ),
     ],
 )

@@ -16,8 +16,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import numpy as np
-
+from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.history import History
 from dectool.problems import Problem
@@ -56,8 +55,7 @@ def checked_checkpoint(path: Any, every: Any, record_every: int) -> Checkpoint |
             f"checkpoint={path!r} needs checkpoint_every=, the steps between checkpoints, such as "
             "checkpoint_every=100"
         )
-    if isinstance(every, bool) or not isinstance(every, (int, np.integer)) or every < 1:
-        raise ArgumentError(f"checkpoint_every={every!r} must be an integer, at least 1")
+    check_int("checkpoint_every", every, 1, type_error=ArgumentError)
     if every % record_every:
         below = max(every // record_every, 1) * record_every
         raise ArgumentError(

@@ -14,9 +14,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from dectool._utils._checks import check_seconds
 from dectool.backends import backend_of
 from dectool.communicator import Communicator
-from dectool.errors import ArgumentError, ArgumentTypeError, LivelockError, UnsupportedOperation
+from dectool.errors import ArgumentError, LivelockError, UnsupportedOperation
 
 if TYPE_CHECKING:
     from dectool.algorithms import Algorithm, State
@@ -134,8 +135,10 @@ def checked_duration(
             raise ArgumentError(
                 f"{name}={value!r} counts steps and cannot be combined with duration="
             )
-    seconds = _seconds("duration", duration)
-    each = seconds / _RECORDS if interval is None else _seconds("record_interval", interval)
+    seconds = check_seconds("duration", duration, above=0)
+    each = seconds / _RECORDS
+    if interval is not None:
+        each = check_seconds("record_interval", interval, above=0)
     if each > seconds:
         raise ArgumentError(f"record_interval={interval} is longer than duration={duration}")
     return Duration(each, math.floor(seconds / each + 1e-9))
@@ -157,11 +160,3 @@ def check_pace(algorithm: Algorithm, backend: Any, resume: Any, checkpoint: Any)
                 f"{argument}= is not supported with {name}: checkpoints do not store its windows "
                 f"or messages in flight; omit {argument}"
             )
-
-
-def _seconds(name: str, value: Any) -> float:
-    if isinstance(value, bool) or not hasattr(value, "__float__"):
-        raise ArgumentTypeError(f"{name} is {value!r}; expected a number of seconds")
-    if not 0.0 < float(value) < math.inf:
-        raise ArgumentError(f"{name}={value} must be finite and above 0 seconds")
-    return float(value)

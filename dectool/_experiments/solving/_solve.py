@@ -23,6 +23,7 @@ from dectool._experiments.solving._recorder import HistoryRecorder
 from dectool._runtime._arguments import default_backend
 from dectool._runtime._cluster import TIMEOUT, Cluster
 from dectool._runtime._run import DETECTION, start as start_run
+from dectool._utils._checks import check_int
 from dectool._utils._text import nearest
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
@@ -377,5 +378,4 @@ def check_numbers(problem: Problem, steps: Any, record_every: Any, batch_size: A
             )
         whole.append(("batch_size", batch_size, 1))
     for name, value, least in whole:
-        if isinstance(value, bool) or not isinstance(value, (int, np.integer)) or value < least:
-            raise ArgumentError(f"{name}={value!r} must be an integer, at least {least}")
+        check_int(name, value, least, type_error=ArgumentError)

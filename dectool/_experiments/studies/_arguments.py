@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._checks import is_int
 from dectool._utils._columns import KEYS, KNOWN
 from dectool.errors import ArgumentError, ArgumentTypeError
 
@@ -52,7 +53,7 @@ def checked_seeds(seeds: Any) -> tuple[int, ...]:
     if not isinstance(seeds, Sequence) or isinstance(seeds, str) or not seeds:
         raise ArgumentTypeError(f"seeds is {seeds!r}; expected a list of seeds, such as range(5)")
     for seed in seeds:
-        if isinstance(seed, bool) or not isinstance(seed, (int, np.integer)) or seed < 0:
+        if not is_int(seed) or seed < 0:
             raise ArgumentError(
                 f"seeds contains {seed!r}; each seed must be a non-negative integer"
             )

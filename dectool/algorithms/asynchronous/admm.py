@@ -7,8 +7,8 @@ from typing import Any, ClassVar, cast, final
 
 import numpy as np
 
+from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
-from dectool.algorithms._checks import check_number
 from dectool.algorithms._needs import Needs
 from dectool.algorithms.asynchronous import _clocks
 from dectool.algorithms.asynchronous.gossip import PAIRS
@@ -69,7 +69,7 @@ class AsynchronousADMM(Algorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_number(self.name, "rho", self.rho)
+        check_real(f"{self.name}: rho", self.rho, above=0)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, with a copy of z at both ends of each edge; share the clock seed."""

@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_int
 from dectool.algorithms._algorithm import Gradient, State, StepSize
-from dectool.algorithms._checks import check_steps
 from dectool.algorithms._needs import Needs
 from dectool.algorithms.asynchronous._one_sided import WindowAlgorithm
 from dectool.communicator import Communicator, Window
+from dectool.errors import ArgumentError
 
 
 @final
@@ -57,7 +58,7 @@ class BoundedStaleness(WindowAlgorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_steps(self.name, bound=self.bound)
+        check_int(f"{self.name}: bound", self.bound, 0, type_error=ArgumentError)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``."""

@@ -5,12 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Algorithm, Gradient, State
-from dectool.algorithms._checks import check_number
 from dectool.algorithms._needs import Needs
 from dectool.algorithms.asynchronous import _clocks
 from dectool.communicator import Communicator
-from dectool.errors import ArgumentError
 
 PAIRS = Needs("any", time_varying=False, undirected=True)
 
@@ -118,9 +117,7 @@ class BroadcastGossip(Algorithm):
         """Check the parameters."""
         super().__post_init__()
         _check_clocks(self)
-        check_number(self.name, "gamma", self.gamma, advice="such as 0.5")
-        if not self.gamma < 1.0:
-            raise ArgumentError(f"{self.name}: gamma={self.gamma} must lie between 0 and 1")
+        check_real(f"{self.name}: gamma", self.gamma, above=0, below=1)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, and share the clock seed."""
@@ -143,4 +140,4 @@ class BroadcastGossip(Algorithm):
 
 def _check_clocks(algorithm: RandomizedGossip | BroadcastGossip) -> None:
     for name in ("rate", "interval"):
-        check_number(algorithm.name, name, getattr(algorithm, name), advice="such as 1.0")
+        check_real(f"{algorithm.name}: {name}", getattr(algorithm, name), above=0)

@@ -13,11 +13,12 @@ from typing import Any, ClassVar, final
 import numpy as np
 
 from dectool import topology
+from dectool._utils._checks import check_int, check_real
 from dectool.algorithms._algorithm import Gradient, State, StepSize
-from dectool.algorithms._checks import check_number, check_steps
 from dectool.algorithms._needs import Needs
 from dectool.algorithms.asynchronous._one_sided import WindowAlgorithm
 from dectool.communicator import Communicator
+from dectool.errors import ArgumentError
 
 EVERYBODY = Needs("any")
 
@@ -69,7 +70,7 @@ class AsynchronousModelAverage(WindowAlgorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_steps(self.name, at_least=1, period=self.period)
+        check_int(f"{self.name}: period", self.period, 1, type_error=ArgumentError)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, and begin the first average."""
@@ -138,7 +139,7 @@ class NewestModelAverage(WindowAlgorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_number(self.name, "horizon", self.horizon, finite=False, advice="in seconds")
+        check_real(f"{self.name}: horizon", self.horizon, above=0, finite=False, unit="seconds")
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``."""

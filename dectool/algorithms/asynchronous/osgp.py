@@ -9,11 +9,12 @@ from typing import Any, ClassVar, final
 import numpy as np
 import scipy.sparse as sp
 
+from dectool._utils._checks import check_int
 from dectool.algorithms._algorithm import Gradient, State, StepSize
-from dectool.algorithms._checks import check_steps
 from dectool.algorithms._needs import Needs
 from dectool.algorithms.asynchronous._one_sided import WindowAlgorithm
 from dectool.communicator import Communicator, Window
+from dectool.errors import ArgumentError
 from dectool.topology import Schedule, Topology, complete, from_matrix
 
 
@@ -63,7 +64,7 @@ class OSGP(WindowAlgorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_steps(self.name, delay=self.delay)
+        check_int(f"{self.name}: delay", self.delay, 0, type_error=ArgumentError)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start with value ``x`` and weight 1."""

@@ -7,8 +7,8 @@ from typing import Any, ClassVar, final
 
 import numpy as np
 
+from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Gradient, State, StepSize
-from dectool.algorithms._checks import check_at_least
 from dectool.algorithms._needs import Needs
 from dectool.algorithms.asynchronous._one_sided import WindowAlgorithm
 from dectool.communicator import Communicator, Window
@@ -116,7 +116,7 @@ class AsynchronousGradientPush(WindowAlgorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_at_least(self.name, "floor", self.floor, 0.0)
+        check_real(f"{self.name}: floor", self.floor, least=0)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start with value ``x`` and weight 1, and send shares of them."""

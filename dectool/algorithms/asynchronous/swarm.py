@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_int
 from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
-from dectool.algorithms._checks import check_steps
 from dectool.algorithms._needs import Needs
 from dectool.algorithms.asynchronous import _clocks
 from dectool.algorithms.asynchronous._one_sided import (
@@ -16,6 +16,7 @@ from dectool.algorithms.asynchronous._one_sided import (
 )
 from dectool.algorithms.asynchronous.gossip import PAIRS
 from dectool.communicator import Communicator
+from dectool.errors import ArgumentError
 
 
 @final
@@ -58,7 +59,7 @@ class SwarmSGD(WindowAlgorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_steps(self.name, at_least=1, local_steps=self.local_steps)
+        check_int(f"{self.name}: local_steps", self.local_steps, 1, type_error=ArgumentError)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``."""
@@ -118,7 +119,7 @@ class BlockingSwarmSGD(Algorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_steps(self.name, at_least=1, local_steps=self.local_steps)
+        check_int(f"{self.name}: local_steps", self.local_steps, 1, type_error=ArgumentError)
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, and share the clock seed."""

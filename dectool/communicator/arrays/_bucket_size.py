@@ -14,7 +14,8 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool._utils._checks import check_int
+from dectool.errors import ArgumentError
 
 BUCKET_BYTES = 25 * 2**20
 """Default limit of a bucket's size [byte], that of PyTorch."""
@@ -29,14 +30,9 @@ def checked_limit(bucket_bytes: Any) -> Any:
     """
     if bucket_bytes is None or bucket_bytes == "auto":
         return bucket_bytes
-    if isinstance(bucket_bytes, bool) or not isinstance(bucket_bytes, int):
-        raise ArgumentTypeError(
-            f"bucket_bytes={bucket_bytes!r} must be a number of bytes, 'auto', or None for one "
-            "bucket of each dtype"
-        )
-    if bucket_bytes < 1:
-        raise ArgumentError(f"bucket_bytes={bucket_bytes} must be at least 1 byte, or None")
-    return bucket_bytes
+    expected = "a number of bytes"
+    hint = "or pass 'auto', or None for one bucket of each dtype"
+    return check_int("bucket_bytes", bucket_bytes, 1, expected=expected, hint=hint, types=(int,))
 
 
 class OverlapModel(NamedTuple):

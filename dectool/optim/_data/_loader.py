@@ -17,12 +17,12 @@ import torch
 from numpy.typing import ArrayLike, NDArray
 from torch.utils.data import DataLoader, IterableDataset, Sampler, default_collate, get_worker_info
 
+from dectool._utils._checks import check_int
 from dectool.communicator import Communicator
 from dectool.communicator.operations._survivors import Survivors
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.optim._data import _rng
 from dectool.optim._data._stream import ShardedStream
-from dectool.problems._arrays import positive_int
 from dectool.problems.data._split import split
 from dectool.problems.partition import Partitioner
 from dectool.problems.torch._datasets import by_label, labels_of, opened
@@ -116,8 +116,8 @@ def loader(
                 f"{name}= is set by the loader, so that all ranks get the same number of batches; "
                 "leave it out, and use shuffle= and partition= to control the order"
             )
-    batch_size = positive_int(batch_size, "batch_size")
-    epoch = positive_int(epoch, "epoch", least=0)
+    batch_size = check_int("batch_size", batch_size, 1)
+    epoch = check_int("epoch", epoch, 0)
     if complexity is not None and (is_stream or not _is_default(partition)):
         raise ArgumentError(
             "complexity= assigns samples to ranks by index, so it needs a map-style dataset and "

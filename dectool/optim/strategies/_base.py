@@ -10,8 +10,8 @@ from typing import Any, ClassVar
 import numpy as np
 import torch
 
+from dectool._utils._checks import check_int, check_real
 from dectool.algorithms import Needs, State
-from dectool.algorithms._checks import check_below_one, check_number, check_whole
 from dectool.communicator import Communicator
 from dectool.compression import Compressor
 from dectool.optim._params._pieces import in_parts, pieces
@@ -102,8 +102,8 @@ class OuterSteps(Periodic):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_number(self.name, "lr", self.lr)
-        check_below_one(self.name, "momentum", self.momentum)
+        check_real(f"{self.name}: lr", self.lr, above=0)
+        check_real(f"{self.name}: momentum", self.momentum, least=0, below=1)
 
 
 @dataclass(frozen=True)
@@ -114,7 +114,7 @@ class FrozenAdam(Strategy):
 
     def __post_init__(self) -> None:
         """Check the warm-up."""
-        check_whole(self.name, "warmup", self.warmup, 1)
+        check_int(f"{self.name}: warmup", self.warmup, 1)
 
     @property
     def tolerance(self) -> Tolerance:

@@ -41,12 +41,6 @@ def as_compressor(who: str, given: Any, *, needed: bool = False) -> Compressor |
     return compressor
 
 
-def check_flag(who: str, name: str, value: Any) -> None:
-    """Raise an ``ArgumentTypeError`` unless a value is ``True`` or ``False``."""
-    if not isinstance(value, bool):
-        raise ArgumentTypeError(f"{who}: {name}={value!r} must be True or False")
-
-
 def check_options(
     who: str,
     optimizer: torch.optim.Optimizer,

@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_flag, check_int
 from dectool.algorithms import State
-from dectool.algorithms._checks import check_whole
 from dectool.communicator.operations._collectives import FAMILIES, check_algorithm
 from dectool.compression import Cast
 from dectool.optim._pipeline._gradients import GradientBuckets
 from dectool.optim._pipeline._mean import ERRORS, init_errors, restore_errors
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy
-from dectool.optim.strategies._options import as_compressor, check_flag
+from dectool.optim.strategies._options import as_compressor
 
 
 @final
@@ -64,11 +64,11 @@ class AllReduce(Strategy):
         object.__setattr__(self, "compressor", as_compressor(self.name, self.compressor))
         check_algorithm(self.algorithm)
         if self.bucket_bytes is not None:
-            check_whole(self.name, "bucket_bytes", self.bucket_bytes, 1)
+            check_int(f"{self.name}: bucket_bytes", self.bucket_bytes, 1)
         if self.error_feedback is not None:
-            check_flag(self.name, "error_feedback", self.error_feedback)
-        check_flag(self.name, "overlap", self.overlap)
-        check_flag(self.name, "reorder", self.reorder)
+            check_flag(f"{self.name}: error_feedback", self.error_feedback)
+        check_flag(f"{self.name}: overlap", self.overlap)
+        check_flag(f"{self.name}: reorder", self.reorder)
 
     @property
     def _has_errors(self) -> bool:

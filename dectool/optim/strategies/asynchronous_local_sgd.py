@@ -9,8 +9,8 @@ from typing import ClassVar, final
 import torch
 
 from dectool import topology
+from dectool._utils._checks import check_real
 from dectool.algorithms import State
-from dectool.algorithms._checks import check_number
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_AT_START, Kinds, Periodic, Tolerance
@@ -43,7 +43,7 @@ class AsynchronousLocalSGD(Periodic):
     def __post_init__(self) -> None:
         """Validate the arguments."""
         super().__post_init__()
-        check_number(self.name, "lr", self.lr)
+        check_real(f"{self.name}: lr", self.lr, above=0)
 
     @property
     def tolerance(self) -> Tolerance:

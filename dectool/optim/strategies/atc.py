@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import final
 
+from dectool._utils._checks import check_flag
 from dectool.algorithms import State
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._base import GossipStrategy
-from dectool.optim.strategies._options import check_flag
 
 
 @final
@@ -39,7 +39,7 @@ class ATC(GossipStrategy):
     def __post_init__(self) -> None:
         """Validate the arguments."""
         super().__post_init__()
-        check_flag(self.name, "overlap", self.overlap)
+        check_flag(f"{self.name}: overlap", self.overlap)
 
     @property
     def defers(self) -> bool:

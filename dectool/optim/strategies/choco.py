@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_real
 from dectool.algorithms import Needs, State
-from dectool.algorithms._checks import check_number
 from dectool.optim._pipeline._gossip import REPLICAS, Compressed, init_replicas, restore_replicas
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_MESSAGES, Kinds, Strategy, Tolerance
@@ -51,7 +51,7 @@ class CHOCO(Strategy):
         """Validate the arguments."""
         compressor = as_compressor(self.name, self.compressor, needed=True)
         object.__setattr__(self, "compressor", compressor)
-        check_number(self.name, "gamma", self.gamma, most=1.0)
+        check_real(f"{self.name}: gamma", self.gamma, above=0, most=1)
 
     @property
     def tolerance(self) -> Tolerance:

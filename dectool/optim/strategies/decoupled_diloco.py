@@ -11,8 +11,8 @@ import numpy as np
 import torch
 
 from dectool import topology
+from dectool._utils._checks import check_int, check_real
 from dectool.algorithms import State
-from dectool.algorithms._checks import check_below_one, check_number, check_whole
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.optim._params._pieces import by_pieces
@@ -61,13 +61,13 @@ class DecoupledDiLoCo(Strategy):
     def __post_init__(self) -> None:
         """Validate the arguments."""
         for steps in np.atleast_1d(np.asarray(self.every, object)):
-            check_whole(self.name, "every", steps, 1)
+            check_int(f"{self.name}: every", steps, 1)
         for samples in np.atleast_1d(np.asarray(self.batch, object)):
-            check_number(self.name, "batch", samples)
+            check_real(f"{self.name}: batch", samples, above=0)
         if self.quorum is not None:
-            check_whole(self.name, "quorum", self.quorum, 1)
-        check_number(self.name, "lr", self.lr)
-        check_below_one(self.name, "momentum", self.momentum)
+            check_int(f"{self.name}: quorum", self.quorum, 1)
+        check_real(f"{self.name}: lr", self.lr, above=0)
+        check_real(f"{self.name}: momentum", self.momentum, least=0, below=1)
 
     @property
     def tolerance(self) -> Tolerance:

@@ -10,10 +10,9 @@ from typing import Any, ClassVar, final
 import numpy as np
 import torch
 
+from dectool._utils._checks import check_int, check_real
 from dectool.algorithms import State
-from dectool.algorithms._checks import check_below_one, check_whole
 from dectool.communicator import Communicator
-from dectool.errors import ArgumentError
 from dectool.optim._params._parameters import view_like
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_RANKS, Kinds, Strategy, Tolerance
@@ -55,11 +54,9 @@ class DeMo(Strategy):
 
     def __post_init__(self) -> None:
         """Validate the arguments."""
-        check_whole(self.name, "keep", self.keep, 1)
-        check_whole(self.name, "chunk", self.chunk, 1)
-        if self.chunk > 256:
-            raise ArgumentError(f"{self.name}: chunk={self.chunk} must be at most 256")
-        check_below_one(self.name, "decay", self.decay)
+        check_int(f"{self.name}: keep", self.keep, 1)
+        check_int(f"{self.name}: chunk", self.chunk, 1, 256)
+        check_real(f"{self.name}: decay", self.decay, least=0, below=1)
 
     @property
     def tolerance(self) -> Tolerance:

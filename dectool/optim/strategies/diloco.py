@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_flag
 from dectool.algorithms import State
 from dectool.optim._params import _flat
 from dectool.optim._pipeline._gossip import Compressed, Neighbors
@@ -19,7 +20,7 @@ from dectool.optim._strategy import (
     nesterov,
 )
 from dectool.optim.strategies._base import OuterSteps, check_accurate
-from dectool.optim.strategies._options import as_compressor, check_flag
+from dectool.optim.strategies._options import as_compressor
 from dectool.topology import Schedule, Topology
 
 
@@ -72,7 +73,7 @@ class DiLoCo(OuterSteps):
         """Validate the arguments."""
         super().__post_init__()
         object.__setattr__(self, "compressor", as_compressor(self.name, self.compressor))
-        check_flag(self.name, "offload", self.offload)
+        check_flag(f"{self.name}: offload", self.offload)
 
     @property
     def tolerance(self) -> Tolerance:

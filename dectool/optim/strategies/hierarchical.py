@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, ClassVar, Literal, final
 
+from dectool._utils._checks import check_flag
 from dectool.algorithms import State
 from dectool.communicator._checks import default_topology
 from dectool.errors import ArgumentError
@@ -12,7 +13,7 @@ from dectool.optim._pipeline._gossip import NodeAverage
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy, Tolerance
 from dectool.optim.strategies._base import check_accurate
-from dectool.optim.strategies._options import as_compressor, check_flag
+from dectool.optim.strategies._options import as_compressor
 from dectool.topology import Schedule, Topology
 
 
@@ -54,7 +55,7 @@ class Hierarchical(Strategy):
         object.__setattr__(self, "compressor", as_compressor(self.name, self.compressor))
         if self.update not in ("atc", "awc"):
             raise ArgumentError(f"{self.name}: update={self.update!r} must be 'atc' or 'awc'")
-        check_flag(self.name, "overlap", self.overlap)
+        check_flag(f"{self.name}: overlap", self.overlap)
 
     @property
     def tolerance(self) -> Tolerance:

@@ -8,9 +8,10 @@ from typing import Any, final
 import numpy as np
 
 from dectool import algorithms
+from dectool._utils._checks import check_int
 from dectool.algorithms import State
-from dectool.algorithms._checks import check_steps
 from dectool.communicator import Window
+from dectool.errors import ArgumentError
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Tolerance
 from dectool.optim.strategies._on_window import OnWindow
@@ -39,7 +40,7 @@ class OverlapSGP(OnWindow):
 
     def __post_init__(self) -> None:
         """Check the delay."""
-        check_steps(self.name, delay=self.delay)
+        check_int(f"{self.name}: delay", self.delay, 0, type_error=ArgumentError)
 
     @property
     def tolerance(self) -> Tolerance:

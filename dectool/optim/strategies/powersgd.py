@@ -10,8 +10,8 @@ from typing import Any, ClassVar, final
 import numpy as np
 import torch
 
+from dectool._utils._checks import check_int
 from dectool.algorithms import State
-from dectool.algorithms._checks import check_whole
 from dectool.compression._lowrank import orthonormal
 from dectool.optim._params._parameters import view_like
 from dectool.optim._params._pieces import PIECE
@@ -58,8 +58,8 @@ class PowerSGD(Strategy):
 
     def __post_init__(self) -> None:
         """Validate the arguments."""
-        check_whole(self.name, "rank", self.rank, 1)
-        check_whole(self.name, "warmup", self.warmup, 0)
+        check_int(f"{self.name}: rank", self.rank, 1)
+        check_int(f"{self.name}: warmup", self.warmup, 0)
 
     @property
     def tolerance(self) -> Tolerance:

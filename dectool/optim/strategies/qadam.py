@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_flag
 from dectool.algorithms import State
 from dectool.optim._pipeline._mean import average
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds
 from dectool.optim.strategies._base import FrozenAdam
-from dectool.optim.strategies._options import as_compressor, check_flag
+from dectool.optim.strategies._options import as_compressor
 
 
 @final
@@ -53,7 +54,7 @@ class QAdam(FrozenAdam):
         super().__post_init__()
         compressor = as_compressor(self.name, self.compressor, needed=True)
         object.__setattr__(self, "compressor", compressor)
-        check_flag(self.name, "drop_last", self.drop_last)
+        check_flag(f"{self.name}: drop_last", self.drop_last)
 
     def init(self, r: Replica) -> State:
         """Begin with moments at zero."""

@@ -7,8 +7,8 @@ from typing import ClassVar, final
 
 import torch
 
+from dectool._utils._checks import check_real
 from dectool.algorithms import Needs, State
-from dectool.algorithms._checks import check_below_one
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy
 from dectool.optim.strategies._options import check_options
@@ -45,7 +45,7 @@ class QuasiGlobalMomentum(Strategy):
 
     def __post_init__(self) -> None:
         """Check the momentum."""
-        check_below_one(self.name, "momentum", self.momentum)
+        check_real(f"{self.name}: momentum", self.momentum, least=0, below=1)
 
     def check(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise unless the optimizer is plain SGD."""

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import ClassVar, final
 
 from dectool._utils._aliases import aliases
+from dectool._utils._checks import check_real
 from dectool.algorithms import State
-from dectool.algorithms._checks import check_below_one, check_number
 from dectool.optim._pipeline._mean import average
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Periodic, change
@@ -51,8 +51,8 @@ class SlowMo(Periodic):
     def __post_init__(self) -> None:
         """Validate the arguments."""
         super().__post_init__()
-        check_below_one(self.name, "momentum", self.momentum)
-        check_number(self.name, "lr", self.lr)
+        check_real(f"{self.name}: momentum", self.momentum, least=0, below=1)
+        check_real(f"{self.name}: lr", self.lr, above=0)
 
     def init(self, r: Replica) -> State:
         """Begin a round at x, with zero momentum."""

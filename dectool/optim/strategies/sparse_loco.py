@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from dectool import compression, topology
+from dectool._utils._checks import check_int, check_real
 from dectool.algorithms import State
-from dectool.algorithms._checks import check_below_one, check_number, check_whole
 from dectool.errors import ArgumentError
 from dectool.optim._params._parameters import view_like
 from dectool.optim._params._pieces import pieces
@@ -77,12 +77,10 @@ class SparseLoCo(Periodic):
     def __post_init__(self) -> None:
         """Validate the arguments."""
         super().__post_init__()
-        check_whole(self.name, "keep", self.keep, 1)
-        check_whole(self.name, "chunk", self.chunk, self.keep)
-        if self.chunk > 1 << 16:
-            raise ArgumentError(f"{self.name}: chunk={self.chunk} must be at most 65536")
-        check_below_one(self.name, "decay", self.decay)
-        check_number(self.name, "lr", self.lr)
+        check_int(f"{self.name}: keep", self.keep, 1)
+        check_int(f"{self.name}: chunk", self.chunk, self.keep, 65536)
+        check_real(f"{self.name}: decay", self.decay, least=0, below=1)
+        check_real(f"{self.name}: lr", self.lr, above=0)
         if self.bits not in (2, 32):
             raise ArgumentError(f"{self.name}: bits={self.bits} must be 2 or 32")
 

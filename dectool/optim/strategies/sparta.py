@@ -9,8 +9,8 @@ from typing import Any, ClassVar, final
 import numpy as np
 import torch
 
+from dectool._utils._checks import check_real
 from dectool.algorithms import State
-from dectool.algorithms._checks import check_number
 from dectool.communicator.arrays._bucket import Bucket
 from dectool.optim._params import _flat
 from dectool.optim._replica import Replica
@@ -48,7 +48,7 @@ class SPARTA(Strategy):
 
     def __post_init__(self) -> None:
         """Check the share."""
-        check_number(self.name, "share", self.share, most=1.0)
+        check_real(f"{self.name}: share", self.share, above=0, most=1)
 
     @property
     def tolerance(self) -> Tolerance:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
+from dectool._utils._checks import check_int, check_real
 from dectool.algorithms import State
-from dectool.algorithms._checks import check_at_least, check_whole
 from dectool.communicator.arrays._bucket import Bucket
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError
@@ -64,16 +64,14 @@ class StreamingDiLoCo(OuterSteps):
         """Validate the arguments."""
         super().__post_init__()
         object.__setattr__(self, "compressor", as_compressor(self.name, self.compressor))
-        check_whole(self.name, "fragments", self.fragments, 1)
-        check_whole(self.name, "delay", self.delay, 0)
-        check_at_least(self.name, "mix", self.mix, 0.0)
+        check_int(f"{self.name}: fragments", self.fragments, 1)
+        check_int(f"{self.name}: delay", self.delay, 0)
+        check_real(f"{self.name}: mix", self.mix, least=0, most=1)
         if self.every % self.fragments:
             raise ArgumentError(
                 f"{self.name}: every={self.every} must be a multiple of fragments="
                 f"{self.fragments}, so that all turns are equally long"
             )
-        if self.mix > 1:
-            raise ArgumentError(f"{self.name}: mix={self.mix} must be between 0 and 1")
         if self.delay >= self._turn:
             raise ArgumentError(
                 f"{self.name}: delay={self.delay} must be below the {self._turn} steps of a turn "

@@ -9,9 +9,9 @@ import numpy as np
 from scipy import sparse as sparse_matrices
 
 from dectool._io._source import FilePath, Source
+from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool.errors import ArgumentError, DataError
-from dectool.problems._arrays import positive_int
 from dectool.problems._memory import check_memory
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._matrix import freeze
@@ -78,7 +78,7 @@ def read_libsvm(
 ) -> Dataset:
     """Read a dataset from an open source; see :func:`load_libsvm`."""
     if features is not None:
-        features = positive_int(features, "features")
+        features = check_int("features", features, 1)
     for name, choice in (("sparse", sparse), ("zero_based", zero_based)):
         if choice not in (None, True, False):
             raise ArgumentError(f"{name}={choice!r} must be True, False or None (auto-detect)")

@@ -8,6 +8,7 @@ from typing import final
 import numpy as np
 from numpy.typing import NDArray
 
+from dectool._utils._checks import is_int
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, Rows
 from dectool.problems._optimum import Vector
@@ -48,7 +49,7 @@ class Among(Problem):
     def __init__(self, problem: Problem, ranks: Iterable[int]) -> None:
         named = list(ranks)
         for rank in named:
-            if isinstance(rank, bool) or not isinstance(rank, (int, np.integer)):
+            if not is_int(rank):
                 raise ArgumentTypeError(f"Among: ranks contains {rank!r}; expected integer ranks")
         chosen = np.array(sorted(named), dtype=np.intp)
         broken = chosen.size == 0 or len(set(chosen.tolist())) < chosen.size

@@ -9,9 +9,10 @@ from typing import Any, Literal, Self, TypeAlias
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
+from dectool._utils._checks import check_float, check_int
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError
-from dectool.problems._arrays import FloatArray, Rows, positive_int, real_number
+from dectool.problems._arrays import FloatArray, Rows
 from dectool.problems._calling import Rank, enter
 from dectool.problems._memory import check_memory
 from dectool.problems._optimum import Smooth, minimize
@@ -75,7 +76,7 @@ class DataProblem(Problem):
         name: str = "data",
     ) -> None:
         features = real_matrix(A, "A")
-        self._l2 = real_number(l2, "l2")
+        self._l2 = check_float("l2", l2, least=0)
         if objective not in _OBJECTIVES:
             raise ArgumentError(
                 f"objective={objective!r} is not known; {nearest(str(objective), _OBJECTIVES)}"
@@ -175,7 +176,7 @@ class DataProblem(Problem):
             >>> p.sample_grad([0.0], 0, np.random.default_rng(0), batch_size=1)
             array([-2.])
         """
-        b = positive_int(batch_size, "batch_size")
+        b = check_int("batch_size", batch_size, 1)
         call = enter(x, rank, self._ranks, self._shape)
         rows = self._ranks[call.rows]
         chosen = draw_indices(rng, self._shards.counts[rows], b, single=call.single)

@@ -8,16 +8,9 @@ from typing import final
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from dectool._utils._checks import check_float, check_int
 from dectool.errors import ArgumentError
-from dectool.problems._arrays import (
-    Casts,
-    FloatArray,
-    Rows,
-    at,
-    positive_int,
-    real_array,
-    real_number,
-)
+from dectool.problems._arrays import Casts, FloatArray, Rows, at, real_array
 from dectool.problems._inverse import Spectra, check_positive, spectral_inverse
 from dectool.problems._memory import check_memory
 from dectool.problems._problem import Curvature, Problem
@@ -85,9 +78,9 @@ class Quadratic(Problem):
             >>> round(q.kappa, 9), round(q.heterogeneity, 9)
             (100.0, 2.0)
         """
-        n, d = positive_int(n, "n"), positive_int(d, "d")
-        kappa = real_number(kappa, "kappa", least=1.0)
-        spread = real_number(heterogeneity, "heterogeneity")
+        n, d = check_int("n", n, 1), check_int("d", d, 1)
+        kappa = check_float("kappa", kappa, least=1)
+        spread = check_float("heterogeneity", heterogeneity, least=0)
         if d == 1 and kappa != 1.0:
             raise ArgumentError(f"kappa={kappa:g} needs d >= 2: with d=1, L and mu are equal")
         if n == 1 and spread > 0.0:

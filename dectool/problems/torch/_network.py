@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any, NoReturn, final
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.problems._arrays import FloatArray, IndexArray, Rows, positive_int
+from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._calling import Rank, enter, enter_point
 from dectool.problems._problem import Curvature, Problem
 from dectool.problems._sampling import IntegerSource, draw_indices
@@ -234,7 +235,7 @@ class Network(Problem):
             >>> p.sample_grad(np.zeros(4), 0, np.random.default_rng(0), batch_size=8).shape
             (4,)
         """
-        b = positive_int(batch_size, "batch_size")
+        b = check_int("batch_size", batch_size, 1)
         call = enter(x, rank, self._ranks, self._shape)
         rows = self._ranks[call.rows]
         chosen = draw_indices(rng, self._counts[rows], b, single=call.single)

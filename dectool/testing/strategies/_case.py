@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, final
 import numpy as np
 import torch
 
+from dectool._utils._checks import check_int
 from dectool.algorithms import Algorithm
-from dectool.algorithms._checks import check_whole
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim import DistributedOptimizer, Strategy
 from dectool.optim.strategies._from_algorithm import as_strategy
@@ -77,7 +77,7 @@ class StrategyCase:
         self.ranks_per_node = ranks_per_node
         lengths = (np.max(getattr(strategy, name, 0)) for name in ("every", "warmup"))
         self.period = int(max(4, *lengths)) if period is None else period
-        check_whole("StrategyCase", "period", self.period, 1)
+        check_int("StrategyCase: period", self.period, 1)
         if self.topology.size < 2:
             raise ArgumentError(f"topology is a {self.topology.name}; pass one of at least 2 ranks")
 

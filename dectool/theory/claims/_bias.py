@@ -9,16 +9,16 @@ import numpy as np
 
 from dectool import algorithms
 from dectool._experiments.solving._solve import solve
+from dectool._utils._checks import check_count, check_positive
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError, TopologyError
 from dectool.history import History
 from dectool.problems import Problem, Quadratic
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
 from dectool.theory.claims._given import (
     CURVATURES,
-    check_positive,
     resolve_quadratic,
     resolve_topologies,
     resolve_topology,
@@ -67,7 +67,7 @@ def diffusion_ends_at_its_fixed_point(
     """
     graph = resolve_topology(topology, ring(8))
     quadratic = resolve_quadratic(problem, graph.size)
-    q, steps = blocks(quadratic, graph), check_int("steps", steps, 1)
+    q, steps = blocks(quadratic, graph), check_count("steps", steps, 1)
     checks, curves = [], []
     for name, formula in _LIMITS.items():
         history = _run(algorithms.get(name, lr=lr), quadratic, graph, steps)
@@ -131,7 +131,7 @@ def bias_is_proportional_to_step_and_inverse_gap(
             f"lr={lr:g} must be below a twentieth of the smallest 1 - lambda_2, {gaps.min():.3g}: "
             "the bias of larger steps is not proportional to them"
         )
-    steps = check_int("steps", steps, 1)
+    steps = check_count("steps", steps, 1)
     rates = lr * 2.0 ** np.arange(4)
     checks, curves = [], []
     for name in ("DGD", "ATC"):
@@ -206,7 +206,7 @@ def bias_is_proportional_to_heterogeneity(
         decentralized SGD with changing topology and local updates, ICML 2020.
     """
     graph = resolve_topology(topology, ring(8).lazy())
-    steps = check_int("steps", steps, 1)
+    steps = check_count("steps", steps, 1)
     factors = [check_positive("scales", s) for s in scales]
     if not factors:
         raise ArgumentError("scales is empty; pass one or more factors above 0")
@@ -292,7 +292,7 @@ def momentum_enlarges_the_bias(
     """
     graph = resolve_topology(topology, ring(8))
     quadratic = resolve_quadratic(problem, graph.size)
-    q, steps = blocks(quadratic, graph), check_int("steps", steps, 1)
+    q, steps = blocks(quadratic, graph), check_count("steps", steps, 1)
     large = check_positive("lr", lr) / (1.0 - check_positive("beta", beta, 1.0))
     checks, curves = [], []
     for algorithm, alike in (

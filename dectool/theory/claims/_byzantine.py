@@ -12,13 +12,13 @@ from typing import Any
 import numpy as np
 
 from dectool._runtime._run import run
+from dectool._utils._checks import check_count, check_positive
 from dectool.algorithms import ATC, Algorithm, ClippedGossipSGD
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Quadratic
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
-from dectool.theory.claims._given import check_positive
 from dectool.topology import complete
 
 _FAR = 1e9
@@ -64,16 +64,16 @@ def clipping_bounds_byzantine_ranks(
         L. He, S. P. Karimireddy & M. Jaggi, Byzantine-robust decentralized learning via
         ClippedGossip, arXiv:2202.01545.
     """
-    if check_int("honest", honest, 2) % 2:
+    if check_count("honest", honest, 2) % 2:
         raise ArgumentError(f"honest={honest} must be even: half of them pull in each direction")
-    counts = [check_int("byzantine", count, 1) for count in byzantine]
+    counts = [check_count("byzantine", count, 1) for count in byzantine]
     if not counts or max(counts) * 2 >= honest:
         raise ArgumentError(
             f"byzantine={tuple(byzantine)} must be one or more numbers below half of honest="
             f"{honest}: with more, honest ranks are clipped as well"
         )
     a, zeta = check_positive("lr", lr, 1.0), check_positive("heterogeneity", heterogeneity)
-    steps = check_int("steps", steps, 1)
+    steps = check_count("steps", steps, 1)
     shares = np.array([count / (honest + count) for count in counts])
     spread = a * zeta / (1.0 - shares * (1.0 - a))
     radii = np.sqrt(2.0 * (1.0 - shares) / shares) * spread

@@ -5,13 +5,14 @@ from __future__ import annotations
 import numpy as np
 
 from dectool._experiments.solving._solve import solve
+from dectool._utils._checks import check_count, check_positive
 from dectool.algorithms import ATC, Gossip
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Averaging, Problem
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
-from dectool.theory.claims._given import check_positive, resolve_quadratic, resolve_topology
+from dectool.theory.claims._given import resolve_quadratic, resolve_topology
 from dectool.theory.claims._linear import blocks
 from dectool.topology import (
     Schedule,
@@ -57,7 +58,7 @@ def products_contract_by_the_product_of_factors(
         J. Hajnal, Weak ergodicity in non-homogeneous Markov chains, Math. Proc. Cambridge Phil.
         Soc. 54, 1958.
     """
-    steps = check_int("steps", steps, 1)
+    steps = check_count("steps", steps, 1)
     given = _matchings_between_lazy_cliques() if schedule is None else as_schedule(schedule)
     members = [given.at(k) for k in range(steps)]
     for member in members:
@@ -120,7 +121,7 @@ def averaging_needs_joint_connectivity(
         using nearest neighbor rules, IEEE TAC 48(6), 2003.
     """
     graph = resolve_topology(topology, ring(8))
-    window, windows = check_int("window", window, 1), check_int("windows", windows, 1)
+    window, windows = check_count("window", window, 1), check_count("windows", windows, 1)
     if graph.is_directed or graph.size < 2:
         raise TopologyError(f"{graph.name} must be undirected, of at least 2 ranks")
     dealt = b_connected(graph, window, seed=seed)
@@ -212,7 +213,7 @@ def descent_on_a_cycle_follows_its_period_map(
     """
     size = None if schedule is None else as_schedule(schedule).size
     quadratic, alpha = resolve_quadratic(problem, size), check_positive("lr", lr)
-    periods, n = check_int("periods", periods, 2), quadratic.size
+    periods, n = check_count("periods", periods, 2), quadratic.size
     given = one_peer_exponential(n) if schedule is None else as_schedule(schedule)
     if given.period is None:
         raise TopologyError(f"{given.name} has no period; pass a periodic schedule")

@@ -11,12 +11,13 @@ from scipy.sparse import linalg as sparse_linalg
 
 from dectool._experiments.solving._oracle import Oracle
 from dectool._runtime._run import run
+from dectool._utils._checks import check_count
 from dectool.algorithms import CHOCOGossip, choco_gamma
 from dectool.communicator import Communicator
 from dectool.compression import Compressor, Identity, RandomK, TopK
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.problems import Averaging
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import resolve_topology
 from dectool.topology import Topology, ring
@@ -62,7 +63,7 @@ def choco_gossip_keeps_its_bound(
         authors with T. Lin in ICLR 2020, Theorem 4.1.
     """
     graph = _check_topology(topology)
-    numbers, steps = check_int("numbers", numbers, 1), check_int("steps", steps, 1)
+    numbers, steps = check_count("numbers", numbers, 1), check_count("steps", steps, 1)
     Q = TopK(max(1, numbers // 4)) if compressor is None else compressor
     if not isinstance(Q, Compressor):
         raise ArgumentTypeError(
@@ -133,7 +134,7 @@ def choco_gossip_slows_down_with_the_contraction(
         algorithms with compressed communication, ICML 2019.
     """
     graph = _check_topology(topology)
-    steps = check_int("steps", steps, 1)
+    steps = check_count("steps", steps, 1)
     omegas = np.array(contractions, np.float64)
     if len(set(contractions)) < 2 or not ((omegas > 0.0) & (omegas <= 0.5)).all():
         raise ArgumentError(

@@ -12,6 +12,7 @@ from scipy import stats
 
 from dectool._experiments.solving._solve import solve
 from dectool._runtime._run import run
+from dectool._utils._checks import check_count, check_positive
 from dectool.algorithms import (
     ADPSGD,
     Algorithm,
@@ -22,9 +23,9 @@ from dectool.algorithms import (
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentTypeError, TopologyError
 from dectool.problems import Averaging, Quadratic
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Evidence
-from dectool.theory.claims._given import check_positive, resolve_topology
+from dectool.theory.claims._given import resolve_topology
 from dectool.theory.claims._samples import check_mean, copies, rank_curve, squares
 from dectool.topology import (
     Law,
@@ -69,14 +70,14 @@ def gossip_on_clocks_has_an_exponential_mean(
         S. Boyd, A. Ghosh, B. Prabhakar & D. Shah, Randomized gossip algorithms, IEEE TIT 52(6),
         2006.
     """
-    graph, time = _check_undirected(topology, ring(6)), check_int("time", time, 1)
+    graph, time = _check_undirected(topology, ring(6)), check_count("time", time, 1)
     if graph.size < 3:
         raise TopologyError(
             f"{graph.name} has {graph.size} ranks; a pair averages exactly, so use 3 or more"
         )
     start = np.random.default_rng(seed).standard_normal(graph.size)
     law = random_pair(graph).law
-    runs = check_int("runs", runs, 2)
+    runs = check_count("runs", runs, 2)
     found = _simulate_runs(RandomizedGossip(), graph, start, time, runs, seed)
     ticks = float(graph.size * time)
     mean = scipy.linalg.expm(ticks * (law.mean.toarray() - np.eye(graph.size))) @ start
@@ -135,11 +136,11 @@ def broadcast_gossip_agrees_on_a_random_value(
         T. C. Aysal, M. E. Yildiz, A. D. Sarwate & A. Scaglione, Broadcast gossip algorithms for
         consensus, IEEE TSP 57(7), 2009.
     """
-    graph, time = _check_undirected(topology, ring(6)), check_int("time", time, 1)
+    graph, time = _check_undirected(topology, ring(6)), check_count("time", time, 1)
     if graph.size < 2:
         raise TopologyError(f"{graph.name} has one rank, so consensus is trivial; use 2 or more")
     n, start = graph.size, np.random.default_rng(seed).standard_normal(graph.size)
-    gossip, runs = BroadcastGossip(gamma=gamma), check_int("runs", runs, 2)
+    gossip, runs = BroadcastGossip(gamma=gamma), check_count("runs", runs, 2)
     schedule = random_broadcast(graph, gamma=gamma)
     law = schedule.law
     found = _simulate_runs(gossip, graph, start, time, runs, seed)
@@ -224,7 +225,7 @@ def adpsgd_mean_follows_a_linear_recursion(
     """
     quadratic, graph = _resolve(problem, topology)
     alpha, time = check_positive("lr", lr), check_positive("time", time)
-    runs = check_int("runs", runs, 2)
+    runs = check_count("runs", runs, 2)
     H, b, d = *_curvatures(quadratic), quadratic.dim
     n = graph.size
     # Homogeneous coordinates (z, 1) make the affine events linear. Since z(0) = 0, the last column
@@ -299,8 +300,8 @@ def swarm_mean_follows_a_linear_recursion(
         with quantized and local updates, NeurIPS 2021, Algorithm 1.
     """
     quadratic, graph = _resolve(problem, topology)
-    alpha, time = check_positive("lr", lr), check_int("time", time, 1)
-    runs, local_steps = check_int("runs", runs, 2), check_int("local_steps", local_steps, 1)
+    alpha, time = check_positive("lr", lr), check_count("time", time, 1)
+    runs, local_steps = check_count("runs", runs, 2), check_count("local_steps", local_steps, 1)
     H, b, d = *_curvatures(quadratic), quadratic.dim
     n = graph.size
     generator = np.zeros((n * d + 1, n * d + 1))

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import numpy as np
 
+from dectool._utils._checks import check_count, check_positive
 from dectool.algorithms import SSDA, DecentralizedADMM
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Problem
-from dectool.theory._arguments import check_int
 from dectool.theory._evidence import Check, Evidence
 from dectool.theory._iteration import rate
-from dectool.theory.claims._given import check_positive, resolve_quadratic, resolve_topology
+from dectool.theory.claims._given import resolve_quadratic, resolve_topology
 from dectool.theory.claims._linear import blocks, compare_run
 from dectool.topology import Topology, ring
 
@@ -56,7 +56,7 @@ def admm_is_its_block_matrix(
     if graph.is_directed:
         raise TopologyError(f"D-ADMM requires an undirected graph, but {graph.name} is directed")
     quadratic, c = resolve_quadratic(problem, graph.size), check_positive("penalty", penalty)
-    steps = check_int("steps", steps, 1)
+    steps = check_count("steps", steps, 1)
     _, H, b = blocks(quadratic, graph)
     adjacency = np.zeros((graph.size, graph.size))
     adjacency[graph.edges.receivers, graph.edges.senders] = 1.0
@@ -117,7 +117,7 @@ def ssda_is_its_block_matrix(
         strongly convex distributed optimization in networks, ICML 2017.
     """
     graph = resolve_topology(topology, ring(8))
-    quadratic, steps = resolve_quadratic(problem, graph.size), check_int("steps", steps, 1)
+    quadratic, steps = resolve_quadratic(problem, graph.size), check_count("steps", steps, 1)
     if not (graph.is_symmetric and graph.is_doubly_stochastic):
         raise TopologyError(
             f"SSDA needs symmetric doubly stochastic weights, and those of {graph.name} are not"

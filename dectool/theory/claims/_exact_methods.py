@@ -9,13 +9,14 @@ import numpy as np
 
 from dectool import algorithms
 from dectool._experiments.solving._solve import solve
+from dectool._utils._checks import check_count, check_positive
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Problem, Quadratic
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
 from dectool.theory._stability import largest_stable_lr
-from dectool.theory.claims._given import check_positive, resolve_quadratic, resolve_topology
+from dectool.theory.claims._given import resolve_quadratic, resolve_topology
 from dectool.theory.claims._linear import BlockForm, blocks, compare_run, largest_step, radius
 from dectool.topology import Topology, from_matrix, ring
 
@@ -60,7 +61,7 @@ def exact_methods_are_their_block_matrices(
         TSP 67(17), 2019; H. Tang, X. Lian, M. Yan, C. Zhang & J. Liu, D², ICML 2018.
     """
     graph, quadratic = _check_inputs(topology, problem)
-    alpha, steps = check_positive("lr", lr), check_int("steps", steps, 1)
+    alpha, steps = check_positive("lr", lr), check_count("steps", steps, 1)
     q = blocks(quadratic, graph)
     optimum = np.tile(quadratic.optimum, graph.size)
     x0 = np.asarray(quadratic.initial(quadratic.ranks)).ravel()
@@ -134,7 +135,7 @@ def linearized_admm_is_its_block_matrix(
     graph = resolve_topology(topology, ring(8))
     if graph.is_directed:
         raise TopologyError(f"DLM requires an undirected graph, but {graph.name} is directed")
-    quadratic, steps = resolve_quadratic(problem, graph.size), check_int("steps", steps, 1)
+    quadratic, steps = resolve_quadratic(problem, graph.size), check_count("steps", steps, 1)
     alpha, c = check_positive("lr", lr), check_positive("penalty", penalty)
     q, size = blocks(quadratic, graph), graph.size * quadratic.dim
     adjacency = np.zeros((graph.size, graph.size))
@@ -270,7 +271,7 @@ def d2_is_stable_above_minus_a_third(
         H. Tang, X. Lian, M. Yan, C. Zhang & J. Liu, D²: decentralized training over decentralized
         data, ICML 2018.
     """
-    steps = check_int("steps", steps, 1)
+    steps = check_count("steps", steps, 1)
     if not len(curvatures) or not all(0.0 < a <= 1.0 for a in curvatures):
         raise ArgumentError(f"curvatures={curvatures!r} must be numbers above 0 and at most 1")
     pair = Quadratic(h=[[1.0], [1.0]], b=[[0.0], [0.0]])

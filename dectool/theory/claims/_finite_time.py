@@ -7,9 +7,10 @@ import math
 import numpy as np
 
 from dectool._experiments.solving._solve import solve
+from dectool._utils._checks import check_count
 from dectool.algorithms import Gossip
 from dectool.problems import Averaging
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import resolve_topology
 from dectool.topology import (
@@ -89,7 +90,7 @@ def one_peer_exponential_averages_exactly(n: int = 16, *, symmetric: bool = Fals
         B. Ying, K. Yuan, Y. Chen, H. Hu, P. Pan & W. Yin, Exponential graph is provably efficient
         for decentralized deep training, NeurIPS 2021.
     """
-    schedule = one_peer_exponential(check_int("n", n, 2), symmetric=symmetric)
+    schedule = one_peer_exponential(check_count("n", n, 2), symmetric=symmetric)
     period = schedule.period or 1
     if n & (n - 1) == 0:
         return _check_exact(schedule, int(math.log2(n)), range(period))
@@ -140,7 +141,7 @@ def base_k_averages_exactly(n: int = 22, *, k: int = 1) -> Evidence:
         communication-efficient topologies for decentralized learning via finite-time convergence,
         NeurIPS 2023.
     """
-    schedule = base_k(check_int("n", n, 2), k=check_int("k", k, 1))
+    schedule = base_k(check_count("n", n, 2), k=check_count("k", k, 1))
     period = schedule.period or 1
     degrees = max(schedule.at(step).max_degree for step in range(period))
     whole_cycle = _check_exact(schedule, period, range(1))
@@ -180,7 +181,7 @@ def de_bruijn_averages_exactly(degree: int = 2, digits: int = 4) -> Evidence:
         J.-C. Delvenne, R. Carli & S. Zampieri, Optimal strategies in the average consensus
         problem, Systems & Control Letters 58(10-11), 2009.
     """
-    degree, digits = check_int("degree", degree, 2), check_int("digits", digits, 1)
+    degree, digits = check_count("degree", degree, 2), check_count("digits", digits, 1)
     graph = de_bruijn(degree**digits, degree)
     exact = _check_exact(periodic([graph]), digits, range(1))
     before = _measure(periodic([graph]), max(1, digits - 1))[1:]

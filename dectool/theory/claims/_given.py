@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Problem, Quadratic
-from dectool.theory._arguments import check_real
 from dectool.topology import Topology
 
 CURVATURES = (1.0, 2.0, 3.0, 4.0, 1.0, 2.0, 3.0, 4.0)
@@ -66,20 +64,6 @@ def resolve_quadratic(problem: Problem | None, size: int | None = None) -> Quadr
     found = resolve_problem(problem, size)
     assert isinstance(found, Quadratic)
     return found
-
-
-def check_positive(name: str, value: Any, most: float = np.inf) -> float:
-    """Validate and return a number in the open interval (0, ``most``).
-
-    Raises:
-        ArgumentError: The value is out of range.
-        ArgumentTypeError: The value is not a number.
-    """
-    number = check_real(name, value)
-    if not 0.0 < number < most:
-        bound = "finite" if most == np.inf else f"below {most:g}"
-        raise ArgumentError(f"{name}={value!r} must be above 0 and {bound}")
-    return number
 
 
 def eight_scalars() -> Quadratic:

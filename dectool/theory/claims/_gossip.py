@@ -9,10 +9,11 @@ import numpy as np
 from scipy.special import eval_chebyt, eval_chebyu
 
 from dectool._experiments.solving._solve import solve
+from dectool._utils._checks import check_count
 from dectool.algorithms import Algorithm, ChebyshevGossip, Gossip, ShiftRegisterGossip
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Averaging
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import resolve_topology
 from dectool.theory.claims._trajectories import iterates
@@ -45,7 +46,7 @@ def gossip_contracts_at_rho(topology: Topology | None = None, *, steps: int = 50
         Letters 53(1), 2004.
     """
     graph = _check_symmetric(topology)
-    steps = check_int("steps", steps, 1)
+    steps = check_count("steps", steps, 1)
     values, vectors = _modes(graph)
     slowest = vectors[:, np.argmax(np.abs(values))]
     bound = graph.rho ** np.arange(steps + 1.0)
@@ -117,7 +118,7 @@ def chebyshev_gossip_follows_its_polynomial(
         66, 2014; K. Scaman, F. Bach, S. Bubeck, Y. T. Lee & L. Massoulie, Optimal algorithms for
         smooth and strongly convex distributed optimization in networks, ICML 2017.
     """
-    graph, steps = _check_symmetric(topology), check_int("steps", steps, 1)
+    graph, steps = _check_symmetric(topology), check_count("steps", steps, 1)
     if interval not in ("symmetric", "tight"):
         raise ArgumentError(f"interval must be 'symmetric' or 'tight', got {interval!r}")
     values, _ = _modes(graph)
@@ -191,7 +192,7 @@ def shift_register_gossip_follows_its_polynomial(
         J. Liu & A. S. Morse, Accelerated linear iterations for distributed averaging, Annual
         Reviews in Control 35(2), 2011.
     """
-    graph, steps = _check_symmetric(topology), check_int("steps", steps, 1)
+    graph, steps = _check_symmetric(topology), check_count("steps", steps, 1)
     values, _ = _modes(graph)
     root = math.sqrt(1.0 - graph.rho**2)
     q = graph.rho / (1.0 + root)

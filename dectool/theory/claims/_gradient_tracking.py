@@ -7,16 +7,12 @@ from collections.abc import Sequence
 import numpy as np
 
 from dectool import algorithms
+from dectool._utils._checks import check_count, check_positive
 from dectool.errors import TopologyError
 from dectool.problems import Problem, Quadratic
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
-from dectool.theory.claims._given import (
-    check_positive,
-    resolve_problem,
-    resolve_quadratic,
-    resolve_topology,
-)
+from dectool.theory.claims._given import resolve_problem, resolve_quadratic, resolve_topology
 from dectool.theory.claims._linear import BlockForm, PowerChecks, blocks, compare_run
 from dectool.theory.claims._trajectories import states
 from dectool.topology import Topology, from_graph, random_digraph, ring
@@ -167,7 +163,7 @@ def push_sum_tracking_tends_to_its_block_matrix(
     graph = resolve_topology(topology, random_digraph(8, 0.3, seed=0))
     push = from_graph(graph.graph, weights="uniform_push", name=graph.name)
     quadratic, alpha = resolve_quadratic(problem, graph.size), check_positive("lr", lr)
-    steps, q = check_int("steps", steps, 1), blocks(quadratic, push)
+    steps, q = check_count("steps", steps, 1), blocks(quadratic, push)
     values, vectors = np.linalg.eig(push.to_dense())
     pi = vectors[:, np.argmax(values.real)].real
     limit = np.repeat(pi / pi.sum() * graph.size, quadratic.dim)
@@ -225,7 +221,7 @@ def tracked_gradients_sum_to_the_gradients(
     """
     graph = resolve_topology(topology, random_digraph(8, 0.3, seed=0))
     functions = resolve_problem(problem, graph.size)
-    alpha, steps = check_positive("lr", lr), check_int("steps", steps, 1)
+    alpha, steps = check_positive("lr", lr), check_count("steps", steps, 1)
     push = graph
     if not graph.is_column_stochastic:
         push = from_graph(graph.graph, weights="uniform_push", name=graph.name)
@@ -282,7 +278,7 @@ def _compare(
     alpha: float,
     steps: int,
 ) -> list[PowerChecks]:
-    steps = check_int("steps", steps, 1)
+    steps = check_count("steps", steps, 1)
     q, C = blocks(quadratic, pull), blocks(quadratic, push).W
     found = []
     for name in names:

@@ -8,12 +8,13 @@ import networkx as nx
 import numpy as np
 
 from dectool import algorithms
+from dectool._utils._checks import check_count, check_positive
 from dectool.algorithms import Algorithm
 from dectool.errors import TopologyError
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
-from dectool.theory.claims._given import check_positive, resolve_problem, resolve_topology
+from dectool.theory.claims._given import resolve_problem, resolve_topology
 from dectool.theory.claims._trajectories import iterates
 from dectool.topology import Topology, complete, exponential, path, ring
 
@@ -225,7 +226,7 @@ def relayed_gradients_arrive_late(
     if tree.is_directed or not nx.is_tree(tree.graph):
         raise TopologyError(f"values are relayed along trees, but {tree.name} is not a tree")
     functions = resolve_problem(problem, tree.size)
-    alpha, steps = check_positive("lr", lr), check_int("steps", steps, 1)
+    alpha, steps = check_positive("lr", lr), check_count("steps", steps, 1)
     measured = iterates(algorithms.RelaySGD(lr=alpha), functions, tree, steps)
     n, lengths = tree.size, dict(nx.all_pairs_shortest_path_length(tree.graph))
     delay = np.array([[max(lengths[i][j] - 1, 0) for j in range(n)] for i in range(n)])
@@ -271,7 +272,7 @@ def _compare_pairs(
         start: Common starting points, shape (n, d).
         second: Maps an algorithm's name to its iterate x^1, if the reference must start there.
     """
-    steps, late = check_int("steps", steps, 1), second or {}
+    steps, late = check_count("steps", steps, 1), second or {}
     checks: list[Check] = []
     curves: list[Curve] = []
     for one, other in pairs.items():

@@ -9,14 +9,15 @@ import numpy as np
 
 from dectool import algorithms
 from dectool._runtime._run import run
+from dectool._utils._checks import check_count, check_positive
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Quadratic
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._noise import steady_state
-from dectool.theory.claims._given import check_positive, resolve_topologies, resolve_topology
+from dectool.theory.claims._given import resolve_topologies, resolve_topology
 from dectool.theory.claims._samples import DEVIATIONS
 from dectool.topology import Topology, complete, exponential, ring
 
@@ -222,7 +223,7 @@ def noise_of_the_mean_is_divided_by_n(
 
 def _flat(size: int, curvature: float, dim: int) -> Quadratic:
     """Return quadratics with a common curvature and the optimum at zero."""
-    zeros = np.zeros((size, check_int("copies", dim, 1)))
+    zeros = np.zeros((size, check_count("copies", dim, 1)))
     return Quadratic(h=zeros + curvature, b=zeros)
 
 
@@ -238,7 +239,7 @@ def _noisy_iterates(
     """Return the iterates of each step after the first ``burn``, shape (steps, n, d)."""
     rng = np.random.default_rng(seed)
     found: list[Any] = []
-    total = burn + check_int("steps", steps, 2)
+    total = burn + check_count("steps", steps, 2)
 
     def disturbed(comm: Communicator) -> Any:
         return lambda x: problem.grad(x, comm.rank) + noise * rng.normal(size=x.shape)

@@ -11,12 +11,13 @@ import numpy as np
 from scipy.optimize import brentq
 
 from dectool._experiments.solving._solve import solve
+from dectool._utils._checks import check_positive
 from dectool.algorithms import MSDA, OPAPC, SSDA, Algorithm
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Quadratic
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
-from dectool.theory.claims._given import check_positive, resolve_topologies
+from dectool.theory.claims._given import resolve_topologies
 from dectool.topology import Topology, ring
 
 _CONDITIONS = (32.0, 64.0, 128.0)

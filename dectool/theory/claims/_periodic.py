@@ -7,13 +7,14 @@ from collections.abc import Sequence
 import numpy as np
 
 from dectool._experiments.solving._solve import solve
+from dectool._utils._checks import check_count, check_positive
 from dectool.algorithms import ATC, Algorithm, GossipPGA, LocalSGD
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Problem, Quadratic
-from dectool.theory._arguments import Floats, check_int
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
-from dectool.theory.claims._given import check_positive, resolve_quadratic, resolve_topology
+from dectool.theory.claims._given import resolve_quadratic, resolve_topology
 from dectool.theory.claims._linear import blocks
 from dectool.topology import Topology, ring
 
@@ -50,7 +51,7 @@ def local_descent_ends_at_a_weighted_mean(
         Z. Charles & J. Konečný, Convergence and accuracy trade-offs in federated learning and
         meta-learning, AISTATS 2021.
     """
-    quadratic, steps = resolve_quadratic(problem), check_int("steps", steps, 1)
+    quadratic, steps = resolve_quadratic(problem), check_count("steps", steps, 1)
     checks, biases, predicted = [], [], []
     for period in _check_periods(periods):
         if steps % period:
@@ -121,7 +122,7 @@ def global_averages_follow_their_period_map(
     graph = resolve_topology(topology, ring(8))
     quadratic = resolve_quadratic(problem, graph.size)
     W, H, b = blocks(quadratic, graph)
-    (period,), rounds = _check_periods([period]), check_int("rounds", rounds, 1)
+    (period,), rounds = _check_periods([period]), check_count("rounds", rounds, 1)
     a, n, d = check_positive("lr", lr), quadratic.size, quadratic.dim
     J = np.kron(np.full((n, n), 1.0 / n), np.eye(d))
     M, c = np.eye(n * d), np.zeros(n * d)
@@ -262,7 +263,7 @@ def global_averages_help_up_to_one_over_the_gap(
 
 
 def _check_periods(periods: Sequence[int], least: int = 1) -> list[int]:
-    found = [check_int("period", period, least) for period in periods]
+    found = [check_count("period", period, least) for period in periods]
     if not found:
         raise ArgumentError("periods is empty; pass one or more")
     return found

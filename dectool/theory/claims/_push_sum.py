@@ -6,10 +6,10 @@ import networkx as nx
 import numpy as np
 
 from dectool._experiments.solving._solve import solve
+from dectool._utils._checks import check_count
 from dectool.algorithms import PushSum
 from dectool.errors import TopologyError
 from dectool.problems import Averaging
-from dectool.theory._arguments import check_int
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import resolve_topology
 from dectool.topology import Topology, from_graph
@@ -51,7 +51,7 @@ def push_sum_converges_at_the_second_eigenvalue(
         2003.
     """
     graph = resolve_topology(topology, _ring_with_chords())
-    steps, n = check_int("steps", steps, 10), graph.size
+    steps, n = check_count("steps", steps, 10), graph.size
     if n < 2 or not (graph.is_column_stochastic and graph.is_nonnegative and graph.is_connected):
         raise TopologyError(
             f"{graph.name} ({graph.weights}) must be strongly connected, of two ranks or more, "

@@ -7,8 +7,9 @@ import math
 
 import numpy as np
 
-from dectool.errors import ArgumentError, TopologyError
-from dectool.theory._arguments import Floats, check_int, check_real
+from dectool._utils._checks import check_count, check_float
+from dectool.errors import TopologyError
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import resolve_topology
 from dectool.theory.claims._samples import check_mean, run_gossip, running_mean, squares
@@ -64,7 +65,7 @@ def randomized_gossip_contracts_in_mean_square(
         2006.
     """
     graph = resolve_topology(topology, ring(8))
-    steps, runs = check_int("steps", steps, 1), check_int("runs", runs, 2)
+    steps, runs = check_count("steps", steps, 1), check_count("runs", runs, 2)
     if graph.size < 3:
         raise TopologyError(
             f"{graph.name} has {graph.size} ranks; a pair averages exactly, so use 3 or more"
@@ -142,10 +143,8 @@ def averaging_time_is_between_its_bounds(
         2006.
     """
     graph = resolve_topology(topology, ring(6))
-    eps = check_real("eps", eps)
-    if not 0.0 < eps <= 0.25:
-        raise ArgumentError(f"eps must be above 0 and at most 1/4, got {eps:g}")
-    runs = check_int("runs", runs, math.ceil(1.0 / eps))
+    eps = check_float("eps", eps, above=0, most=0.25)
+    runs = check_count("runs", runs, math.ceil(1.0 / eps))
     if graph.size < 3:
         raise TopologyError(
             f"{graph.name} has {graph.size} ranks; a pair averages exactly, so use 3 or more"
@@ -196,7 +195,7 @@ def gossip_in_pairs_contracts_alike(n: int = 8, *, runs: int = 400, seed: int = 
         S. Boyd, A. Ghosh, B. Prabhakar & D. Shah, Randomized gossip algorithms, IEEE TIT 52(6),
         2006.
     """
-    n, runs = check_int("n", n, 2), check_int("runs", runs, 2)
+    n, runs = check_count("n", n, 2), check_count("runs", runs, 2)
     schedule = random_pair(complete(n), seed=seed)
     start = np.random.default_rng(seed).standard_normal(n)
     factor = 1.0 - 1.0 / (n - 1)
@@ -246,7 +245,7 @@ def random_steps_contract_as_expected(
         NeurIPS 2021.
     """
     given = random_one_peer(16) if schedule is None else as_schedule(schedule)
-    runs = check_int("runs", runs, 2)
+    runs = check_count("runs", runs, 2)
     values, vectors = np.linalg.eigh(_center(given.law.disagreement()))
     shrunk = squares(run_gossip(given, vectors[:, -1], 1, runs)[:, 1])
     checks = [
@@ -297,7 +296,7 @@ def equidyn_contracts_alike_from_everywhere(
         Z. Song, W. Li, K. Jin, L. Shi, M. Yan, W. Yin & K. Yuan, Communication-efficient
         topologies for decentralized learning with O(1) consensus rate, NeurIPS 2022.
     """
-    n, runs = check_int("n", n, 2), check_int("runs", runs, 2)
+    n, runs = check_count("n", n, 2), check_count("runs", runs, 2)
     schedule = equidyn(n, directed=True, seed=seed)
     start = np.random.default_rng(seed).standard_normal(n)
     factor = (n - 1) / (2.0 * n)
@@ -351,7 +350,7 @@ def matcha_contracts_as_planned(
         matching decomposition sampling, arXiv 1905.09435, 2019.
     """
     graph = resolve_topology(topology, torus(4, 4))
-    plan, runs = matcha_plan(graph, budget), check_int("runs", runs, 2)
+    plan, runs = matcha_plan(graph, budget), check_count("runs", runs, 2)
     if len(plan.matchings) > _MATCHINGS:
         raise TopologyError(
             f"{graph.name} has {len(plan.matchings)} matchings, but their subsets are enumerated "

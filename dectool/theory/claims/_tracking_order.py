@@ -8,10 +8,11 @@ from collections.abc import Sequence
 import numpy as np
 from scipy import optimize
 
+from dectool._utils._checks import check_float
 from dectool.algorithms import ATCGradientTracking
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Quadratic
-from dectool.theory._arguments import Floats, check_real
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
 from dectool.theory.claims._given import resolve_topologies
@@ -52,9 +53,7 @@ def gradient_tracking_needs_one_over_p_steps(
         A. Koloskova, T. Lin & S. U. Stich, An improved analysis of gradient tracking for
         decentralized machine learning, NeurIPS 2021.
     """
-    condition = check_real("condition", condition)
-    if not 1.0 <= condition < math.inf:
-        raise ArgumentError(f"condition={condition} must be finite and at least 1")
+    condition = check_float("condition", condition, least=1)
     graphs = _check_topologies(topologies)
     h = np.array([1.0, condition])
     found = [_best(_spectrum(graph), h) for graph in graphs]

@@ -8,10 +8,11 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._checks import check_float
 from dectool.algorithms import DGD, Algorithm, ExactDiffusion
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Quadratic
-from dectool.theory._arguments import Floats, check_real
+from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._transient import transient_time
 from dectool.theory.claims._given import resolve_topologies
@@ -143,8 +144,7 @@ def _evidence(
 
 
 def _check_arguments(topologies: Sequence[Topology] | None, heterogeneity: float) -> list[Topology]:
-    if not 0.0 <= check_real("heterogeneity", heterogeneity) < math.inf:
-        raise ArgumentError(f"heterogeneity={heterogeneity} must be finite and at least 0")
+    check_float("heterogeneity", heterogeneity, least=0)
     if topologies is None:
         return [
             *(ring(n) for n in (16, 32, 64)),

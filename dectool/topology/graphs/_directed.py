@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 from scipy import sparse
 
-from dectool.errors import ArgumentError
-from dectool.topology._edges import ARRAYS, NETWORKX, check_memory, count, directed, real
+from dectool._utils._checks import check_float, check_index
+from dectool.topology._edges import ARRAYS, NETWORKX, check_memory, directed
 from dectool.topology._topology import Topology
 from dectool.topology.graphs._random import draw
 from dectool.topology.graphs._undirected import build
@@ -30,7 +30,7 @@ def directed_ring(n: int, *, weights: Weights = "uniform") -> Topology:
         >>> directed_ring(4).out_neighbors(3), round(directed_ring(4).rho ** 2, 12)
         ((0,), 0.5)
     """
-    n = count("n", n, 1)
+    n = check_index("n", n, 1)
     name = f"directed ring of {n}"
     check_memory(name, n, ARRAYS, n)
     i = np.arange(n)
@@ -68,7 +68,7 @@ def de_bruijn(n: int, degree: int = 2, *, weights: Weights | None = None) -> Top
         Computers C-30(6), 1981. J.-C. Delvenne, R. Carli, S. Zampieri, Optimal strategies in the
         average consensus problem, Systems & Control Letters 58, 2009.
     """
-    n, degree = count("n", n, 1), count("degree", degree, 2)
+    n, degree = check_index("n", n, 1), check_index("degree", degree, 2)
     name = f"de Bruijn graph of {n}, degree {degree}"
     check_memory(name, n * degree, ARRAYS, n)
     senders = np.repeat(np.arange(n), degree)
@@ -102,9 +102,7 @@ def random_digraph(n: int, p: float, *, seed: int = 0, weights: Weights = "unifo
     """
     import networkx as nx
 
-    n, p = count("n", n, 1), real("p", p)
-    if not 0 <= p <= 1:
-        raise ArgumentError(f"p must be a probability between 0 and 1, got {p:g}")
+    n, p = check_index("n", n, 1), check_float("p", p, least=0, most=1, bools=True)
     name = f"random digraph of {n} (p={p:g})"
     check_memory(name, n * (n - 1) * p, NETWORKX, n)
     edges = draw(

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from scipy import sparse
 
+from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import ARRAYS, NETWORKX, check_memory, count, of_graph, undirected
+from dectool.topology._edges import ARRAYS, NETWORKX, check_memory, of_graph, undirected
 from dectool.topology._topology import Topology
 from dectool.topology.graphs._random import DRAWS
 from dectool.topology.graphs._undirected import DEFAULT, build
@@ -46,7 +47,7 @@ def margulis(side: int, *, weights: Weights | None = None) -> Topology:
     """
     import networkx as nx
 
-    side = count("side", side, 1)
+    side = check_index("side", side, 1)
     name = f"Margulis expander of {side * side}"
     check_memory(name, 8 * side * side, NETWORKX, side * side)
     graph = nx.margulis_gabber_galil_graph(side)
@@ -80,7 +81,7 @@ def paley(p: int, *, weights: Weights = DEFAULT) -> Topology:
     References:
         P. Erdős, A. Rényi, Asymmetric graphs, Acta Math. Hungar. 14, 1963.
     """
-    p = count("p", p, 5)
+    p = check_index("p", p, 5)
     if p % 4 != 1 or any(p % d == 0 for d in range(3, int(p**0.5) + 1, 2)):
         raise ArgumentError(f"p must be a prime that is 1 modulo 4, such as 13, 17 or 29; got {p}")
     name = f"Paley graph of {p}"
@@ -124,7 +125,7 @@ def random_lift(
     from scipy.sparse.csgraph import connected_components
 
     base = undirected_base(graph, "random_lift")
-    copies, seed = count("copies", copies, 1), count("seed", seed, 0)
+    copies, seed = check_index("copies", copies, 1), check_index("seed", seed, 0)
     once = base.edges.receivers < base.edges.senders
     low, high = base.edges.receivers[once], base.edges.senders[once]
     size = base.size * copies

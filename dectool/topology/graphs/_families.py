@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from dectool._utils._checks import check_index
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError
-from dectool.topology._edges import NETWORKX, check_memory, count, of_graph
+from dectool.topology._edges import NETWORKX, check_memory, of_graph
 from dectool.topology._topology import Topology
 from dectool.topology.graphs._undirected import DEFAULT, build
 from dectool.topology.io._convert import from_graph
@@ -89,7 +90,7 @@ def complete_bipartite(first: int, second: int, *, weights: Weights = DEFAULT) -
     """
     import networkx as nx
 
-    first, second = count("first", first, 1), count("second", second, 1)
+    first, second = check_index("first", first, 1), check_index("second", second, 1)
     name = f"complete bipartite graph of {first} and {second}"
     check_memory(name, 2 * first * second, NETWORKX, first + second)
     graph = nx.complete_bipartite_graph(first, second)
@@ -113,7 +114,7 @@ def barbell(clique: int, between: int = 0, *, weights: Weights = DEFAULT) -> Top
     """
     import networkx as nx
 
-    clique, between = count("clique", clique, 2), count("between", between, 0)
+    clique, between = check_index("clique", clique, 2), check_index("between", between, 0)
     name = f"barbell of 2 x {clique} and {between} between"
     check_memory(name, 2 * clique * (clique - 1) + 2 * between, NETWORKX, 2 * clique + between)
     graph = nx.barbell_graph(clique, between)
@@ -137,7 +138,7 @@ def tree(n: int, branching: int = 2, *, weights: Weights = DEFAULT) -> Topology:
     """
     import networkx as nx
 
-    n, branching = count("n", n, 1), count("branching", branching, 1)
+    n, branching = check_index("n", n, 1), check_index("branching", branching, 1)
     name = f"{branching}-ary tree of {n}"
     check_memory(name, 2 * n, NETWORKX, n)
     graph = nx.full_rary_tree(branching, n)

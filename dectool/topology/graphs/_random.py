@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dectool._utils._checks import check_float, check_index
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import NETWORKX, Edges, check_memory, count, of_graph, real
+from dectool.topology._edges import NETWORKX, Edges, check_memory, of_graph
 from dectool.topology._topology import Topology
 from dectool.topology.graphs._undirected import DEFAULT, build
 from dectool.topology.weights._rules import Weights
@@ -41,7 +42,7 @@ def random_regular(n: int, degree: int, *, seed: int = 0, weights: Weights = DEF
     """
     import networkx as nx
 
-    n, degree = count("n", n, 1), count("degree", degree, 0)
+    n, degree = check_index("n", n, 1), check_index("degree", degree, 0)
     if degree >= n:
         raise ArgumentError(f"degree must be below n, got degree={degree} with n={n}")
     if n * degree % 2:
@@ -83,9 +84,7 @@ def erdos_renyi(n: int, p: float, *, seed: int = 0, weights: Weights = DEFAULT) 
     """
     import networkx as nx
 
-    n, p = count("n", n, 1), real("p", p)
-    if not 0 <= p <= 1:
-        raise ArgumentError(f"p must be a probability between 0 and 1, got {p:g}")
+    n, p = check_index("n", n, 1), check_float("p", p, least=0, most=1, bools=True)
     name = f"Erdos-Renyi graph of {n} (p={p:g})"
     check_memory(name, n * (n - 1) * p, NETWORKX, n)
     edges = draw(
@@ -114,7 +113,7 @@ def geometric(n: int, radius: float, *, seed: int = 0, weights: Weights = DEFAUL
         >>> geometric(16, 0.5).is_symmetric
         True
     """
-    make, seed, name, fix = geometric_draw(count("n", n, 1), real("radius", radius), seed)
+    make, seed, name, fix = geometric_draw(check_index("n", n, 1), radius, seed)
     return build(draw(make, seed, name, fix), weights, name)
 
 
@@ -124,8 +123,8 @@ def geometric_draw(
     """Return the arguments of ``draw`` for a random geometric graph, whose nodes have a "pos"."""
     import networkx as nx
 
-    if not radius > 0:
-        raise ArgumentError(f"radius must be above 0, got {radius:g}; the unit square has side 1")
+    hint = "the unit square has side 1"
+    radius = check_float("radius", radius, above=0, finite=False, bools=True, hint=hint)
     name = f"geometric graph of {n} (radius={radius:g})"
     # Lower bound: at least a quarter of the disc around a rank lies inside the square.
     check_memory(name, n * (n - 1) * min(1.0, np.pi * radius**2 / 4), NETWORKX, n)
@@ -148,7 +147,7 @@ def draw_graph(
     """Return the first (strongly) connected one of ``DRAWS`` graphs."""
     import networkx as nx
 
-    seed = count("seed", seed, 0)
+    seed = check_index("seed", seed, 0)
     for attempt in range(DRAWS):
         graph = make(int(np.random.default_rng([seed, attempt]).integers(2**63)))
         if isinstance(graph, nx.DiGraph):

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from dectool._utils._checks import check_float, check_index
 from dectool.errors import ArgumentError
-from dectool.topology._edges import NETWORKX, check_memory, count, real
+from dectool.topology._edges import NETWORKX, check_memory
 from dectool.topology._topology import Topology
 from dectool.topology.graphs._random import draw
 from dectool.topology.graphs._undirected import DEFAULT, build
@@ -38,7 +39,7 @@ def barabasi_albert(n: int, m: int, *, seed: int = 0, weights: Weights = DEFAULT
     """
     import networkx as nx
 
-    n, m = count("n", n, 2), count("m", m, 1)
+    n, m = check_index("n", n, 2), check_index("m", m, 1)
     if m >= n:
         raise ArgumentError(f"m must be below n, got m={m} with n={n}")
     name = f"Barabasi-Albert graph of {n} (m={m})"
@@ -72,14 +73,14 @@ def watts_strogatz(
     """
     import networkx as nx
 
-    n, neighbors, p = count("n", n, 3), count("neighbors", neighbors, 2), real("p", p)
+    n = check_index("n", n, 3)
+    neighbors = check_index("neighbors", neighbors, 2)
+    p = check_float("p", p, least=0, most=1, bools=True)
     if neighbors % 2 or neighbors >= n:
         raise ArgumentError(
             f"neighbors must be even and below n, got neighbors={neighbors} with n={n}; half of "
             "them are on each side"
         )
-    if not 0 <= p <= 1:
-        raise ArgumentError(f"p must be a probability between 0 and 1, got {p:g}")
     name = f"Watts-Strogatz graph of {n} (neighbors={neighbors}, p={p:g})"
     check_memory(name, n * neighbors, NETWORKX, n)
     edges = draw(
@@ -122,13 +123,11 @@ def stochastic_block(
     """
     import networkx as nx
 
-    sizes = [count(f"sizes[{b}]", size, 1) for b, size in enumerate(sizes)]
+    sizes = [check_index(f"sizes[{b}]", size, 1) for b, size in enumerate(sizes)]
     if not sizes:
         raise ArgumentError("sizes must list at least 1 community, got none")
-    inside, between = real("p_in", p_in), real("p_out", p_out)
-    for what, p in (("p_in", inside), ("p_out", between)):
-        if not 0 <= p <= 1:
-            raise ArgumentError(f"{what} must be a probability between 0 and 1, got {p:g}")
+    inside = check_float("p_in", p_in, least=0, most=1, bools=True)
+    between = check_float("p_out", p_out, least=0, most=1, bools=True)
     chances = np.full((len(sizes), len(sizes)), between)
     np.fill_diagonal(chances, inside)
     blocks = " + ".join(map(str, sizes)) if len(sizes) <= 4 else f"{len(sizes)} communities"

@@ -4,15 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from dectool.topology._edges import (
-    ARRAYS,
-    Edges,
-    check_memory,
-    count,
-    directed,
-    to_graph,
-    undirected,
-)
+from dectool._utils._checks import check_index
+from dectool.topology._edges import ARRAYS, Edges, check_memory, directed, to_graph, undirected
 from dectool.topology._topology import Topology
 from dectool.topology.weights._fastest import weigh_whole
 from dectool.topology.weights._rules import Weights
@@ -45,7 +38,7 @@ def ring(n: int, *, weights: Weights = DEFAULT) -> Topology:
         >>> round(ring(8).rho, 6)
         0.804738
     """
-    n = count("n", n, 1)
+    n = check_index("n", n, 1)
     name = f"ring of {n}"
     check_memory(name, 2 * n, ARRAYS, n)
     i = np.arange(n)
@@ -68,7 +61,7 @@ def path(n: int, *, weights: Weights = DEFAULT) -> Topology:
         >>> path(8, weights="max_degree").in_neighbors(0)
         (1,)
     """
-    n = count("n", n, 1)
+    n = check_index("n", n, 1)
     name = f"path of {n}"
     check_memory(name, 2 * n, ARRAYS, n)
     i = np.arange(n - 1)
@@ -89,7 +82,7 @@ def star(n: int, *, weights: Weights = DEFAULT) -> Topology:
         >>> star(4).rho
         0.75
     """
-    n = count("n", n, 1)
+    n = check_index("n", n, 1)
     name = f"star of {n}"
     check_memory(name, 2 * n, ARRAYS, n)
     leaves = np.arange(1, n)
@@ -111,7 +104,7 @@ def complete(n: int, *, weights: Weights = DEFAULT) -> Topology:
         >>> complete(4).weight(1, 2)
         0.25
     """
-    n = count("n", n, 1)
+    n = check_index("n", n, 1)
     name = f"complete graph of {n}"
     check_memory(name, n * (n - 1), ARRAYS, n)
     i, j = np.triu_indices(n, k=1)
@@ -133,7 +126,7 @@ def grid(rows: int, cols: int, *, weights: Weights = DEFAULT) -> Topology:
         >>> grid(4, 4).in_neighbors(5)
         (1, 4, 6, 9)
     """
-    rows, cols = count("rows", rows, 1), count("cols", cols, 1)
+    rows, cols = check_index("rows", rows, 1), check_index("cols", cols, 1)
     name = f"{rows} x {cols} grid"
     check_memory(name, 4 * rows * cols, ARRAYS, rows * cols)
     place = np.arange(rows * cols).reshape(rows, cols)
@@ -161,7 +154,7 @@ def torus(rows: int, cols: int, *, weights: Weights = DEFAULT) -> Topology:
         >>> torus(4, 4).in_neighbors(0)
         (1, 3, 4, 12)
     """
-    rows, cols = count("rows", rows, 1), count("cols", cols, 1)
+    rows, cols = check_index("rows", rows, 1), check_index("cols", cols, 1)
     name = f"{rows} x {cols} torus"
     check_memory(name, 4 * rows * cols, ARRAYS, rows * cols)
     place = np.arange(rows * cols).reshape(rows, cols)
@@ -188,7 +181,7 @@ def hypercube(dimension: int, *, weights: Weights = DEFAULT) -> Topology:
         >>> hypercube(4).in_neighbors(0)
         (1, 2, 4, 8)
     """
-    dimension = count("dimension", dimension, 0)
+    dimension = check_index("dimension", dimension, 0)
     ranks = 2.0 ** min(dimension, 900)
     check_memory(f"hypercube of 2^{dimension}", ranks * dimension, ARRAYS, ranks)
     n = 1 << dimension
@@ -219,7 +212,7 @@ def exponential(n: int, *, weights: Weights = "uniform") -> Topology:
         B. Ying et al., Exponential graph is provably efficient for decentralized deep training,
         NeurIPS 2021.
     """
-    n = count("n", n, 1)
+    n = check_index("n", n, 1)
     tau = (n - 1).bit_length()
     name = f"exponential graph of {n}"
     check_memory(name, n * tau, ARRAYS, n)

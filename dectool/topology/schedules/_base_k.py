@@ -11,8 +11,9 @@ from itertools import chain
 
 import numpy as np
 
+from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
-from dectool.topology._edges import ARRAYS, Edges, Floats, Ints, check_memory, count
+from dectool.topology._edges import ARRAYS, Edges, Floats, Ints, check_memory
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.schedules._steps import Cycle
@@ -118,7 +119,7 @@ def base_k(n: int, k: int = 1) -> Schedule:
 
 
 def _check_sizes(n: int, k: int) -> tuple[int, int]:
-    n, k = count("n", n, 1), count("k", k, 1)
+    n, k = check_index("n", n, 1), check_index("k", k, 1)
     check_memory(f"schedule of {n}", n * n.bit_length(), ARRAYS, n)
     return n, k
 

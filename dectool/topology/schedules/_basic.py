@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
-from dectool.topology._edges import Ints, count
+from dectool.topology._edges import Ints
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import undirected_base
@@ -93,7 +94,7 @@ def one_peer_exponential(n: int, *, symmetric: bool = False) -> Schedule:
         B. Ying et al., Exponential graph is provably efficient for decentralized deep training,
         NeurIPS 2021.
     """
-    n = count("n", n, 1)
+    n = check_index("n", n, 1)
     if symmetric and n & (n - 1):
         low = 1 << (n.bit_length() - 1)
         raise ArgumentError(
@@ -127,7 +128,7 @@ def shift_one(n: int) -> Schedule:
         S. Gan et al., BAGUA: scaling up distributed learning with system relaxations, VLDB 2021
         (its peer selection "shift_one").
     """
-    n = count("n", n, 2)
+    n = check_index("n", n, 2)
     if n % 2:
         raise ArgumentError(f"n must be even, so that all ranks have a partner, got {n}")
     name = f"shift-one pairs of {n}"
@@ -161,7 +162,7 @@ def random_matching(graph: nx.Graph[Any] | Topology, *, seed: int = 0) -> Schedu
         Theory 52(6), 2006.
     """
     base = undirected_base(graph, "random_matching")
-    seed = count("seed", seed, 0)
+    seed = check_index("seed", seed, 0)
     once = base.edges.receivers < base.edges.senders
     name = f"random matching of {base.name}"
     make = _Matching(base, base.edges.receivers[once], base.edges.senders[once], seed, name)

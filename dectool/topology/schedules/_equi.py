@@ -8,8 +8,9 @@ from dataclasses import dataclass
 import numpy as np
 from scipy import sparse
 
+from dectool._utils._checks import check_float, check_index
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.topology._edges import ARRAYS, Floats, Ints, Matrix, check_memory, count, real
+from dectool.topology._edges import ARRAYS, Floats, Ints, Matrix, check_memory
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.schedules._law import Few, Law
@@ -49,8 +50,8 @@ def equistatic(n: int, degree: int, *, directed: bool = False, seed: int = 0) ->
         Z. Song et al., Communication-efficient topologies for decentralized learning with O(1)
         consensus rate, NeurIPS 2022.
     """
-    n, degree = count("n", n, 2), count("degree", degree, 1)
-    seed = count("seed", seed, 0)
+    n, degree = check_index("n", n, 2), check_index("degree", degree, 1)
+    seed = check_index("seed", seed, 0)
     if degree >= n:
         raise ArgumentError(f"degree must be below n, got degree={degree} with n={n}")
     if not directed:
@@ -100,13 +101,13 @@ def equidyn(
     References:
         Z. Song et al., NeurIPS 2022 (see ``equistatic``).
     """
-    n, seed, eta = count("n", n, 2), count("seed", seed, 0), real("eta", eta)
+    n = check_index("n", n, 2)
+    seed = check_index("seed", seed, 0)
+    eta = check_float("eta", eta, above=0, most=1, bools=True)
     check_memory(f"EquiDyn of {n}", n, ARRAYS, n)
-    if not 0 < eta <= 1:
-        raise ArgumentError(f"eta must be above 0 and at most 1, got {eta:g}")
     if not isinstance(hops, Iterable | None):
         raise ArgumentTypeError(f"hops must be a list of integers, got {hops!r}; use [{hops!r}]")
-    known = range(1, n) if hops is None else [count("hop", hop, 1) for hop in hops]
+    known = range(1, n) if hops is None else [check_index("hop", hop, 1) for hop in hops]
     if not known or max(known) >= n:
         raise ArgumentError(
             f"hops must be a non-empty list of integers from 1 to n - 1 = {n - 1}; got {hops!r}"

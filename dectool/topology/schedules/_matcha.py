@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 from scipy import sparse
 
+from dectool._utils._checks import check_float, check_index
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import Edges, Floats, Matrix, count, real
+from dectool.topology._edges import Edges, Floats, Matrix
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import from_graph
@@ -78,7 +79,7 @@ class MatchaPlan:
             >>> matcha_plan(topology.ring(6), budget=0.5).schedule(seed=2).at(7).is_symmetric
             True
         """
-        make = _Matcha(self, count("seed", seed, 0))
+        make = _Matcha(self, check_index("seed", seed, 0))
         return Schedule(
             make, size=self.size, period=None, name=self.name, law=make.law, base=self._base
         )
@@ -110,9 +111,7 @@ def matcha_plan(graph: nx.Graph[Any] | Topology, budget: float) -> MatchaPlan:
         matching decomposition sampling, arXiv 1905.09435, 2019.
     """
     base = graph if isinstance(graph, Topology) else from_graph(graph, weights="uniform")
-    budget, n = real("budget", budget), base.size
-    if not 0 < budget <= 1:
-        raise ArgumentError(f"budget must be above 0 and at most 1, got {budget:g}")
+    budget, n = check_float("budget", budget, above=0, most=1, bools=True), base.size
     if base.is_directed or not base.is_connected:
         raise TopologyError(
             f"matcha needs a connected undirected graph, but {base.name} is not; use "

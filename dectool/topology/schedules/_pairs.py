@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
-from dectool.topology._edges import ARRAYS, Floats, Ints, check_memory, count, real
+from dectool.topology._edges import ARRAYS, Floats, Ints, check_memory
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.graphs._random import draw_graph, geometric_draw
@@ -39,7 +40,7 @@ def alternating_ring(n: int) -> Schedule:
         >>> s.period, s.at(0).in_neighbors(0), s.at(1).in_neighbors(0)
         (2, (1,), (5,))
     """
-    n = count("n", n, 2)
+    n = check_index("n", n, 2)
     if n % 2:
         raise ArgumentError(
             f"n must be even, so that all ranks have a partner, got {n}; use ring({n}), "
@@ -72,7 +73,7 @@ def one_peer_hypercube(dimension: int) -> Schedule:
         >>> [s.at(k).in_neighbors(5) for k in range(3)], s.contraction()
         ([(4,), (7,), (1,)], 0.0)
     """
-    dimension = count("dimension", dimension, 0)
+    dimension = check_index("dimension", dimension, 0)
     ranks = 2.0 ** min(dimension, 900)
     check_memory(f"one-peer hypercube of 2^{dimension}", ranks, ARRAYS, ranks)
     return one_peer_exponential(1 << dimension, symmetric=True)
@@ -104,7 +105,7 @@ def random_pair(graph: nx.Graph[Any] | Topology, *, seed: int = 0) -> Schedule:
         Theory 52(6), 2006.
     """
     base = undirected_base(graph, "random_pair")
-    seed = count("seed", seed, 0)
+    seed = check_index("seed", seed, 0)
     name = f"random pair of {base.name}"
     make = _RandomPair(base, seed, name)
     return Schedule(make, size=base.size, period=None, name=name, law=make.law, base=base)
@@ -137,7 +138,7 @@ def geographic_gossip(n: int, radius: float, *, seed: int = 0) -> Schedule:
         A. Dimakis, A. Sarwate, M. Wainwright, Geographic gossip: efficient averaging for sensor
         networks, IEEE Trans. Signal Processing 56(3), 2008.
     """
-    n, radius, seed = count("n", n, 2), real("radius", radius), count("seed", seed, 0)
+    n, seed = check_index("n", n, 2), check_index("seed", seed, 0)
     graph = draw_graph(*geometric_draw(n, radius, seed))
     places = np.array([graph.nodes[rank]["pos"] for rank in range(n)])
     name = f"geographic gossip of {n} (radius={radius:g})"

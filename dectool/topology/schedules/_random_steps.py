@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from scipy import sparse
 
-from dectool.errors import ArgumentError
-from dectool.topology._edges import Floats, count, real
+from dectool._utils._checks import check_float, check_index
+from dectool.topology._edges import Floats
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import undirected_base
@@ -115,11 +115,10 @@ def random_broadcast(
         T. C. Aysal, M. E. Yildiz, A. D. Sarwate, A. Scaglione, Broadcast gossip algorithms for
         consensus, IEEE Trans. Signal Processing 57(7), 2009.
     """
-    base, gamma = undirected_base(graph, "random_broadcast"), real("gamma", gamma)
-    if not 0 <= gamma < 1:
-        raise ArgumentError(f"gamma must be at least 0 and below 1, got {gamma:g}")
+    base = undirected_base(graph, "random_broadcast")
+    gamma = check_float("gamma", gamma, least=0, below=1, bools=True)
     name = f"random broadcast on {base.name}"
-    make = _Broadcast(base, gamma, count("seed", seed, 0), name)
+    make = _Broadcast(base, gamma, check_index("seed", seed, 0), name)
     return Schedule(make, size=base.size, period=None, name=name, law=make.law, base=base)
 
 
@@ -167,5 +166,5 @@ class _Broadcast:
 
 
 def _make_random(members: tuple[Topology, ...], chances: Floats, seed: int, name: str) -> Schedule:
-    make = _Drawn(members, chances, count("seed", seed, 0))
+    make = _Drawn(members, chances, check_index("seed", seed, 0))
     return Schedule(make, size=members[0].size, period=None, name=name, law=make.law)

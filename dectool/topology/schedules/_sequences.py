@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import Edges, Floats, count, to_graph
+from dectool.topology._edges import Edges, Floats, to_graph
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import connected_base, from_graph
@@ -53,7 +54,7 @@ def b_connected(
         Trans. Automatic Control 60(3), 2015.
     """
     base = connected_base(graph, "b_connected")
-    window, seed = count("window", window, 1), count("seed", seed, 0)
+    window, seed = check_index("window", window, 1), check_index("seed", seed, 0)
     if weights is None:
         weights = "uniform_push" if base.is_directed else "metropolis_hastings"
     weigh(base.edges, weights, lambda: to_graph(base.edges))

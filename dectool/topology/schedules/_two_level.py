@@ -7,8 +7,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
-from dectool.topology._edges import Ints, count
+from dectool.topology._edges import Ints
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.schedules._steps import mix_half
@@ -77,7 +78,7 @@ def inner_outer_exponential(nodes: int, devices: int) -> Schedule:
 
 
 def _check_counts(nodes: int, devices: int) -> tuple[int, int]:
-    nodes, devices = count("nodes", nodes, 1), count("devices", devices, 1)
+    nodes, devices = check_index("nodes", nodes, 1), check_index("devices", devices, 1)
     if nodes < 2 or devices < 3:
         raise ArgumentError(
             f"needs 2 nodes or more, of 3 devices or more, got {nodes} x {devices}: one device of "

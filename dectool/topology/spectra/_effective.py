@@ -9,8 +9,9 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy import sparse
 
+from dectool._utils._checks import check_float
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import Floats, Matrix, real
+from dectool.topology._edges import Floats, Matrix
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology._validation import TOLERANCE
@@ -59,9 +60,7 @@ def effective_number_of_neighbors(topology: Topology | Schedule, gamma: float) -
         decentralized learning, NeurIPS 2022.
     """
     check_type("effective_number_of_neighbors", topology)
-    gamma = real("gamma", gamma)
-    if not 0 <= gamma < 1:
-        raise ArgumentError(f"gamma must be at least 0 and below 1, got {gamma:g}")
+    gamma = check_float("gamma", gamma, least=0, below=1, bools=True)
     variance = _schedule_variance if isinstance(topology, Schedule) else _topology_variance
     return float(1.0 / (1.0 - gamma) / variance(topology, gamma))  # type: ignore[arg-type]
 

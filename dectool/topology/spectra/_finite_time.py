@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
-from dectool.topology._edges import Floats, Matrix, count
+from dectool.topology._edges import Floats, Matrix
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.schedules._basic import as_schedule
@@ -55,7 +56,7 @@ def finite_time_length(topology: Topology | Schedule, *, start: int | None = Non
     period = period_of("finite_time_length", schedule)
     starts: list[int] | range = range(period)
     if start is not None:
-        start = count("start", start, 0)
+        start = check_index("start", start, 0)
         if start >= period:
             raise ArgumentError(f"start must be below the period, {period}, got {start}")
         starts = [start]

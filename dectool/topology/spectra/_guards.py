@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
-from dectool.topology._edges import real
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.spectra import _spectrum
@@ -73,11 +72,3 @@ def period_of(who: str, schedule: Schedule) -> int:
             "topology.periodic([schedule.at(k) for k in range(length)])"
         )
     return schedule.period
-
-
-def check_fraction(name: str, value: float) -> float:
-    """Return ``value`` as a float; raise unless it is above 0 and below 1."""
-    number = real(name, value)
-    if not 0 < number < 1:
-        raise ArgumentError(f"{name} must be above 0 and below 1, got {number:g}")
-    return number

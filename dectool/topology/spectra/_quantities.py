@@ -9,8 +9,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dectool._utils._checks import check_float, check_index
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import Floats, Matrix, count
+from dectool.topology._edges import Floats, Matrix
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology._validation import TOLERANCE
@@ -18,7 +19,6 @@ from dectool.topology.spectra import _spectrum
 from dectool.topology.spectra._circulant import circulant_eigenvalues
 from dectool.topology.spectra._guards import (
     check_doubly_stochastic,
-    check_fraction,
     check_markov,
     check_size,
     check_type,
@@ -100,7 +100,7 @@ def consensus_rounds(topology: Topology | Schedule, eps: float) -> int:
         Letters 53, 2004.
     """
     check_type("consensus_rounds", topology)
-    eps = check_fraction("eps", eps)
+    eps = check_float("eps", eps, above=0, below=1, bools=True)
     if isinstance(topology, Topology):
         check_doubly_stochastic("consensus_rounds", topology)
         return rounds_within(topology.rho, eps, topology.name)
@@ -152,7 +152,7 @@ def mixing_time(
         D. A. Levin, Y. Peres, E. L. Wilmer, Markov chains and mixing times, AMS 2009, section 4.5.
     """
     check_type("mixing_time", topology)
-    eps = check_fraction("eps", eps)
+    eps = check_float("eps", eps, above=0, below=1, bools=True)
     if isinstance(topology, Schedule):
         return _mixing_time_of(topology, eps, start)
     check_markov("mixing_time", topology)
@@ -205,10 +205,10 @@ def dobrushin(topology: Topology | Schedule, *, start: int = 0, length: int | No
     if isinstance(topology, Topology):
         check_markov("dobrushin", topology)
         return _sparse_dobrushin(topology)
-    start = count("start", start, 0)
+    start = check_index("start", start, 0)
     if length is None and topology.period is None:
         raise ArgumentError(f"length must be given: {topology.name} has no period")
-    length = count("length", topology.period if length is None else length, 0)
+    length = check_index("length", topology.period if length is None else length, 0)
     check_size("dobrushin", topology, "use schedule.contraction()")
     product = np.eye(topology.size)
     for k in range(start, start + length):

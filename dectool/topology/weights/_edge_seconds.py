@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
+from dectool._utils._checks import check_float
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.topology._edges import Floats, Ints, real
+from dectool.topology._edges import Floats, Ints
 from dectool.topology._topology import Topology
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ def seconds_of_edges(
 
 
 def _number(value: object) -> float:
-    return real("edge_seconds", value)
+    return check_float("edge_seconds", value, finite=False, bools=True)
 
 
 def _slower(given: Mapping[tuple[Any, Any], float], u: Any, v: Any) -> float:

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._utils._checks import check_float
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Edges, Floats, Ints
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import undirected_base
-from dectool.topology.spectra._guards import check_fraction
 from dectool.topology.spectra._quantities import rounds_within
 from dectool.topology.weights._edge_seconds import EdgeSeconds, seconds_of_edges
 from dectool.topology.weights._fastest import fastest
@@ -126,7 +126,7 @@ def fastest_consensus(
         split).
     """
     base = undirected_base(graph, "fastest_consensus")
-    eps = check_fraction("eps", eps)
+    eps = check_float("eps", eps, above=0, below=1, bools=True)
     if weights not in FASTEST:
         raise ArgumentError(f"weights={weights!r} is not optimal; {nearest(weights, FASTEST)}")
     if port not in ("parallel", "serial"):

@@ -153,8 +153,8 @@ def test_small_condition_numbers_do_not_double():
             TopologyError, "use a connected undirected graph",
         ),
         (lambda: MATRICES[0](topology.exponential(8)), TopologyError, "is directed"),
-        (lambda: MATRICES[0](penalty=0.0), ArgumentError, "penalty=0.0 must be above 0"),
-        (lambda: MATRICES[0](steps=0), ArgumentError, "steps must be at least 1"),
+        (lambda: MATRICES[0](penalty=0.0), ArgumentError, "penalty=0.0 must be finite and above 0"),
+        (lambda: MATRICES[0](steps=0), ArgumentError, "steps=0 must be at least 1"),
         (lambda: MATRICES[1](topology.exponential(8)), TopologyError, "symmetric doubly stochas"),
         (
             lambda: MATRICES[1](None, FLAT),

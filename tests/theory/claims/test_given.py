@@ -43,13 +43,13 @@ def test_problem_and_topology_are_of_one_size(claim):
 
 @pytest.mark.parametrize("lr", ["fast", True, None])
 def test_a_step_size_is_a_number(lr):
-    with pytest.raises(ArgumentTypeError, match="lr must be a number, got"):
+    with pytest.raises(ArgumentTypeError, match=f"lr={lr!r} must be a number, finite and above 0"):
         claims.exact_methods_are_their_block_matrices(lr=lr)
 
 
 @pytest.mark.parametrize("lr", [0.0, -1.0, float("nan"), float("inf")])
 def test_a_step_size_is_finite_and_above_zero(lr):
-    with pytest.raises(ArgumentError, match="must be above 0 and finite"):
+    with pytest.raises(ArgumentError, match=f"lr={lr} must be finite and above 0"):
         claims.exact_methods_are_their_block_matrices(lr=lr)
 
 

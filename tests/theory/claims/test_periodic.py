@@ -58,7 +58,7 @@ def test_arguments_are_checked():
         claims.local_descent_ends_at_a_weighted_mean(steps=10, periods=[4])
     with pytest.raises(ArgumentError, match="periods is empty"):
         claims.local_descent_ends_at_a_weighted_mean(periods=[])
-    with pytest.raises(ArgumentError, match="period must be at least 2, got 1"):
+    with pytest.raises(ArgumentError, match="period=1 must be at least 2"):
         claims.global_averages_help_up_to_one_over_the_gap(periods=[1])
     with pytest.raises(TopologyError, match="lambda_2 above 0; use topology"):
         claims.global_averages_help_up_to_one_over_the_gap(topology.complete(4))

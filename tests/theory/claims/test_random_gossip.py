@@ -261,14 +261,18 @@ def test_weights_that_slip_at_the_end_are_seen(monkeypatch):
         (
             lambda: claims.averaging_time_is_between_its_bounds(eps=0.3),
             ArgumentError,
-            "at most 1/4",
+            "must be above 0 and at most 0.25",
         ),
         (
             lambda: claims.averaging_time_is_between_its_bounds(runs=5),
             ArgumentError,
-            "runs must be at least 10",
+            r"runs=\d must be at least 10",
         ),
-        (lambda: claims.gossip_in_pairs_contracts_alike(1), ArgumentError, "n must be at least 2"),
+        (
+            lambda: claims.gossip_in_pairs_contracts_alike(1),
+            ArgumentError,
+            "n=1 must be at least 2",
+        ),
         (
             lambda: claims.random_steps_contract_as_expected(
                 topology.b_connected(topology.ring(4), 2)
