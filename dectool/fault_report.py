@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self, final
 
+from dectool._utils._text import format_table
+
 _MOST_LINKS = 24
 
 
@@ -137,15 +139,6 @@ class FaultReport:
 
 def _table(head: Sequence[str], rows: Sequence[Sequence[Any]]) -> list[str]:
     """Return table lines with numbers right-aligned and strings left-aligned."""
-    cells = [list(map(str, row)) for row in rows]
-    widths = [max(len(row[k]) for row in [list(head), *cells]) for k in range(len(head))]
-    words = [isinstance(value, str) and not value[:1].isdigit() for value in rows[0]]
-
-    def line(row: Sequence[str]) -> str:
-        parts = [
-            cell.ljust(width) if word else cell.rjust(width)
-            for cell, width, word in zip(row, widths, words, strict=True)
-        ]
-        return ("  " + "  ".join(parts)).rstrip()
-
-    return [line(head), *map(line, cells)]
+    align = "".join("<" if isinstance(v, str) and not v[:1].isdigit() else ">" for v in rows[0])
+    cells = [head, *(list(map(str, row)) for row in rows)]
+    return [f"  {line}" for line in format_table(cells, align)]

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 from dectool._display._html import display, panel, picture_of, table_of
 from dectool._io._atomic import written_whole
+from dectool._utils._text import format_table
 from dectool.errors import ArgumentError
 from dectool.sim._breakdown import intervals
 
@@ -168,12 +169,12 @@ class Trace:
     def summary(self) -> str:
         """Return a table of the :meth:`breakdown` over all ranks, and the bottleneck link."""
         ranks = self.breakdown()
-        lines = [f"{'seconds':<14}{'mean':>10}{'min':>10}{'max':>10}"]
+        rows = [["seconds", "mean", "min", "max"]]
         for kind in ranks[0]:
             times = [seconds[kind] for seconds in ranks]
             columns = (sum(times) / self.size, min(times), max(times))
-            lines.append(f"{kind:<14}" + "".join(f"{round(time, 9):10.3g}" for time in columns))
-        return "\n".join(lines + self._bottleneck_note())
+            rows.append([kind, *(f"{round(time, 9):.3g}" for time in columns)])
+        return "\n".join(format_table(rows, "<>>>", (14, 8, 8, 8)) + self._bottleneck_note())
 
     def shares(self) -> list[dict[str, float]]:
         """Return the fraction of the run that each rank spent in "compute" and "wait".

@@ -1,10 +1,10 @@
-"""Helpers for messages: nearest names, shortened lists, units."""
+"""Helpers for messages and reports: nearest names, shortened lists, units and text tables."""
 
 from __future__ import annotations
 
 import difflib
-import math
 from collections.abc import Iterable, Sequence
+from itertools import zip_longest
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
@@ -58,7 +58,36 @@ def digits(value: float) -> str:
     return f"{value:.3g}" if value < 999.5 else f"{float(f'{value:.3g}'):,.0f}"
 
 
-def size(nbytes: float) -> str:
-    """Return a number of bytes with three digits and a decimal unit."""
-    power = min(4, int(math.log(max(1.0, nbytes * 1.0005), 1000)))
-    return f"{nbytes / 1000**power:.3g} {('B', 'kB', 'MB', 'GB', 'TB')[power]}"
+def format_size(nbytes: float, precision: int = 3) -> str:
+    """Format a number of bytes with a decimal unit and ``precision`` significant digits.
+
+    Example:
+        >>> format_size(16000), format_size(999_999), format_size(999_999, 6), format_size(12.5)
+        ('16 kB', '1 MB', '999.999 kB', '12.5 B')
+    """
+    units = ["B", "kB", "MB", "GB", "TB", "PB"]
+    while len(units) > 1 and float(f"{nbytes:.{precision}g}") >= 1000:
+        nbytes, units = nbytes / 1000, units[1:]
+    return f"{nbytes:.{precision}g} {units[0]}"
+
+
+def format_table(
+    rows: Sequence[Sequence[str]], align: str = "", widths: Sequence[int] = ()
+) -> list[str]:
+    """Return the lines of a text table, whose columns are two spaces apart.
+
+    Args:
+        rows: Cells of each row, including the header. A shorter row, such as a heading, does not
+            affect the widths.
+        align: "<" or ">" for each column; further columns are left-aligned.
+        widths: Minimum widths of the first columns.
+
+    Example:
+        >>> format_table([("name", "n"), ("ring", "16")], "<>")
+        ['name   n', 'ring  16']
+    """
+    count = max(map(len, rows), default=0)
+    longest = [max(len(row[k]) for row in rows if len(row) == count) for k in range(count)]
+    widths = [max(pair) for pair in zip_longest(longest, widths, fillvalue=0)]
+    specs = [f"{side}{width or ''}" for side, width in zip_longest(align, widths, fillvalue="<")]
+    return ["  ".join(map(format, row, specs)).rstrip() for row in rows]

@@ -15,11 +15,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dectool import compression, topology
+from dectool._utils._text import format_size, format_table
 from dectool.backends.mpi.job import _libfabric
 from dectool.cli._errors import describe
 from dectool.cli._gpus import diagnose_installation, find_usable_libraries
 from dectool.cli._job import is_first, run_on_cluster
-from dectool.cli._output import console, size
+from dectool.cli._output import console
 from dectool.cli._tables import print_json
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import ON_DEVICE, device_arrays, on_device
@@ -229,15 +230,15 @@ def _show(report: dict[str, Any]) -> None:
         gpu = f"GPU {rank['gpu']}" if rank["gpu"] else "CPU"
         network = f"; NCCL's network: {rank['nccl_network']}" if rank["nccl_network"] else ""
         lines.append(f"rank {number}: {rank['host']}; {gpu}; {ways or 'no other rank'}{network}")
-    width = 2 + max(map(len, report.get("checks", ())), default=0)
+    rows = []
     for name, check in report.get("checks", {}).items():
         state = "correct"
         if check["wrong_on_ranks"]:
             state = f"WRONG by {check['error']:.3g} on ranks {check['wrong_on_ranks']}"
-        lines.append(
-            f"{name:<{width}}{state}; {size(check['bytes'])} in {1e3 * check['seconds']:.1f} ms, "
-            f"{8e-9 * check['bandwidth']:.3g} Gbit/s sent per rank"
-        )
+        timing = f"{format_size(check['bytes'], 6)} in {1e3 * check['seconds']:.1f} ms"
+        rate = f"{8e-9 * check['bandwidth']:.3g} Gbit/s sent per rank"
+        rows.append((name, f"{state}; {timing}, {rate}"))
+    lines += format_table(rows)
     lines += [f"fix: {fix}" for fix in report["fixes"]]
     console().print("\n".join(lines), soft_wrap=True, markup=False)
     works = report["works"]

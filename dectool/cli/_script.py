@@ -7,7 +7,8 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from dectool.cli._output import check_target, console, format_number, new_figure, save_figure, size
+from dectool._utils._text import format_size
+from dectool.cli._output import check_target, console, format_number, new_figure, save_figure
 from dectool.cli._tables import TABLES, save_table
 from dectool.errors import ArgumentError, ContractError
 from dectool.integrations.script import ScriptReport
@@ -67,7 +68,7 @@ def show(report: ScriptReport, title: str) -> None:
             rows["exposed communication"] = f"{report.exposed_seconds:.4g} s per step"
         if report.consensus_distance is not None:
             rows["consensus distance"] = f"{report.consensus_distance:.4g}"
-    rows["sent"] = f"{size(report.bytes)} by all ranks"
+    rows["sent"] = f"{format_size(report.bytes, 6)} by all ranks"
     if report.ranks and (calls := Counter(report.ranks[0].collectives)):
         kinds = ", ".join(f"{count} {name}" for name, count in calls.most_common())
         waited = mean(rank.collective_seconds for rank in report.ranks)

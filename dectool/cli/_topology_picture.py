@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dectool._utils._text import format_size
 from dectool.cli._measures import Row
-from dectool.cli._output import format_number, new_figure, size
+from dectool.cli._output import format_number, new_figure
 from dectool.plotting import draw_topology, literal
 from dectool.plotting._axes import show_bytes
 from dectool.plotting._looks import COLORS, shape
@@ -70,7 +71,7 @@ def _draw_totals(rows: Sequence[Row], to: float, axes: Axes) -> None:
             color, mark = _style(rows, row)
             axes.plot([total], [place], color=color, marker=mark)
             axes.annotate(
-                f"  {format_number(total) if _has_times(rows) else size(total)}",
+                f"  {format_number(total) if _has_times(rows) else format_size(total, 6)}",
                 (total, place),
                 va="center",
                 fontsize="small",

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 import dectool
+from dectool._utils._text import format_size
 from dectool.cli import _options as options
 from dectool.cli._job import run_on_cluster
-from dectool.cli._output import check_distinct_files, check_target, console, size
+from dectool.cli._output import check_distinct_files, check_target, console
 from dectool.cli._tables import print_json
 from dectool.planning.calibration._calibrate import check_combination
 
@@ -118,7 +119,7 @@ def _summarize_fabric(fabric: Fabric) -> dict[str, Any]:
 
 
 def _format_rate(value: float) -> str:
-    return f"{size(float(f'{value:.3g}'))}/s"
+    return f"{format_size(value)}/s"
 
 
 def _show(about: dict[str, Any]) -> None:

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from dectool import theory
-from dectool._utils._text import nearest
+from dectool._utils._text import format_size, nearest
 from dectool.cli import _options as options, _specs as specs
 from dectool.cli._errors import print_message
 from dectool.cli._measures import ITEM, Row, measure, weights_of
-from dectool.cli._output import check_target, console, format_number, save_figure, size
+from dectool.cli._output import check_target, console, format_number, save_figure
 from dectool.cli._tables import check_table, print_json, save_table
 from dectool.cli._topology_picture import draw, new_picture
 from dectool.errors import ArgumentError, DectoolError
@@ -252,7 +252,7 @@ def _format_cell(row: Row, column: str) -> str:
     elif row.sampled and (column in _MEANS or (row.factor == "sample" and column in _FACTORS)):
         about = "~"
     if column in _BYTES:
-        return about + size(value)
+        return about + format_size(value, 6)
     if column in _TIMES:
         return f"{about}{value:.4g}"
     return about + format_number(0.0 if 0.0 < abs(value) < _ROUNDING else value)

@@ -17,7 +17,7 @@ import numpy as np
 from dectool._display._html import display
 from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
-from dectool._utils._text import duration, listing, nearest, size
+from dectool._utils._text import duration, format_size, format_table, listing, nearest
 from dectool.comparison import _run
 from dectool.comparison._run import Run
 from dectool.errors import ArgumentError
@@ -270,7 +270,7 @@ class Ranking:
             "speedup": [self._speedup_cell(one) for one in self],
             f"final {self.metric}": [_final_cell(one) for one in self],
             "vs baseline": [one.final_verdict if one.final == one.final else "-" for one in self],
-            "sent": [_cell(one.bytes, size) for one in self],
+            "sent": [_cell(one.bytes, format_size) for one in self],
             "exposed": [_cell(one.exposed, "{:.0%}".format) for one in self],
         }
         return [list(columns), *map(list, zip(*columns.values(), strict=True))]
@@ -283,9 +283,7 @@ class Ranking:
         return text + f", {NOISE}" * (one.time_verdict == NOISE and one.final_verdict != "baseline")
 
     def __repr__(self) -> str:
-        table = self._table()
-        widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-        lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in table]
+        lines = format_table(self._table())
         return "\n".join([*lines, "", *map(bullet, self.notes)]).rstrip()
 
     @display

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from html import escape
 from typing import TYPE_CHECKING
 
-from dectool._utils._text import digits, duration, size
+from dectool._utils._text import digits, duration, format_size, format_table
 from dectool.planning._result import ASYNCHRONY, GROUPS, NOTHING, TIE, Prediction
 from dectool.sim.fabric._calibration import compressor_name
 from dectool.sim.gpu._gpu import HOST_CODEC, runs_on_host
@@ -30,7 +30,7 @@ def _title(scenario: Scenario) -> str:
     gpus = " and ".join(dict.fromkeys(gpu.name for gpu in scenario.fabric._gpus()))
     return (
         f"{model.name} ({model.parameters:,} {'trained ' * bool(model.frozen)}parameters, "
-        f"{size(model.nbytes)}) on "
+        f"{format_size(model.nbytes)}) on "
         f"{scenario.fabric.size} {gpus or 'ranks'} in {nodes} node{'s' * (nodes > 1)}, "
         f"{duration(scenario.step_time)} of compute per step"
     )
@@ -43,7 +43,7 @@ def _throughput(plan: Plan) -> _Table:
             duration(one.step_time),
             f"{one.efficiency:.0%}",
             duration(one.exposed),
-            size(one.memory) + "!" * (one.fits is False),
+            format_size(one.memory) + "!" * (one.fits is False),
             "-" if one.spectral_gap is None else f"{one.spectral_gap:.2g}",
             "-" if one.bottleneck is None else f"{one.bottleneck} {one.utilization:4.0%}",
         ]
@@ -126,7 +126,7 @@ def _memory(plan: Plan, scenario: Scenario) -> Iterator[str]:
     if not gpus or not len(plan):
         return
     gpu, least = min(gpus, key=lambda gpu: gpu.memory), min(plan, key=lambda one: one.memory)
-    parts = ", ".join(f"{key} {size(n)}" for key, n in least.memory_parts.items() if n)
+    parts = ", ".join(f"{key} {format_size(n)}" for key, n in least.memory_parts.items() if n)
     over = sum(one.fits is False for one in plan)
     verdict = "all candidates fit"
     if over:
@@ -137,7 +137,8 @@ def _memory(plan: Plan, scenario: Scenario) -> Iterator[str]:
         verdict += f" (try {' or '.join(fixes)})"
     elif not (model.profile and model.has_batch):
         verdict = "all candidates fit if the activations do, which need a batch"
-    yield f"Memory: of the {size(gpu.memory)} of one {gpu.name}, {verdict}. At least: {parts}."
+    total = format_size(gpu.memory)
+    yield f"Memory: of the {total} of one {gpu.name}, {verdict}. At least: {parts}."
 
 
 def _costs(plan: Plan, scenario: Scenario) -> Iterator[str]:
@@ -178,7 +179,7 @@ def _costs(plan: Plan, scenario: Scenario) -> Iterator[str]:
     if fabric.codec.compress < math.inf:
         names = set()
     if gpus and (hosted := sorted(filter(runs_on_host, names))):
-        yield f"Assumed: {', '.join(hosted)} runs on the host, at {size(HOST_CODEC)}/s."
+        yield f"Assumed: {', '.join(hosted)} runs on the host, at {format_size(HOST_CODEC)}/s."
     if not gpus:
         others = [one for one in plan if one.changes != NOTHING and not one.arithmetic]
         free = ["compression"] * bool(names and "codec" not in (fabric.assumed or ()))
@@ -224,15 +225,13 @@ def notes(plan: Plan, scenario: Scenario) -> Iterator[str]:
 
 def _aligned(table: _Table) -> list[str]:
     """Return the lines of a table, in which long names continue below."""
-    rows = [row for row in table if len(row) > 1]
-    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    first, lines = min(first, _NAME), []
+    first = min(_NAME, max(len(name) for name, *cells in table if cells))
+    rows: _Table = []
     for name, *cells in table:
-        top, *rest = textwrap.wrap(name, first if cells else _WIDTH, subsequent_indent="    ") or [
-            ""
-        ]
-        lines += ["  ".join([top.ljust(first), *map(str.rjust, cells, widths)]).rstrip(), *rest]
-    return lines
+        width = first if cells else _WIDTH
+        top, *rest = textwrap.wrap(name, width, subsequent_indent="    ") or [""]
+        rows += [[top, *cells], *([line] for line in rest)]
+    return format_table(rows, "<" + ">" * (max(map(len, rows)) - 1), [first])
 
 
 def text(plan: Plan, scenario: Scenario, *, options: bool = False) -> str:

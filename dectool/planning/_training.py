@@ -12,7 +12,7 @@ from dectool import sim
 from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._function import TrainingFunction
 from dectool._experiments.studies._training import RunEnvironment, StrategyEntry, Study
-from dectool._utils._text import duration, size
+from dectool._utils._text import duration, format_size
 from dectool.errors import ArgumentError
 from dectool.planning import _arguments
 from dectool.planning._candidates import Candidate
@@ -97,8 +97,9 @@ def as_model(
     place = place._replace(settings={**place.settings, "compute": compute})
     small = study.model_bytes(place)
     return _scale_network(place, large.nbytes / small), (
-        f"Times and bytes are those of {large.name} ({size(large.nbytes)}), but the losses are "
-        f"those of the trained model ({size(small)}), which may converge differently. Each "
-        f"backward pass takes {work}, and each message counts {large.nbytes / small:,.0f} times. "
-        f"Whether {large.name} fits in memory is not checked; see dectool plan."
+        f"Times and bytes are those of {large.name} ({format_size(large.nbytes)}), but the "
+        f"losses are those of the trained model ({format_size(small)}), which may converge "
+        f"differently. Each backward pass takes {work}, and each message counts "
+        f"{large.nbytes / small:,.0f} times. Whether {large.name} fits in memory is not checked; "
+        "see dectool plan."
     )
