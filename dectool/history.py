@@ -10,16 +10,13 @@ from typing import TYPE_CHECKING, Any, Self, final
 
 import numpy as np
 
-from dectool._display._html import display, panel, picture_of, table_of, varied
+from dectool._display._column_table import ColumnTable
+from dectool._display._html import display, panel, picture_of, varied
 from dectool._io._archive import read_archive, write_archive
-from dectool._utils._optional import require
-from dectool._utils._text import nearest
-from dectool.errors import ArgumentError
 from dectool.fault_report import FaultReport
 from dectool.metrics import COLUMNS, OF_CLASSIFIERS, main_column
 
 if TYPE_CHECKING:
-    import pandas as pd
     from matplotlib.axes import Axes
 
 _Array = np.ndarray[Any, Any]
@@ -44,7 +41,7 @@ _SHOWN_OF_NETWORKS = {
 
 
 @final
-class History:
+class History(ColumnTable):
     """Result of :func:`dectool.solve`: the logged metrics and the final state.
 
     Attributes:
@@ -101,11 +98,7 @@ class History:
         shown = {name: title for name, title in shown.items() if name in self.records}
         names = varied({name: self.records[name].tolist() for name in shown})[0]
         names = names if count > 1 else list(shown)
-        table = table_of(
-            [shown[name] for name in names],
-            count,
-            lambda i: [self.records[name][i].item() for name in names],
-        )
+        table = self._to_html_table(names, [shown[name] for name in names])
         picture = picture_of(lambda ax: self._finite().plot(ax=ax), title) if count > 1 else ""
         return panel(title, table, notes=notes, picture=picture)
 
@@ -116,19 +109,6 @@ class History:
             keep &= np.isfinite(self.records["gap"])
         records = {name: column[keep] for name, column in self.records.items()}
         return History(records, self.state, self.x0, self.status, self.about)
-
-    def __len__(self) -> int:
-        return len(self.records["step"])
-
-    def __getitem__(self, column: str) -> _Array:
-        """Return one column.
-
-        Raises:
-            ArgumentError: The column is unknown. The message suggests similar names.
-        """
-        if column not in self.records:
-            raise ArgumentError(f"no column {column!r}; {nearest(column, self.records)}")
-        return self.records[column]
 
     @property
     def x(self) -> _Array:
@@ -188,15 +168,7 @@ class History:
             return float("nan")
         return float(np.exp(np.polyfit(steps[use], np.log(values[use]), 1)[0]))
 
-    def to_pandas(self) -> pd.DataFrame:
-        """Return the records as a DataFrame with one row per recorded step.
-
-        Raises:
-            MissingDependencyError: pandas is not installed.
-        """
-        pandas = require("pandas", extra="plot", purpose="History.to_pandas")
-        table: pd.DataFrame = pandas.DataFrame(self.records)
-        return table
+    to_pandas = ColumnTable.to_pandas  # listed here for the API reference
 
     def plot(
         self, y: str | None = None, x: str = "step", ax: Axes | None = None, **line: Any

@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, Any, Self, final
 
 import numpy as np
 
-from dectool._display._html import display, panel, picture_of, table_of
+from dectool._display._column_table import ColumnTable
+from dectool._display._html import display, panel, picture_of
 from dectool._display._progress import progress_bar
 from dectool._io._archive import read_archive, write_archive
-from dectool._utils._optional import require
-from dectool._utils._text import nearest
 from dectool.communicator import Communicator
 from dectool.communicator.operations._survivors import Survivors
 from dectool.errors import ArgumentError
@@ -23,7 +22,6 @@ from dectool.optim._checkpoint._together import LiveRanks
 from dectool.optim._params._timing import costs_of
 
 if TYPE_CHECKING:
-    import pandas as pd
     from matplotlib.axes import Axes
 
 
@@ -251,7 +249,7 @@ class Record:
 
 
 @final
-class Curves:
+class Curves(ColumnTable):
     """The metrics of a training run on all ranks; returned by :meth:`Record.curves`.
 
     Attributes:
@@ -269,9 +267,6 @@ class Curves:
         self.name = name
         self.logged = dict.fromkeys(ranks, ~np.isnan(ranks["step"])) | dict(logged or {})
 
-    def __len__(self) -> int:
-        return int(self.ranks["step"].shape[1])
-
     def __getitem__(self, column: str) -> _Array:
         """Return a column reduced over ranks: the maximum time, total bytes, or mean metric.
 
@@ -280,8 +275,7 @@ class Curves:
         Raises:
             ArgumentError: There is no such column.
         """
-        if column not in self.ranks:
-            raise ArgumentError(f"no column {column!r}; {nearest(column, self.ranks)}")
+        self._check_column(column, self.ranks)
         values, present = self.ranks[column], self.logged[column]
         if column == "time":
             return np.asarray(values.max(axis=0, where=present, initial=-np.inf))
@@ -290,7 +284,7 @@ class Curves:
             return np.asarray(total if column == "bytes" else total / present.sum(axis=0))
 
     @property
-    def records(self) -> dict[str, _Array]:
+    def records(self) -> dict[str, _Array]:  # type: ignore[override]
         """All columns."""
         return {name: self[name] for name in self.ranks}
 
@@ -302,9 +296,8 @@ class Curves:
     @display
     def _repr_html_(self) -> str:
         """Return what notebooks show: first and last records, and the first value over time."""
-        records = self.records
-        names = list(records)
-        table = table_of(names, len(self), lambda i: [records[name][i].item() for name in names])
+        names = list(self.ranks)
+        table = self._to_html_table(names, names)
         value = names[len(_COSTS)]
         picture = picture_of(lambda ax: self.plot(value, ax=ax), self.name) if len(self) > 1 else ""
         return panel(repr(self).strip("<>"), table, picture=picture)
@@ -354,12 +347,4 @@ class Curves:
             logged = {k: arrays[f"logged/{k}"] for k in ranks if f"logged/{k}" in arrays}
             return cls(ranks, head["name"], logged)
 
-    def to_pandas(self) -> pd.DataFrame:
-        """Return a table with one row for each record.
-
-        Raises:
-            MissingDependencyError: pandas is not installed.
-        """
-        pandas = require("pandas", extra="plot", purpose="Curves.to_pandas")
-        table: pd.DataFrame = pandas.DataFrame(self.records)
-        return table
+    to_pandas = ColumnTable.to_pandas  # listed here for the API reference
