@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Self, cast
 
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
 from dectool.communicator.windows._cells import Opening, Store
+from dectool.compression import Compressor
 from dectool.sim._calibrated import Calibrated, CollectiveClock
 from dectool.sim._engine import Engine
 from dectool.sim._mailbox import MISSING, Receipt
@@ -83,7 +84,7 @@ class SimClock(CollectiveClock):
         if seconds:
             self.device.use(self._task, seconds, "compute" if what == "sum" else what)
 
-    def spend_on(self, compressor: Any, what: str, nbytes: int) -> None:
+    def spend_on(self, compressor: Compressor, what: str, nbytes: int) -> None:
         """Advance the clock at the speed of this compressor, if the network model has it."""
         self.spend(what, nbytes, compressor_name(compressor) if self.device else "")
 

@@ -22,7 +22,7 @@ def first_errors(comm: Communicator, x: Any) -> Errors:
 
 
 def mean_with_feedback(
-    comm: Communicator, v: Any, errors: Errors, compressor: Any, draws: int
+    comm: Communicator, v: Any, errors: Errors, compressor: Compressor, draws: int
 ) -> tuple[Any, Errors, int]:
     r"""Return the mean, the updated errors, and the updated count of randomized compressions.
 

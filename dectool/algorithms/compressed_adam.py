@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, ClassVar, final
+from typing import Any, ClassVar, cast, final
 
 import numpy as np
 
@@ -14,6 +14,7 @@ from dectool.algorithms._needs import Needs
 from dectool.algorithms._two_phases import first_errors, mean_with_feedback
 from dectool.algorithms.compressed_gradients import byte_mean
 from dectool.communicator import Communicator
+from dectool.compression import Compressor
 
 
 @dataclass(frozen=True)
@@ -100,7 +101,8 @@ class OneBitAdam(_Adam):
             return s.replace(x=self._apply_update(s.x, m, v), m=m, v=v, t=s.t + 1)
         m_own = self.beta1 * s.m + (1 - self.beta1) * grad(s.x)
         errors = (s.error, s.mean_error)
-        m, errors, draws = mean_with_feedback(comm, m_own, errors, self.compressor, s.draws)
+        C = cast("Compressor", self.compressor)
+        m, errors, draws = mean_with_feedback(comm, m_own, errors, C, s.draws)
         x = self._apply_update(s.x, m, s.v)
         return State(
             x=x, m=m, v=s.v, error=errors[0], mean_error=errors[1], t=s.t + 1, draws=draws
@@ -176,6 +178,7 @@ class QAdam(_Adam):
                 v = self.beta2 * v + (1 - self.beta2) * g * g
         else:
             m = self.beta1 * m + (1 - self.beta1) * grad(s.x)
-            m = byte_mean(comm, m, self.compressor, self.hierarchical, t)
+            C = cast("Compressor", self.compressor)
+            m = byte_mean(comm, m, C, self.hierarchical, t)
         scale = np.sqrt(v) / (1 - self.beta2**t) ** 0.5 + self.epsilon
         return State(x=s.x - self.lr / (1 - self.beta1**t) * m / scale, m=m, v=v, t=t)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, ClassVar, final
+from typing import Any, ClassVar, cast, final
 
 import numpy as np
 
@@ -12,6 +12,7 @@ from dectool.algorithms._algorithm import Gradient, State, StepSize
 from dectool.algorithms._compressed import CompressedAlgorithm, Compression, mean_over_ranks
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
+from dectool.compression import Compressor
 
 
 @final
@@ -267,11 +268,14 @@ class ByteGrad(CompressedAlgorithm):
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Take a step along the quantized mean gradient."""
-        mean = byte_mean(comm, grad(s.x), self.compressor, self.hierarchical, s.t)
+        C = cast("Compressor", self.compressor)
+        mean = byte_mean(comm, grad(s.x), C, self.hierarchical, s.t)
         return State(x=s.x - self.lr * mean, t=s.t + 1)
 
 
-def byte_mean(comm: Communicator, v: Any, compressor: Any, hierarchical: bool, number: int) -> Any:
+def byte_mean(
+    comm: Communicator, v: Any, compressor: Compressor, hierarchical: bool, number: int
+) -> Any:
     """Return the mean over ranks, compressed before and after averaging, as BAGUA does.
 
     Random numbers are a function of ``number``, so a resumed run draws the same ones.
@@ -285,7 +289,7 @@ def byte_mean(comm: Communicator, v: Any, compressor: Any, hierarchical: bool, n
     return node.broadcast(mean)
 
 
-def _blockwise_mean(comm: Communicator, v: Any, compressor: Any, number: int) -> Any:
+def _blockwise_mean(comm: Communicator, v: Any, compressor: Compressor, number: int) -> Any:
     d = v.shape[-1]
     filled = np.zeros((*v.shape[:-1], -(-d // comm.size) * comm.size), v.dtype)
     filled[..., :d] = v

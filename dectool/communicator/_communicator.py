@@ -72,6 +72,7 @@ from dectool.topology import Topology
 
 if TYPE_CHECKING:
     from dectool.communicator.operations._survivors import Fallible
+    from dectool.compression import Compressor
     from dectool.topology import Schedule
 
 
@@ -412,7 +413,7 @@ class Communicator:
         self_weight: float | None = None,
         src_weights: Any = None,
         dst_weights: Any = None,
-        compressor: Any = None,
+        compressor: Compressor | None = None,
         missing: str | None = None,
         out: Any = None,
     ) -> Any:
@@ -501,7 +502,7 @@ class Communicator:
         self_weight: float | None = None,
         src_weights: Any = None,
         dst_weights: Any = None,
-        compressor: Any = None,
+        compressor: Compressor | None = None,
         missing: str | None = None,
     ) -> Request[Any]:
         """Start a :meth:`neighbor_allreduce`."""
@@ -521,7 +522,7 @@ class Communicator:
         x: Any,
         topology: Topology | None = None,
         *,
-        compressor: Any = None,
+        compressor: Compressor | None = None,
         missing: Any = None,
     ) -> Any:
         """Return the in-neighbors' values: an edge array, one row per in-neighbor.
@@ -551,7 +552,7 @@ class Communicator:
         x: Any,
         topology: Topology | None = None,
         *,
-        compressor: Any = None,
+        compressor: Compressor | None = None,
         missing: Any = None,
     ) -> Request[Any]:
         """Start a :meth:`neighbor_allgather`."""
@@ -573,7 +574,7 @@ class Communicator:
         return self._request(ops.start_gather(buffers, layout, plan), layout)
 
     def neighbor_alltoall(
-        self, x: Any, topology: Topology | None = None, *, compressor: Any = None
+        self, x: Any, topology: Topology | None = None, *, compressor: Compressor | None = None
     ) -> Any:
         """Send each out-neighbor its own row of ``x``; return the rows that in-neighbors sent.
 
@@ -597,7 +598,7 @@ class Communicator:
         return self.ineighbor_alltoall(x, topology, compressor=compressor).wait()
 
     def ineighbor_alltoall(
-        self, x: Any, topology: Topology | None = None, *, compressor: Any = None
+        self, x: Any, topology: Topology | None = None, *, compressor: Compressor | None = None
     ) -> Request[Any]:
         """Start a :meth:`neighbor_alltoall`."""
         if type(x) is Buckets:
@@ -647,7 +648,7 @@ class Communicator:
         self_weight: float = 0.5,
         peer_weight: float = 0.5,
         *,
-        compressor: Any = None,
+        compressor: Compressor | None = None,
         missing: str | None = None,
     ) -> Any:
         r"""Return the weighted average of this rank's and one peer's values.
@@ -692,7 +693,7 @@ class Communicator:
         self_weight: float = 0.5,
         peer_weight: float = 0.5,
         *,
-        compressor: Any = None,
+        compressor: Compressor | None = None,
         missing: str | None = None,
     ) -> Request[Any]:
         """Start a :meth:`pair_gossip`."""
@@ -710,7 +711,7 @@ class Communicator:
         return self._request(ops.start_average(buffers, layout, plan), layout)
 
     def hierarchical_neighbor_allreduce(
-        self, x: Any, topology: Topology, *, compressor: Any = None
+        self, x: Any, topology: Topology, *, compressor: Compressor | None = None
     ) -> Any:
         r"""Average within each node, then between nodes; all ranks of a node get one result.
 
@@ -747,7 +748,7 @@ class Communicator:
         return unpack(self._operations.hierarchical(buffers, layout, topology, coding), layout)
 
     def ihierarchical_neighbor_allreduce(
-        self, x: Any, topology: Topology, *, compressor: Any = None
+        self, x: Any, topology: Topology, *, compressor: Compressor | None = None
     ) -> Request[Any]:
         """Start a :meth:`hierarchical_neighbor_allreduce`."""
         if type(x) is Buckets:
@@ -759,7 +760,7 @@ class Communicator:
         )
 
     def _hierarchical_argument(
-        self, x: Any, topology: Any, compressor: Any, resident: Collection[str] = ()
+        self, x: Any, topology: Any, compressor: Compressor | None, resident: Collection[str] = ()
     ) -> tuple[tuple[Buffer, ...], Layout]:
         if self.size % self.local_size:
             raise UnsupportedOperation(
@@ -778,13 +779,13 @@ class Communicator:
         checked_compressor(compressor, "hierarchical_neighbor_allreduce")
         return dense(buffers, layout)
 
-    def _coding(self, compressor: Any) -> tuple[Any, int] | None:
+    def _coding(self, compressor: Compressor | None) -> tuple[Compressor, int] | None:
         return None if compressor is None else (compressor, self._operations.count(HIERARCHICAL))
 
     def compress(
         self,
         x: Any,
-        compressor: Any,
+        compressor: Compressor,
         purpose: str = "compression",
         number: int | None = None,
     ) -> Any:
@@ -883,7 +884,7 @@ class Communicator:
         op: str = "mean",
         algorithm: str = "auto",
         *,
-        compressor: Any = None,
+        compressor: Compressor | None = None,
         number: int | None = None,
     ) -> Any:
         """Reduce elementwise over all ranks; every rank receives the result.
@@ -948,7 +949,7 @@ class Communicator:
         op: str = "mean",
         algorithm: str = "auto",
         *,
-        compressor: Any = None,
+        compressor: Compressor | None = None,
         number: int | None = None,
     ) -> Request[Any]:
         """Start an :meth:`allreduce`."""
@@ -971,7 +972,7 @@ class Communicator:
         )
 
     def _allreduce_argument(
-        self, x: Any, op: str, algorithm: str, compressor: Any
+        self, x: Any, op: str, algorithm: str, compressor: Compressor | None
     ) -> tuple[tuple[Buffer, ...], Layout]:
         if algorithm != "auto":
             check_algorithm(algorithm)
@@ -1107,7 +1108,7 @@ class Communicator:
                 )
         return buffers, layout
 
-    def broadcast(self, x: Any, root: int = 0, *, compressor: Any = None) -> Any:
+    def broadcast(self, x: Any, root: int = 0, *, compressor: Compressor | None = None) -> Any:
         """Broadcast ``x`` from rank ``root`` and return it on every rank.
 
         Args:
@@ -1138,7 +1139,9 @@ class Communicator:
         number = ops.count(BROADCAST)
         return unpack(ops.coded_broadcast(buffers, layout, root, compressor, number), layout)
 
-    def ibroadcast(self, x: Any, root: int = 0, *, compressor: Any = None) -> Request[Any]:
+    def ibroadcast(
+        self, x: Any, root: int = 0, *, compressor: Compressor | None = None
+    ) -> Request[Any]:
         """Start a :meth:`broadcast`."""
         if type(x) is Buckets:
             return x.start(self.ibroadcast, root, compressor=compressor)
@@ -1181,7 +1184,7 @@ class Communicator:
         *,
         push_sum: bool = False,
         zero_init: bool | None = None,
-        compressor: Any = None,
+        compressor: Compressor | None = None,
     ) -> Window:
         """Open a one-sided window; all neighbors call it with the same arguments.
 
@@ -1436,7 +1439,7 @@ class Communicator:
         return self._operations.tolerating(plan, checked_policy(missing))
 
     def _start_coded_average(
-        self, x: Any, compressor: Any, plan: Any, operation: str
+        self, x: Any, compressor: Compressor | None, plan: Any, operation: str
     ) -> Request[Any]:
         if plan.factors is not None and len(plan.factors):
             raise ArgumentError(

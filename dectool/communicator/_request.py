@@ -21,6 +21,13 @@ class Owner(Protocol):
     _window_suffix: str
 
 
+class Waitable(Protocol):
+    """A :class:`Request`, or an operation that consists of several."""
+
+    def wait(self) -> Any:
+        """Block until the operation is complete and return its result."""
+
+
 @final
 class Request(Generic[T]):
     """Handle of a non-blocking operation, like an MPI request.

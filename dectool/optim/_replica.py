@@ -12,6 +12,7 @@ import torch
 
 from dectool.algorithms import State
 from dectool.communicator import EARLY, Communicator, _ambient
+from dectool.communicator._request import Waitable
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._devices import lives_on_device
 from dectool.communicator.arrays._spec import Spec
@@ -101,7 +102,7 @@ class Replica:
         self._about = (names, flops)
         self.watch_gradients()
         self.spans = _spans.split_evenly(self.x)
-        self.started: Any = None
+        self.started: Waitable | None = None
         self.in_buckets = self.trained[0].device.type != "cpu"
         # These are shared with the results of among().
         self._apart: dict[Communicator, Communicator] = {}
@@ -476,7 +477,7 @@ class Replica:
         """Whether several buckets are faster in flight together than one after the other."""
         return self.comm._clock.virtual or self.overlaps
 
-    def while_computing(self, start: Callable[[], Any]) -> Any:
+    def while_computing(self, start: Callable[[], Waitable]) -> Any:
         """Return the result of an operation that overlaps with the gradients' computation.
 
         In a simulation the program computes before time passes. So this starts the operation first,
@@ -489,7 +490,7 @@ class Replica:
         self.compute()
         return request.wait()
 
-    def mix_while_computing(self, start: Callable[[], Any]) -> None:
+    def mix_while_computing(self, start: Callable[[], Waitable]) -> None:
         """Replace ``x`` by its average with the neighbors, as :meth:`while_computing` does."""
         if self.started is not None or self.comm._clock.virtual:
             self.x = self.while_computing(start)

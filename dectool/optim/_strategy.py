@@ -17,6 +17,7 @@ import torch
 from dectool._utils._checks import check_int
 from dectool.algorithms import Needs, State
 from dectool.communicator import Communicator
+from dectool.communicator._request import Waitable
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError
 from dectool.optim._params import _flat
@@ -171,7 +172,7 @@ class Strategy(abc.ABC):
         flights = {k: PendingAllReduce.of_finished(**v) for k, v in given["flights"].items()}
         return s.replace(**given["fields"], **flights)
 
-    def send_early(self, r: Replica, s: State) -> Any:  # noqa: B027 (most send nothing early)
+    def send_early(self, r: Replica, s: State) -> Waitable | None:
         """Start communication that needs only the model, to overlap it with the computation.
 
         Between hosts or GPUs it is called before the gradients, else by :meth:`step`. It must not
@@ -181,6 +182,7 @@ class Strategy(abc.ABC):
             A request, whose result :meth:`step` gets by :meth:`Replica.while_computing`; ``None``
             if there is nothing.
         """
+        return None
 
     def synchronize(self, r: Replica, s: State) -> State:
         """Average the gradients, if the strategy sends them; called before a step.
@@ -193,7 +195,7 @@ class Strategy(abc.ABC):
     def step(self, r: Replica, s: State) -> State:
         """Take one step; return the next state."""
 
-    def iterate(self, r: Replica, s: State) -> Any:
+    def iterate(self, r: Replica, s: State) -> Buckets:
         """Return this rank's iterate, whose mean over ranks is the consensus model."""
         return r.x
 

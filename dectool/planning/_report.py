@@ -171,9 +171,9 @@ def _costs(plan: Plan, scenario: Scenario) -> Iterator[str]:
     if fabric.bucket_overhead:
         yield f"Cluster: each bucket costs {duration(float(fabric.bucket_overhead))} more."
     names = {
-        compressor_name(compressor)
+        compressor_name(C)
         for one in plan
-        if (compressor := getattr(getattr(one.strategy, "between", one.strategy), "compressor", 0))
+        if (C := getattr(getattr(one.strategy, "between", one.strategy), "compressor", None))
         and one.strategy.name != "SparseLoCo"
     } - {"identity", *(fabric.compressors or ())}
     if fabric.codec.compress < math.inf:

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from dectool import compression, topology
+from dectool.compression import Compressor
 from dectool.testing import _oracle as oracle
 from dectool.testing._check import SIZES, check
 from dectool.testing._compare import assert_same_bits
@@ -24,7 +25,7 @@ COMPRESSORS = (
 """Deterministic compressors, whose payloads can be computed beforehand."""
 
 
-def sent(compressor: Any, xs: list[Any]) -> list[Any]:
+def sent(compressor: Compressor, xs: list[Any]) -> list[Any]:
     """Return each array after compression and decompression."""
     return [compressor.decompress(compressor.compress(x, lead=0)) for x in xs]
 
@@ -58,7 +59,7 @@ def payloads_are_averaged_and_gathered(runner: Runner) -> None:
     xs = values(numpy_kind("float64"), 5, (4,), 3)
     for compressor in COMPRESSORS:
 
-        def program(comm: Any, x: Any, compressor: Any = compressor) -> Any:
+        def program(comm: Any, x: Any, compressor: Compressor = compressor) -> Any:
             payload = comm.compress(x, compressor)
             edges = comm.neighbor_allgather(payload)
             started = comm.ineighbor_allreduce(payload)
@@ -118,7 +119,7 @@ def compressed_allreduce_averages_blocks_twice_compressed(runner: Runner) -> Non
         assert_same_bits(signs[0], twice, f"signs of {n} ranks")
 
 
-def _twice_compressed(compressor: Any, xs: list[Any]) -> Any:
+def _twice_compressed(compressor: Compressor, xs: list[Any]) -> Any:
     n, blocks = len(xs), []
     for rank in range(n):
         columns = slice(rank * xs[0].size // n, (rank + 1) * xs[0].size // n)

@@ -12,6 +12,7 @@ from dectool.sim.fabric._collective import OPERATIONS, basis, checked_collective
 from dectool.sim.network import Codec
 
 if TYPE_CHECKING:
+    from dectool.compression import Compressor
     from dectool.sim.fabric._fabric import Fabric
 
 _SMALL, _LARGE = 2**16, 2**26
@@ -36,7 +37,7 @@ def checked_assumed(key: str, given: Any) -> dict[str, str] | None:
     return {str(name): values.text(f"{key}.{name}", why) for name, why in given.items()} or None
 
 
-def compressor_name(compressor: Any) -> str:
+def compressor_name(compressor: Compressor) -> str:
     """Return the key of a compressor in ``Fabric.compressors``: that of the innermost one."""
     while (inner := getattr(compressor, "inner", None)) is not None:
         compressor = inner

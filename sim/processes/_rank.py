@@ -15,6 +15,7 @@ from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._survivors import Fallible
 from dectool.communicator.windows._cells import Cell, Opening, Remote, Store
+from dectool.compression import Compressor
 from dectool.sim._calibrated import Calibrated, CollectiveClock
 from dectool.sim.fabric._calibration import compressor_name
 from dectool.sim.fabric._meetings import CollectiveCall
@@ -81,7 +82,7 @@ class RemoteClock(CollectiveClock):
         """Advance the clock by the modeled time of a codec."""
         self.mirror.call("spend", what, nbytes)
 
-    def spend_on(self, compressor: Any, what: str, nbytes: int) -> None:
+    def spend_on(self, compressor: Compressor, what: str, nbytes: int) -> None:
         """Advance the clock by the modeled time of this compressor."""
         self.mirror.call("spend", what, nbytes, compressor_name(compressor))
 

@@ -17,6 +17,7 @@ from dectool.communicator.operations._node_rounds import block_placement
 from dectool.communicator.operations._plans import checked_peer, kept_plan
 from dectool.communicator.operations._rounds import Rounds, pairwise
 from dectool.communicator.operations._types import Shard
+from dectool.compression import Compressor
 from dectool.errors import ContractError, UnsupportedOperation
 from dectool.sim.stacked import _coded_collectives, _coded_neighbors, _hierarchy
 from dectool.sim.stacked._clock import RowsClock
@@ -227,7 +228,7 @@ class ByRows(Operations):
         return pending, lambda received: self.mix(finish(received), coded.layout, plan, own)
 
     def start_coded_scatter(
-        self, buffers: Sequence[Buffer], layout: Layout, compressor: Any, plan: StackedPlan
+        self, buffers: Sequence[Buffer], layout: Layout, compressor: Compressor, plan: StackedPlan
     ) -> Started:
         """Like :meth:`start_scatter`, but compress each row separately."""
         return _coded_neighbors.start_scatter(self, buffers, layout, compressor, plan)
@@ -309,7 +310,7 @@ class ByRows(Operations):
         buffers: Sequence[Buffer],
         layout: Layout,
         op: str,
-        compressor: Any,
+        compressor: Compressor,
         calls: tuple[int, int],
     ) -> Sequence[Buffer]:
         """All-reduce in two phases, each of which compresses what it sends."""
@@ -322,14 +323,19 @@ class ByRows(Operations):
         layout: Layout,
         shards: Sequence[Shard],
         op: str,
-        compressor: Any,
+        compressor: Compressor,
         calls: tuple[int, int],
     ) -> None:
         """Do a :meth:`coded_allreduce` of each shard among its ranks, in place."""
         _coded_collectives.allreduce_shards(self, data, layout, shards, op, compressor, calls[1])
 
     def coded_broadcast(
-        self, buffers: Sequence[Buffer], layout: Layout, root: int, compressor: Any, number: int
+        self,
+        buffers: Sequence[Buffer],
+        layout: Layout,
+        root: int,
+        compressor: Compressor,
+        number: int,
     ) -> Sequence[Buffer]:
         """Return the decompressed payload of ``root`` for every rank."""
         self.check_rows(buffers, self.size, "ranks")

@@ -25,6 +25,7 @@ from dectool.sim.stacked._clocks import MessageEdges
 from dectool.sim.stacked._done import one_row, repeat_for_ranks, take
 
 if TYPE_CHECKING:
+    from dectool.compression import Compressor
     from dectool.sim.stacked._by_rows import ByRows
 
 
@@ -33,7 +34,7 @@ def allreduce(
     buffers: Sequence[Buffer],
     layout: Layout,
     op: str,
-    compressor: Any,
+    compressor: Compressor,
     number: int,
 ) -> Sequence[Buffer]:
     """Run both phases for all ranks; see :meth:`dectool.Communicator.allreduce`."""
@@ -48,7 +49,7 @@ def allreduce_shards(
     layout: Layout,
     shards: Sequence[Shard],
     op: str,
-    compressor: Any,
+    compressor: Compressor,
     number: int,
 ) -> None:
     """Replace each shard, in the rows of its ranks, by its compressed all-reduce."""
@@ -67,7 +68,7 @@ def _allreduce(
     layout: Layout,
     shard: Shard,
     op: str,
-    compressor: Any,
+    compressor: Compressor,
     rng: StackedGenerator,
 ) -> list[Buffer]:
     """Return the reduced shard, given the rows and generators of its ranks."""
@@ -106,7 +107,7 @@ def broadcast(
     buffers: Sequence[Buffer],
     layout: Layout,
     root: int,
-    compressor: Any,
+    compressor: Compressor,
     number: int,
 ) -> Sequence[Buffer]:
     """Return the decompressed payload of ``root`` for every rank."""

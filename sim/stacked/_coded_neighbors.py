@@ -14,6 +14,7 @@ from dectool.communicator.operations import Started
 from dectool.sim.stacked._done import Done, take
 
 if TYPE_CHECKING:
+    from dectool.compression import Compressor
     from dectool.sim.stacked._by_rows import ByRows
     from dectool.sim.stacked._plan import StackedPlan
 
@@ -56,7 +57,11 @@ def start_average(ops: ByRows, coded: Coded, plan: StackedPlan) -> Started:
 
 
 def start_scatter(
-    ops: ByRows, buffers: Sequence[Buffer], layout: Layout, compressor: Any, plan: StackedPlan
+    ops: ByRows,
+    buffers: Sequence[Buffer],
+    layout: Layout,
+    compressor: Compressor,
+    plan: StackedPlan,
 ) -> Started:
     """Compress edge rows one by one, and reorder them from senders to receivers."""
     operation, edges = "neighbor_alltoall", plan.edges

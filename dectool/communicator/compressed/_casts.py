@@ -6,13 +6,16 @@ The bytes and bits are those of the general form, at half of its processor time.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
 from dectool import kernels
 from dectool.communicator.arrays._packing import Buffer, Layout
 from dectool.communicator.compressed._coded import Coded
+
+if TYPE_CHECKING:
+    from dectool.compression import Cast, Compressor
 
 _PIECE = 1 << 15
 """Elements that are summed at a time, in the cache."""
@@ -23,7 +26,7 @@ _FORMATS: dict[str, tuple[Any, Any, Any]] = {
 }
 
 
-def applies(buffers: Sequence[Buffer], layout: Layout, compressor: Any) -> bool:
+def applies(buffers: Sequence[Buffer], layout: Layout, compressor: Compressor) -> bool:
     """Return whether this is a cast to 16 bits of one array of float32 on the host."""
     from dectool.compression import Cast
 
@@ -55,7 +58,7 @@ def reduce_into(own: Coded, wires: Sequence[Sequence[Any]], divisor: int) -> Cod
     return own
 
 
-def decode_into(out: Any, wire: Sequence[Any], compressor: Any) -> None:
+def decode_into(out: Any, wire: Sequence[Any], compressor: Compressor) -> None:
     """Write the numbers of a block to ``out``."""
-    stored, widen, _ = _FORMATS[compressor.dtype]
+    stored, widen, _ = _FORMATS[cast("Cast", compressor).dtype]
     widen(wire[0].view(stored), out)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def compress(
     ops: Operations,
     x: Any,
-    compressor: Any,
+    compressor: Compressor | None,
     operation: str,
     purpose: str = "compression",
     number: int | None = None,
@@ -51,12 +51,15 @@ def compress(
     buffers, layout = dense(*ops.pack_resident(x, resident_with(compressor)))
     layout.require_averageable(operation)
     rng = ops.clock.rng(purpose, number)
+    compressor = cast("Compressor", compressor)  # encode() rejects None
     coded = encode(buffers, layout, compressor, rng, ops.lead, operation)
     ops.clock.spend_on(compressor, "compress", row_bytes(buffers))
     return coded, buffers
 
 
-def template(buffers: Sequence[Buffer], layout: Layout, compressor: Any, operation: str) -> Coded:
+def template(
+    buffers: Sequence[Buffer], layout: Layout, compressor: Compressor, operation: str
+) -> Coded:
     """Return payloads of the right size without content, for a rank that only receives.
 
     Raises:
@@ -81,7 +84,7 @@ def template(buffers: Sequence[Buffer], layout: Layout, compressor: Any, operati
     return Coded(compressor, layout, payloads, ())
 
 
-def checked_compressor(compressor: Any, operation: str) -> Compressor:
+def checked_compressor(compressor: object, operation: str) -> Compressor:
     """Return ``compressor`` if operations can use it.
 
     Raises:
@@ -106,7 +109,7 @@ def checked_compressor(compressor: Any, operation: str) -> Compressor:
 def encode(
     buffers: Sequence[Buffer],
     layout: Layout,
-    compressor: Any,
+    compressor: Compressor,
     rng: Any,
     lead: tuple[int, ...],
     operation: str,
@@ -138,7 +141,7 @@ def encode(
 
 
 def encode_rows(
-    buffers: Sequence[Buffer], layout: Layout, compressor: Any, rng: Any, operation: str
+    buffers: Sequence[Buffer], layout: Layout, compressor: Compressor, rng: Any, operation: str
 ) -> Coded | None:
     """Compress each row of buffers of shape (rows, elements); return ``None`` without rows.
 

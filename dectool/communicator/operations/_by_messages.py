@@ -43,6 +43,7 @@ from dectool.kernels._casts import is_half
 if TYPE_CHECKING:
     from dectool.communicator.compressed._coded import Coded
     from dectool.communicator.operations._types import Shard
+    from dectool.compression import Compressor
     from dectool.topology import Topology
 
 
@@ -192,7 +193,7 @@ class ByMessages(GroupMember):
         return pending, lambda received: self.mix(finish(received), coded.layout, plan, mine)
 
     def start_coded_scatter(
-        self, buffers: Sequence[Buffer], layout: Layout, compressor: Any, plan: NeighborPlan
+        self, buffers: Sequence[Buffer], layout: Layout, compressor: Compressor, plan: NeighborPlan
     ) -> Started:
         """Do :meth:`start_scatter` with each row compressed by itself."""
         return _coded_neighbors.start_scatter(self, buffers, layout, compressor, plan)
@@ -279,7 +280,7 @@ class ByMessages(GroupMember):
         buffers: Sequence[Buffer],
         layout: Layout,
         op: str,
-        compressor: Any,
+        compressor: Compressor,
         calls: tuple[int, int],
     ) -> Sequence[Buffer]:
         """All-reduce in two phases, each of which compresses what it sends."""
@@ -291,14 +292,19 @@ class ByMessages(GroupMember):
         layout: Layout,
         shards: Sequence[Shard],
         op: str,
-        compressor: Any,
+        compressor: Compressor,
         calls: tuple[int, int],
     ) -> None:
         """Do a :meth:`coded_allreduce` of each shard among its ranks, in place."""
         _coded_collectives.allreduce_shards(self, data, layout, shards, op, compressor, calls)
 
     def coded_broadcast(
-        self, buffers: Sequence[Buffer], layout: Layout, root: int, compressor: Any, number: int
+        self,
+        buffers: Sequence[Buffer],
+        layout: Layout,
+        root: int,
+        compressor: Compressor,
+        number: int,
     ) -> Sequence[Buffer]:
         """Return the decompressed payload of ``root``, on ``root`` too."""
         return _coded_collectives.broadcast(self, buffers, layout, root, compressor, number)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeGuard, cast
 
 import numpy as np
 
@@ -34,6 +34,7 @@ from dectool.communicator.operations._types import Shard
 if TYPE_CHECKING:
     from dectool.communicator.operations._group import GroupMember
     from dectool.communicator.operations._operations import Operations
+    from dectool.compression import Cast, Compressor
 
 
 ALLREDUCE, BROADCAST = "compressed allreduce", "compressed broadcast"
@@ -51,7 +52,7 @@ def compressed_allreduce(
     layout: Layout,
     op: str,
     algorithm: str,
-    compressor: Any,
+    compressor: Compressor,
     calls: tuple[int, int],
 ) -> Sequence[Buffer]:
     """All-reduce on any backend; if it is node-aware, only data between nodes are compressed."""
@@ -71,7 +72,7 @@ def compressed_allreduce(
     )
 
 
-def _is_cast(compressor: Any, layout: Layout) -> bool:
+def _is_cast(compressor: Compressor, layout: Layout) -> TypeGuard[Cast]:
     from dectool.compression import Cast
 
     return type(compressor) is Cast and set(layout.dtypes) <= {"float32", compressor.dtype}
@@ -159,7 +160,7 @@ def allreduce_shards(
     layout: Layout,
     shards: Sequence[Shard],
     op: str,
-    compressor: Any,
+    compressor: Compressor,
     calls: tuple[int, int],
 ) -> None:
     """Replace this rank's shard, if it has one, by its compressed all-reduce."""
@@ -173,7 +174,7 @@ def allreduce(
     buffers: Sequence[Buffer],
     layout: Layout,
     op: str,
-    compressor: Any,
+    compressor: Compressor,
     calls: tuple[int, int],
     shard: Shard | None = None,
 ) -> Sequence[Buffer]:
@@ -258,7 +259,7 @@ def broadcast(
     buffers: Sequence[Buffer],
     layout: Layout,
     root: int,
-    compressor: Any,
+    compressor: Compressor,
     number: int,
 ) -> Sequence[Buffer]:
     """Send the payload of ``root`` to all; return it decompressed, on ``root`` too."""
@@ -276,7 +277,7 @@ def broadcast(
 def compress_blocks(
     buffers: Sequence[Buffer],
     layout: Layout,
-    compressor: Any,
+    compressor: Compressor,
     rng: Any,
     cuts: Sequence[Any],
     lead: tuple[int, ...],

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from dectool.communicator.operations._group import GroupMember
     from dectool.communicator.operations._plans import NeighborPlan
     from dectool.communicator.operations._types import Pending, Started
+    from dectool.compression import Compressor
 
 
 def start_gather(
@@ -89,7 +90,7 @@ def start_scatter(
     ops: GroupMember,
     buffers: Sequence[Buffer],
     layout: Layout,
-    compressor: Any,
+    compressor: Compressor,
     plan: NeighborPlan,
 ) -> Started:
     """Send each destination its own row, compressed by itself."""

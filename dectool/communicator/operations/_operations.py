@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from dectool.communicator.operations._rounds import Rounds
     from dectool.communicator.operations._types import Shard
     from dectool.communicator.windows._cells import Opening, Store
+    from dectool.compression import Compressor
     from dectool.topology import Topology
 
 
@@ -344,7 +345,7 @@ class Operations(abc.ABC):
 
     @abc.abstractmethod
     def start_coded_scatter(
-        self, buffers: Sequence[Buffer], layout: Layout, compressor: Any, plan: Any
+        self, buffers: Sequence[Buffer], layout: Layout, compressor: Compressor, plan: Any
     ) -> Started:
         """Do :meth:`start_scatter` with each row compressed by itself."""
 
@@ -407,7 +408,7 @@ class Operations(abc.ABC):
         buffers: Sequence[Buffer],
         layout: Layout,
         op: str,
-        compressor: Any,
+        compressor: Compressor,
         calls: tuple[int, int],
     ) -> Sequence[Buffer]:
         """All-reduce in two phases, each of which compresses what it sends.
@@ -426,7 +427,7 @@ class Operations(abc.ABC):
         layout: Layout,
         shards: Sequence[Shard],
         op: str,
-        compressor: Any,
+        compressor: Compressor,
         calls: tuple[int, int],
     ) -> None:
         """Do a :meth:`coded_allreduce` of each shard among its ranks, in place."""
@@ -434,7 +435,12 @@ class Operations(abc.ABC):
 
     @abc.abstractmethod
     def coded_broadcast(
-        self, buffers: Sequence[Buffer], layout: Layout, root: int, compressor: Any, number: int
+        self,
+        buffers: Sequence[Buffer],
+        layout: Layout,
+        root: int,
+        compressor: Compressor,
+        number: int,
     ) -> Sequence[Buffer]:
         """Return the decompressed payload of ``root``, on ``root`` too."""
 
@@ -444,7 +450,7 @@ class Operations(abc.ABC):
         buffers: Sequence[Buffer],
         layout: Layout,
         topology: Topology,
-        coding: tuple[Any, int] | None,
+        coding: tuple[Compressor, int] | None,
     ) -> Sequence[Buffer]:
         """Average within each node, then between nodes.
 

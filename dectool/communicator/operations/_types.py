@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import abc
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from dectool.communicator._random import NO_RANK, generator
 from dectool.communicator.arrays._packing import Buffer
+
+if TYPE_CHECKING:
+    from dectool.compression import Compressor
 
 Channel = tuple[Any, ...]
 """Key of a message besides its source: (context, operation, tag or number)."""
@@ -78,7 +81,7 @@ class Clock(abc.ABC):
     times_sums = False
     """Whether adding received values takes modeled time."""
 
-    def spend_on(self, compressor: Any, what: str, nbytes: Any) -> None:
+    def spend_on(self, compressor: Compressor, what: str, nbytes: Any) -> None:
         """Do :meth:`spend` for a compressor, which may have its own modeled speed."""
         del compressor
         self.spend(what, nbytes)

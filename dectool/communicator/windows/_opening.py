@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -18,6 +18,9 @@ from dectool.communicator.windows._window import Window
 from dectool.errors import ArgumentError, ContractError
 from dectool.topology import Topology
 
+if TYPE_CHECKING:
+    from dectool.compression import Compressor
+
 _TEXT = 160
 _GREETING = Layout((Leaf("numpy", "uint8", (256,)),), None)
 
@@ -30,7 +33,7 @@ def open_window(
     *,
     push_sum: bool,
     zero_init: bool | None,
-    compressor: Any,
+    compressor: Compressor | None,
 ) -> Window:
     """Create this rank's part of a window and connect it; see ``Communicator.window``."""
     ops = comm._operations
@@ -65,7 +68,11 @@ def open_window(
 
 
 def decoder(
-    ops: Operations, buffers: tuple[Buffer, ...], layout: Layout, compressor: Any, name: str
+    ops: Operations,
+    buffers: tuple[Buffer, ...],
+    layout: Layout,
+    compressor: Compressor | None,
+    name: str,
 ) -> Any:
     """Return the function that extracts the buffers of a message, decompressed if necessary.
 

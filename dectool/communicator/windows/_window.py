@@ -29,6 +29,7 @@ from dectool.communicator.windows._cells import Cell, Kind, Remote, Snapshot, St
 from dectool.errors import ArgumentError, ArgumentTypeError, ContractError, WindowError
 
 if TYPE_CHECKING:
+    from dectool.compression import Compressor
     from dectool.topology import Topology
 
 
@@ -74,7 +75,7 @@ class Window:
         topology: Topology,
         *,
         push_sum: bool,
-        compressor: Any,
+        compressor: Compressor | None,
     ) -> None:
         self._comm = comm
         self._ops = comm._operations

@@ -11,6 +11,7 @@ import torch
 
 from dectool._utils import _torch_compat
 from dectool._utils._torch_compat import version
+from dectool.communicator._request import Waitable
 from dectool.optim._params._checksums import ChangeGuard, sum_of_bits
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
 from dectool.optim._params._spans import auto_bytes
@@ -54,7 +55,7 @@ class Overlap:
         r: Replica,
         model: torch.nn.Module | None,
         strategy: Strategy,
-        send: Callable[[], Any],
+        send: Callable[[], Waitable | None],
     ) -> None:
         self._r = r
         self._send = send
@@ -64,7 +65,7 @@ class Overlap:
         self._connected: set[tuple[int, int]] = set()
         self._seen: weakref.WeakSet[Any] = weakref.WeakSet()
         self._graph: Any = None
-        self._request: Any = None
+        self._request: Waitable | None = None
         self._allowed: bool | None = False
         self._sends = type(strategy).send_early is not Strategy.send_early
         if not self._sends or not r.overlaps:
@@ -97,10 +98,10 @@ class Overlap:
             self._request = self._send()
             self._sent = self._checksums(self._request)
 
-    def _checksums(self, request: Any) -> list[Any]:
+    def _checksums(self, request: Waitable | None) -> list[Any]:
         return [] if request is None else [sum_of_bits(flat) for flat in self._r.x.flats]
 
-    def take(self) -> Any:
+    def take(self) -> Waitable | None:
         """Return the pending request, or ``None`` if the messages are sent during the step.
 
         Raises:

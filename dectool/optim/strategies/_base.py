@@ -32,14 +32,14 @@ from dectool.optim._strategy import (
     Strategy,
     Tolerance,
 )
-from dectool.optim.strategies._options import as_compressor, check_options
+from dectool.optim.strategies._options import as_compressor, check_options, resolved
 
 
 @dataclass(frozen=True)
 class GossipStrategy(Strategy):
     """A strategy whose ranks average their models, or compressed differences of them."""
 
-    compressor: Any = None
+    compressor: Compressor | str | None = None
 
     needs: ClassVar[Needs] = Needs("doubly stochastic")
     kinds: ClassVar[Kinds] = REPLICAS
@@ -62,7 +62,7 @@ class GossipStrategy(Strategy):
         """Begin with replicas at zero; on a schedule, whose neighbors change, keep none."""
         if self.compressor is not None and r._schedule is None:
             return init_replicas(r)
-        check_accurate(self.name, self.compressor)
+        check_accurate(self.name, resolved(self.compressor))
         return State()
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> State:
@@ -72,7 +72,7 @@ class GossipStrategy(Strategy):
     def _exchange(self, r: Replica, s: State, *, later: bool) -> Exchange:
         if self.compressor is None:
             return Neighbors(r, r.comm.topology, later=later)
-        return Compressed(r, r.comm.topology, self.compressor, s, later=later)
+        return Compressed(r, r.comm.topology, resolved(self.compressor), s, later=later)
 
 
 def check_accurate(who: str, compressor: Compressor | None) -> None:

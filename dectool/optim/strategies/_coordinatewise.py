@@ -64,7 +64,7 @@ class Coordinatewise(OfAlgorithm):
                     field, value[0].flat if type(value) is Buckets else torch.as_tensor(value)
                 )
 
-    def iterate(self, r: Replica, s: State) -> Any:
+    def iterate(self, r: Replica, s: State) -> Buckets:
         """Return the model."""
         return r.x
 

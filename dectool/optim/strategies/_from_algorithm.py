@@ -89,12 +89,12 @@ class OfAlgorithm(Strategy):
         s.dialogue.answer(s.dialogue.progress)
         return s
 
-    def iterate(self, r: Replica, s: State) -> Any:
+    def iterate(self, r: Replica, s: State) -> Buckets:
         """Return the algorithm's latest iterate, which may differ from the model's position.
 
         If the model has been changed since, such as by loading a checkpoint, return the model.
         """
-        return _point(r) if s.dialogue.moved else s.dialogue.iterate
+        return _point(r) if s.dialogue.moved else cast("Buckets", s.dialogue.iterate)
 
     def resized(self, r: Replica, s: State) -> State:
         """Restart the algorithm from this rank's model."""

@@ -7,7 +7,7 @@ and checkpoints are the same.
 from __future__ import annotations
 
 import abc
-from typing import Any
+from typing import Any, cast
 
 from dectool.algorithms import State
 from dectool.communicator import Window
@@ -45,9 +45,9 @@ class OnWindow(OfAlgorithm):
     def communicate(self, r: Replica, window: Window, s: State, g: Any) -> State:
         """Return the next state; may overwrite the gradient ``g``, ``s.x`` and the model."""
 
-    def iterate(self, r: Replica, s: State) -> Any:
+    def iterate(self, r: Replica, s: State) -> Buckets:
         """Return x, or the model if that has been changed since."""
-        return _point(r) if has_moved(r, s.x) else s.x
+        return _point(r) if has_moved(r, s.x) else cast("Buckets", s.x)
 
     def saved(self, r: Replica, s: State) -> dict[str, Any]:
         """Return the state, in the form in which the adapter of algorithms does."""

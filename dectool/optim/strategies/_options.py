@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 
@@ -12,6 +12,7 @@ from dectool.algorithms._compressed import plain_compressor
 from dectool.compression import Compressor
 from dectool.errors import ArgumentError, ArgumentTypeError
 
+_T = TypeVar("_T")
 _NEUTRAL = {
     "momentum": 0,
     "dampening": 0,
@@ -39,6 +40,11 @@ def as_compressor(who: str, given: Any, *, needed: bool = False) -> Compressor |
             "size; use a compressor of fixed size for any vector, such as minmax8 or blocktopk:64"
         )
     return compressor
+
+
+def resolved(compressor: _T | str) -> _T:
+    """Narrow the type of a ``compressor`` field, whose name ``__post_init__`` has resolved."""
+    return cast("_T", compressor)
 
 
 def check_options(

@@ -8,7 +8,7 @@ from typing import Any, ClassVar, final
 from dectool._utils._checks import check_flag, check_int
 from dectool.algorithms import State
 from dectool.communicator.operations._collectives import FAMILIES, check_algorithm
-from dectool.compression import Cast
+from dectool.compression import Cast, Compressor
 from dectool.optim._pipeline._gradients import GradientBuckets
 from dectool.optim._pipeline._mean import ERRORS, init_errors, restore_errors
 from dectool.optim._replica import Replica
@@ -49,7 +49,7 @@ class AllReduce(Strategy):
     """
 
     algorithm: str = "auto"
-    compressor: Any = None
+    compressor: Compressor | str | None = None
     bucket_bytes: int | None = field(default=None, repr=False)  # may change when a run resumes
     _: KW_ONLY
     error_feedback: bool | None = field(default=None, repr=False)
@@ -92,8 +92,9 @@ class AllReduce(Strategy):
         unbucketed = self._has_errors and most is None and algorithm == "auto"
         if unbucketed or (self.compressor is not None and algorithm not in FAMILIES):
             algorithm = "flat"
-        how = {"algorithm": algorithm, "compressor": self.compressor}
-        how |= {
+        how = {
+            "algorithm": algorithm,
+            "compressor": self.compressor,
             "error_feedback": self._has_errors,
             "overlap": self.overlap,
             "reorder": self.reorder,

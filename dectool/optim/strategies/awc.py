@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, final
+from typing import final
 
 from dectool.algorithms import State
 from dectool.communicator import _stages
+from dectool.communicator._request import Waitable
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._base import GossipStrategy
 
@@ -31,7 +32,7 @@ class AWC(GossipStrategy):
         2017.
     """
 
-    def send_early(self, r: Replica, s: State) -> Any:
+    def send_early(self, r: Replica, s: State) -> Waitable:
         """Send the model."""
         if self.compressor is None:
             return _stages.neighbors(r.apart, r.x, r.comm.topology)

@@ -7,10 +7,11 @@ from typing import Any, ClassVar, final
 
 from dectool._utils._checks import check_real
 from dectool.algorithms import Needs, State
+from dectool.compression import Compressor
 from dectool.optim._pipeline._gossip import REPLICAS, Compressed, init_replicas, restore_replicas
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_MESSAGES, Kinds, Strategy, Tolerance
-from dectool.optim.strategies._options import as_compressor
+from dectool.optim.strategies._options import as_compressor, resolved
 
 
 @final
@@ -39,7 +40,7 @@ class CHOCO(Strategy):
         algorithms with compressed communication, ICML 2019.
     """
 
-    compressor: Any = "blocktopk:410"
+    compressor: Compressor | str = "blocktopk:410"
     gamma: float = 0.2
 
     needs: ClassVar[Needs] = Needs(
@@ -69,5 +70,5 @@ class CHOCO(Strategy):
     def step(self, r: Replica, s: State) -> State:
         """Descend, then gossip."""
         r.descend()
-        Compressed(r, r.comm.topology, self.compressor, s, self.gamma).wait()
+        Compressed(r, r.comm.topology, resolved(self.compressor), s, self.gamma).wait()
         return s

@@ -7,6 +7,7 @@ from typing import Any, ClassVar, final
 
 from dectool._utils._checks import check_flag
 from dectool.algorithms import State
+from dectool.compression import Compressor
 from dectool.optim._params import _flat
 from dectool.optim._pipeline._gossip import Compressed, Neighbors
 from dectool.optim._pipeline._mean import ERRORS, average, init_errors, restore_errors
@@ -20,7 +21,7 @@ from dectool.optim._strategy import (
     nesterov,
 )
 from dectool.optim.strategies._base import OuterSteps, check_accurate
-from dectool.optim.strategies._options import as_compressor
+from dectool.optim.strategies._options import as_compressor, resolved
 from dectool.topology import Schedule, Topology
 
 
@@ -62,7 +63,7 @@ class DiLoCo(OuterSteps):
     lr: float = 0.7
     momentum: float = 0.9
     topology: Topology | Schedule | None = None
-    compressor: Any = None
+    compressor: Compressor | str | None = None
     _: KW_ONLY
     offload: bool = field(default=False, repr=False)  # may change when a run resumes
 
@@ -86,12 +87,12 @@ class DiLoCo(OuterSteps):
         m = _flat.zeros(r.x, device)
         if self.compressor is not None and self.topology is None:
             return self._offload_state(r, common_start(r, State(m=m, **init_errors(r))))
-        check_accurate(self.name, self.compressor)
+        check_accurate(self.name, resolved(self.compressor))
         return State(start=_flat.copy(r.x, device), m=m)
 
     def outer(self, r: Replica, s: State) -> State:
         """Average, and take the outer step."""
-        x, W, C = r.position(s.start), self.topology, self.compressor
+        x, W, C = r.position(s.start), self.topology, resolved(self.compressor)
         if W is None and C is not None:
             s = average(r, change(s.start, x), C, s)
         else:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass, field
-from typing import Any, ClassVar, Literal, final
+from typing import ClassVar, Literal, cast, final
 
 from dectool._utils._checks import check_flag
 from dectool.algorithms import State
 from dectool.communicator._checks import default_topology
+from dectool.communicator._request import Waitable
+from dectool.compression import Compressor
 from dectool.errors import ArgumentError
 from dectool.optim._pipeline._gossip import NodeAverage
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy, Tolerance
 from dectool.optim.strategies._base import check_accurate
-from dectool.optim.strategies._options import as_compressor
+from dectool.optim.strategies._options import as_compressor, resolved
 from dectool.topology import Schedule, Topology
 
 
@@ -43,7 +45,7 @@ class Hierarchical(Strategy):
     """
 
     topology: Topology | Schedule | None = None
-    compressor: Any = None
+    compressor: Compressor | str | None = None
     _: KW_ONLY
     update: Literal["atc", "awc"] = "atc"
     overlap: bool = field(default=False, repr=False)  # may change when a run resumes
@@ -69,17 +71,17 @@ class Hierarchical(Strategy):
 
     def init(self, r: Replica) -> State:
         """Check the compressor; there is no state."""
-        check_accurate(self.name, self.compressor)
+        check_accurate(self.name, resolved(self.compressor))
         return State()
 
-    def send_early(self, r: Replica, s: State) -> Any:
+    def send_early(self, r: Replica, s: State) -> Waitable | None:
         """Send the model, for "awc"."""
         return self._exchange(r, later=r.concurrent).post_all() if self.update == "awc" else None
 
     def step(self, r: Replica, s: State) -> State:
         """Descend, and average before or after."""
         if self.update == "awc":
-            r.while_computing(lambda: self.send_early(r, s))
+            r.while_computing(lambda: cast("Waitable", self.send_early(r, s)))
         r.descend()
         if r.deferred is not None:
             r.deferred.begin(self._exchange(r, later=True))
@@ -90,4 +92,4 @@ class Hierarchical(Strategy):
     def _exchange(self, r: Replica, *, later: bool) -> NodeAverage:
         nodes = self.topology or default_topology(r.comm.num_nodes)
         graph = nodes.at(r.k) if isinstance(nodes, Schedule) else nodes
-        return NodeAverage(r, graph, self.compressor, later=later)
+        return NodeAverage(r, graph, resolved(self.compressor), later=later)

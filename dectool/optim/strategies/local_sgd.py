@@ -6,11 +6,12 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
 from dectool.algorithms import State
+from dectool.compression import Compressor
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._pipeline._mean import ERRORS, average, init_errors, restore_errors
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Periodic, change, common_start
-from dectool.optim.strategies._options import as_compressor
+from dectool.optim.strategies._options import as_compressor, resolved
 
 
 @final
@@ -34,7 +35,7 @@ class LocalSGD(Periodic):
         S. U. Stich, Local SGD converges fast and communicates little, ICLR 2019.
     """
 
-    compressor: Any = None
+    compressor: Compressor | str | None = None
 
     kinds: ClassVar[Kinds] = {"start": "anchor", **ERRORS}
 
@@ -54,7 +55,7 @@ class LocalSGD(Periodic):
             r.changed()
             return s
         d = change(s.start, r.position(s.start))
-        s = average(r, d, self.compressor, s)
+        s = average(r, d, resolved(self.compressor), s)
         by_pieces(lambda start, d: start.sub_(d), s.start, d)
         r.x = s.start
         return s

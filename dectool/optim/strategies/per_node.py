@@ -11,6 +11,7 @@ import torch
 from dectool.algorithms import State, check_needs
 from dectool.communicator import Communicator
 from dectool.communicator._checks import default_topology
+from dectool.communicator._request import Waitable
 from dectool.errors import ArgumentError
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy, Tolerance, start_from_mean
@@ -76,9 +77,10 @@ class PerNode(Strategy):
         check_needs(self.between.name, self.between.needs, self._graph(r))
         return self._on_leader(r, lambda nodes, _: start_from_mean(self.between, nodes), None)
 
-    def send_early(self, r: Replica, s: State) -> Any:
+    def send_early(self, r: Replica, s: State) -> Waitable | None:
         """Start what the strategy between nodes sends early."""
-        return self._on_leader(r, self.between.send_early, s.between).between
+        request: Waitable | None = self._on_leader(r, self.between.send_early, s.between).between
+        return request
 
     def synchronize(self, r: Replica, s: State) -> State:
         """Average the gradients within the node, and between nodes if that strategy does."""

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, final
+from typing import ClassVar, final
 
 from dectool._utils._checks import check_flag
 from dectool.algorithms import State
+from dectool.compression import Compressor
 from dectool.optim._pipeline._mean import average
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds
 from dectool.optim.strategies._base import FrozenAdam
-from dectool.optim.strategies._options import as_compressor
+from dectool.optim.strategies._options import as_compressor, resolved
 
 
 @final
@@ -44,7 +45,7 @@ class QAdam(FrozenAdam):
     """
 
     warmup: int = 100
-    compressor: Any = "minmax8"
+    compressor: Compressor | str = "minmax8"
     drop_last: bool = field(default=False, repr=False)
 
     kinds: ClassVar[Kinds] = {"m": "shared", "v": "statistic", "steps": "statistic"}
@@ -73,6 +74,6 @@ class QAdam(FrozenAdam):
         for i in () if r.trained[0].is_meta else tensors:
             b1 = float(groups[i]["betas"][0])
             m[i].mul_(b1).add_(r.flat_gradient(i), alpha=1 - b1)
-        average(r, s.m, self.compressor)
+        average(r, s.m, resolved(self.compressor))
         for i, values in others.items():
             m[i].copy_(values)

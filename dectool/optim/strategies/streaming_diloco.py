@@ -9,6 +9,7 @@ from dectool._utils._checks import check_int, check_real
 from dectool.algorithms import State
 from dectool.communicator.arrays._bucket import Bucket
 from dectool.communicator.arrays._buckets import Buckets
+from dectool.compression import Compressor
 from dectool.errors import ArgumentError
 from dectool.optim._params import _flat
 from dectool.optim._params._pieces import by_pieces
@@ -55,7 +56,7 @@ class StreamingDiLoCo(OuterSteps):
     fragments: int = 4
     delay: int = 1
     mix: float = 0.5
-    compressor: Any = None
+    compressor: Compressor | str | None = None
 
     common: ClassVar[tuple[str, ...]] = ("common", "m")
     kinds: ClassVar[Kinds] = {"common": "anchor", "m": "shared"}

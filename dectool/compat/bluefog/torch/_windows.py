@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from dectool.communicator import Request
 from dectool.compat.bluefog.torch._basics import timeline_context
 from dectool.compat.bluefog.torch._collectives import poll, synchronize
 from dectool.compat.bluefog.torch._session import Pending as _Pending, current as _current
@@ -77,7 +78,7 @@ def _operation(name: str, activity: str, mutexes: Any) -> Iterator[_Window]:
         raise ArgumentError(str(error)) from None
 
 
-def _handle(request: Any) -> int:
+def _handle(request: Request[None]) -> int:
     """Return the handle of a transfer, which takes at least one cycle, as in BlueFog.
 
     Asynchronous scripts rely on that pace. Without it, a rank runs many steps on stale values

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 
 from dectool import optim
 from dectool.algorithms import State
+from dectool.communicator._request import Waitable
 from dectool.compat.bluefog.torch import _calls, _windows
 from dectool.compat.bluefog.torch._session import current as _current
 from dectool.errors import ArgumentError, UnsupportedOperation
@@ -119,7 +120,7 @@ class _Combine(optim.Strategy):
     def restored(self, r: optim.Replica, saved: dict[str, Any]) -> State:
         return self.cadence.restore(r, saved)
 
-    def _start(self, r: optim.Replica) -> Any:
+    def _start(self, r: optim.Replica) -> Waitable:
         o: Any = r.optimizer
         own, sources, destinations, *machines = _weights(r)
         if o.communication_type is CommunicationType.allreduce:
@@ -131,7 +132,7 @@ class _Combine(optim.Strategy):
         call = _calls.neighbor_average(r.x, own, sources, destinations, o.enable_topo_check)
         return call._replace(comm=r.apart).start()
 
-    def send_early(self, r: optim.Replica, s: State) -> Any:
+    def send_early(self, r: optim.Replica, s: State) -> Waitable | None:
         o: Any = r.optimizer
         early = isinstance(self.static, optim.AWC) and self.cadence.every == 1
         gossips = o.communication_type is CommunicationType.neighbor_allreduce

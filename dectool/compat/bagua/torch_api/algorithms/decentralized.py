@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 from dectool import algorithms, compression, optim, topology
 from dectool.algorithms import State
 from dectool.communicator import Communicator
+from dectool.communicator._request import Waitable
 from dectool.compat.bagua.torch_api.algorithms.base import Algorithm
 from dectool.compat.bagua.torch_api.env import get_default_bucket_size
 from dectool.errors import ArgumentError
@@ -29,10 +30,10 @@ class _Average(optim.Strategy):
 
     kinds: ClassVar[Any] = {}
 
-    def send_early(self, r: optim.Replica, s: State) -> Any:
+    def send_early(self, r: optim.Replica, s: State) -> Waitable | None:
         return self._start(r) if self.every == 1 and not r.on_device else None
 
-    def _start(self, r: optim.Replica) -> Any:
+    def _start(self, r: optim.Replica) -> Waitable:
         if self.pairs is None:
             return r.apart.iallreduce(r.x)
         W = self.pairs.at(r.k // self.every)
