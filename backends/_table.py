@@ -144,7 +144,7 @@ def names() -> tuple[str, ...]:
 
     Example:
         >>> names()
-        ('stacked', 'sim', 'mpi', 'sim-processes')
+        ('stacked', 'sim', 'mpi', 'elastic', 'sim-processes')
     """
     return tuple(_BACKENDS)
 
@@ -196,6 +196,16 @@ register(
     why={
         "network": "is a simulation model, but backend 'mpi' uses the real network",
         "faults": "is not supported by backend 'mpi': real processes have no fault injection",
+    },
+)
+register(
+    "elastic",
+    "dectool._runtime._elastic:run_elastic",
+    offers=("trace", "windows", "processes"),
+    why={
+        "network": "is a simulation model, but backend 'elastic' uses the real network",
+        "faults": "is not supported by backend 'elastic': real processes have no fault injection",
+        "cluster": "is not supported; `with dectool.Elastic() as backend:` speeds up later runs",
     },
 )
 register(

@@ -14,6 +14,7 @@ from dectool import topology as topology
 from dectool._experiments._compare import compare as compare
 from dectool._experiments.solving._solve import solve as solve
 from dectool._runtime._cluster import Cluster as Cluster
+from dectool._runtime._elastic import Elastic as Elastic
 from dectool._runtime._init import init as init
 from dectool._runtime._run import Result as Result, run as run
 from dectool.communicator import (
@@ -37,6 +38,7 @@ __all__ = [
     "Comparison",
     "DeadlockError",
     "DectoolError",
+    "Elastic",
     "FaultReport",
     "History",
     "Request",

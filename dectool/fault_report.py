@@ -1,9 +1,9 @@
-"""Report of the faults in a simulated run."""
+"""Report of the faults in a run, simulated or on the elastic backend."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Self, final
 
 from dectool._utils._text import format_table
@@ -37,6 +37,20 @@ class SlowRank(NamedTuple):
     computations: int
 
 
+class Outage(NamedTuple):
+    """A time in which a real rank took no part; ``stop`` is ``None`` if it never returned.
+
+    Times are in seconds since the run began, and steps are those that it had completed.
+    """
+
+    rank: int
+    cause: str
+    start: float
+    stop: float | None
+    start_step: int
+    stop_step: int | None
+
+
 @final
 @dataclass(frozen=True)
 class FaultReport:
@@ -48,6 +62,11 @@ class FaultReport:
         slow: Ranks that had slow periods.
         messages: Number of messages sent by all ranks.
         bytes: Payload bytes sent by all ranks.
+        outages: On the elastic backend, when and why ranks were away. To replay them in the
+            simulator, pass the report as ``faults=``; see also :meth:`in_steps`.
+        stalls: There, the (start, stop) times [s] in which a rank of this site waited because of a
+            failure or a rejoin.
+        goodput: There, the share of all ranks' time that was lost to neither.
 
     Example:
         >>> import numpy as np, dectool
@@ -67,6 +86,32 @@ class FaultReport:
     slow: Sequence[SlowRank] = ()
     messages: int = 0
     bytes: int = 0
+    outages: Sequence[Outage] = ()
+    stalls: Sequence[tuple[float, float]] = ()
+    goodput: float | None = None
+
+    def in_steps(self) -> Self:
+        """Return the report on a clock on which every step takes one second.
+
+        Replayed with ``compute=sim.Constant(1.0)`` and no network model, ranks are lost and rejoin
+        after the same steps as in the real run.
+
+        Example:
+            >>> outage = Outage(2, "was killed by SIGKILL", 31.7, None, 40, None)
+            >>> FaultReport(outages=[outage], goodput=0.9).in_steps().outages[0].start
+            40.5
+        """
+        rejoins = {one.stop_step for one in self.outages if one.stop_step is not None}
+
+        def convert(step: int) -> float:  # the others wait for one dry step of each rejoin
+            return step + sum(earlier <= step for earlier in rejoins) + 0.5
+
+        outages = []
+        for one in self.outages:
+            start = one.start and convert(one.start_step)
+            stop = None if one.stop_step is None else max(convert(one.stop_step - 1), start + 0.25)
+            outages.append(one._replace(start=start, stop=stop))
+        return replace(self, outages=tuple(outages), events=(), stalls=())
 
     @property
     def messages_lost(self) -> int:
@@ -85,6 +130,8 @@ class FaultReport:
         return tuple(sorted(rank for rank, kind in last.items() if kind in ("crash", "left out")))
 
     def __str__(self) -> str:
+        if self.goodput is not None:
+            return self._describe_outages()
         lines = [
             f"{self.messages_lost} of {self.messages} messages lost "
             f"({self.bytes_lost} of {self.bytes} bytes)"
@@ -101,6 +148,18 @@ class FaultReport:
             lines += _table(("rank", "slowed by", "computations"), slowed)
         return "\n".join(lines)
 
+    def _describe_outages(self) -> str:
+        lengths = [stop - start for start, stop in self.stalls]
+        stalls = f"stalls: {sum(lengths):.3g} s in all, the longest {max(lengths, default=0):.3g} s"
+        lines = [f"goodput {self.goodput:.1%}; {stalls if lengths else 'no stalls'}"]
+        rows = [
+            (rank, f"{start:.1f} s", step, "never" if stop is None else f"{stop:.1f} s", cause)
+            for rank, cause, start, stop, step, _ in self.outages
+        ]
+        if rows:
+            lines += _table(("rank", "lost at", "after step", "back at", "cause"), rows)
+        return "\n".join(lines)
+
     def _lost_by_reason(self) -> list[tuple[str, int, int, int]]:
         links: dict[str, list[LostMessages]] = {}
         for link in self.lost:
@@ -112,12 +171,18 @@ class FaultReport:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the report in plain lists and numbers, for JSON."""
+        real = {
+            "outages": [list(outage) for outage in self.outages],
+            "stalls": [list(stall) for stall in self.stalls],
+            "goodput": self.goodput,
+        }
         return {
             "events": [list(event) for event in self.events],
             "lost": [list(link) for link in self.lost],
             "slow": [list(rank) for rank in self.slow],
             "messages": self.messages,
             "bytes": self.bytes,
+            **({} if self.goodput is None else real),
         }
 
     @classmethod
@@ -134,6 +199,9 @@ class FaultReport:
             tuple(SlowRank(*rank) for rank in data["slow"]),
             data["messages"],
             data["bytes"],
+            tuple(Outage(*outage) for outage in data.get("outages", ())),
+            tuple((start, stop) for start, stop in data.get("stalls", ())),
+            data.get("goodput"),
         )
 
 

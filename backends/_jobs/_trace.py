@@ -98,7 +98,7 @@ def merged_trace(recorders: Sequence[Recorder]) -> Trace:
     from dectool.sim.trace import Trace
 
     trace = Trace(len(recorders))
-    zero = min(one.start + one.offset for one in recorders)
+    zero = min(one.start + one.offset for one in recorders if one.end)  # a lost rank has none
     shifts = [one.offset - zero for one in recorders]
     sends: dict[Any, deque[tuple[int | None, float]]] = defaultdict(deque)
     for rank, (one, shift) in enumerate(zip(recorders, shifts, strict=True)):

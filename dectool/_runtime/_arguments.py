@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from dectool._utils._checks import check_int, check_seconds
 from dectool.backends import backend_of
 from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.fault_report import FaultReport
 from dectool.topology import Schedule, Topology
 
 if TYPE_CHECKING:
@@ -100,6 +101,18 @@ def checked_model(name: str, model: Any, kind: str) -> Any:
     return model
 
 
+def replay_outages(report: FaultReport) -> list[Fault]:
+    """Return the simulator's faults for the outages of a real run."""
+    from dectool.sim import Crash, LateJoin
+
+    return [
+        LateJoin(rank, stop)
+        if stop and not start
+        else Crash(rank, start, None if stop is None else max(stop - start, 1e-3))
+        for rank, _, start, stop, _, _ in report.outages
+    ]
+
+
 def checked_faults(faults: Any, backend: str) -> tuple[Fault, ...]:
     """Return the faults; check their types, and that the backend simulates faults.
 
@@ -109,6 +122,8 @@ def checked_faults(faults: Any, backend: str) -> tuple[Fault, ...]:
     """
     from dectool.sim import Fault
 
+    if isinstance(faults, FaultReport) and faults.goodput is not None:
+        faults = replay_outages(faults)
     if isinstance(faults, Fault):
         raise ArgumentTypeError(f"faults is {faults!r}; expected a list: faults=[{faults!r}]")
     if not isinstance(faults, Sequence) or isinstance(faults, str):

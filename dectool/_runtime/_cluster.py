@@ -60,6 +60,8 @@ class Cluster(BaseCluster):
         ...     result = cluster.run(program)
     """
 
+    n: int
+
     def __init__(
         self,
         n: int | None = None,

@@ -13,11 +13,13 @@ from typing import Any
 import numpy as np
 
 from dectool._runtime._arguments import check_timeout, checked_size
+from dectool._runtime._elastic import Elastic
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._pool import STALL_TIMEOUT
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool.communicator import Communicator, Settings, _ambient
+from dectool.communicator.operations._missing import checked_policy
 from dectool.errors import ArgumentError, BackendError
 from dectool.topology import Schedule, Topology
 
@@ -31,6 +33,9 @@ def init(
     seed: int = 0,
     timeout: float = TIMEOUT,
     deterministic: bool = False,
+    backend: str | Elastic = "mpi",
+    missing: str | None = None,
+    min_workers: int = 1,
 ) -> Communicator:
     """Join the job that launched this process, and return this rank's communicator.
 
@@ -50,6 +55,11 @@ def init(
         timeout: Wall-clock time [s] that a rank waits for a message before it raises.
         deterministic: Whether collectives on GPUs are bitwise identical to the simulator's; see
             :func:`dectool.run`.
+        backend: "mpi", "elastic", or a :class:`dectool.Elastic` with options. It has no effect
+            under ``dectool run``, nor have the next two.
+        missing: On the elastic backend, "self" (the default) or "renormalize" to continue without a
+            lost rank, and "error" to end the job.
+        min_workers: On the elastic backend, training pauses while fewer ranks are present.
 
     Raises:
         ArgumentError: The topology has another size than the job.
@@ -63,8 +73,18 @@ def init(
         >>> comm.neighbor_allreduce(float(comm.rank))  # doctest: +SKIP
     """
     seed, timeout = check_int("seed", seed, 0), check_timeout("timeout", timeout)
+    if not isinstance(backend, Elastic) and backend not in ("mpi", "elastic"):
+        raise ArgumentError(f"backend={backend!r} must be 'mpi', 'elastic' or a dectool.Elastic")
+    if backend == "mpi" and (missing not in (None, "error") or min_workers != 1):
+        raise ArgumentError("missing= and min_workers= require backend='elastic'")
     comm = _ambient.program.get()
     if comm is None:
+        if _ambient.script is None and backend != "mpi":
+            settings = _create_settings(seed, timeout)._replace(
+                missing=checked_policy(missing or "self"),
+                min_workers=check_int("min_workers", min_workers, 1),
+            )
+            _ambient.script = _ambient.Script(_join_elastic(backend, settings))
         if _ambient.script is None:
             _ambient.script = _ambient.Script(comm := _join(seed, timeout))
             if comm.size > 1:
@@ -172,6 +192,27 @@ def torchrun_variables(
     return {name: str(value) for name, value in variables.items()}
 
 
+def _create_settings(seed: int, timeout: float) -> Settings:
+    return Settings(0, seed=seed, timeout=timeout, stall_timeout=max(STALL_TIMEOUT, timeout / 6))
+
+
+def _join_elastic(backend: str | Elastic, settings: Settings) -> Communicator:
+    require("zmq", extra="elastic", purpose="backend 'elastic'")
+    from dectool.backends.devices._choice import select_gpu
+    from dectool.backends.elastic._launched import LaunchedWorker
+
+    options = (backend if isinstance(backend, Elastic) else Elastic())._options
+    worker, pid = LaunchedWorker(options, settings), os.getpid()
+    select_gpu(int(os.environ.get("LOCAL_RANK", "0")))
+
+    def leave() -> None:
+        if os.getpid() == pid:  # not a forked child
+            worker.finish(failed=_has_failed())
+
+    atexit.register(leave)
+    return worker.comm
+
+
 def _join(seed: int, timeout: float) -> Communicator:
     """Start a run whose program is the rest of the script: it waits in a greenlet until exit."""
     require("mpi4py", extra="mpi", purpose="dectool.init()")
@@ -182,9 +223,7 @@ def _join(seed: int, timeout: float) -> Communicator:
 
     _join_from_variables(timeout)
     script = greenlet.getcurrent()
-    settings = Settings(
-        0, seed=seed, timeout=timeout, stall_timeout=max(STALL_TIMEOUT, timeout / 6)
-    )
+    settings = _create_settings(seed, timeout)
     run = create_greenlet(lambda: join_world(script.switch, settings))
     comm: Communicator = run.switch()
     atexit.register(_leave, run, os.getpid())
@@ -195,13 +234,18 @@ def _is_outermost(frame: Any) -> bool:
     return frame.f_back is None and frame.f_globals.get("__name__") in ("__main__", "runpy")
 
 
+def _has_failed() -> bool:
+    """Return whether the script is ending with an uncaught exception."""
+    # pytest and debuggers set this too, for an exception that they have caught.
+    trace = getattr(sys, "last_traceback", None)
+    return trace is not None and _is_outermost(trace.tb_frame) and not hasattr(sys, "ps1")
+
+
 def _leave(run: Any, pid: int) -> None:
     """End the run with the other ranks, or abort the job after an uncaught exception."""
     if os.getpid() != pid:  # a forked child
         return
-    # pytest and debuggers set this too, for an exception that they have caught.
-    trace = getattr(sys, "last_traceback", None)
-    failed = trace is not None and _is_outermost(trace.tb_frame) and not hasattr(sys, "ps1")
+    failed = _has_failed()
     try:
         if not failed:
             run.switch(None)

@@ -15,14 +15,14 @@ STALL_TIMEOUT = 30.0
 
 
 class BaseCluster(abc.ABC):
-    """Running processes that execute programs; :class:`dectool.Cluster` implements it.
+    """A backend with state or options: :class:`dectool.Cluster` and :class:`dectool.Elastic`.
 
     Attributes:
-        n: Number of processes.
+        n: Number of processes, if it is fixed.
         backend: Name of their backend.
     """
 
-    n: int
+    n: int | None = None
     backend: str
 
     @abc.abstractmethod

@@ -48,8 +48,9 @@ class Result:
         messages: Number of messages sent by all ranks.
         bytes: Payload bytes sent by all ranks.
         trace: Timeline of the run, if ``trace=True``.
-        faults: Fault report, if faults were injected. For a rank that crashed and did not restart,
-            ``values`` holds ``None`` and ``times`` the time of the crash.
+        faults: Fault report, if faults were injected or an elastic run could survive them. For a
+            rank that crashed and did not restart, or that another site started, ``values`` holds
+            ``None``; in a simulation, ``times`` holds the time of the crash.
         transports: GPU transport used for each (source, destination) pair: "nccl", "ipc" or
             "staged". Empty if no operation needed one.
     """
@@ -99,7 +100,7 @@ def run(
     topology: Topology | Schedule | None = None,
     network: NetworkModel | None = None,
     compute: ComputeModel | None = None,
-    faults: Sequence[Fault] = (),
+    faults: Sequence[Fault] | FaultReport = (),
     detection: float = DETECTION,
     missing: str = "error",
     min_workers: int = 1,
@@ -123,7 +124,9 @@ def run(
             number of ranks in ``hosts`` or in a :class:`dectool.sim.Fabric`.
         backend: "sim" (discrete-event simulation), "stacked" (all ranks as rows of one array),
             "mpi" (real processes, launched by this call unless the script already runs under
-            ``mpiexec``), or an open :class:`dectool.Cluster`.
+            ``mpiexec``), an open :class:`dectool.Cluster`, or "elastic" (real processes that may
+            fail and rejoin; :class:`dectool.Elastic` has its options). What applies to "mpi" below
+            also applies to "elastic", except ``hosts``, ``launcher`` and ``deterministic``.
         topology: Topology of neighbor operations; default: a ring. A schedule starts at step 0;
             select another step with ``comm.topology = comm.schedule.at(k)``.
         network: Model of the interconnect; default: messages arrive instantly. Not supported by
@@ -131,7 +134,7 @@ def run(
         compute: Model of the duration of a ``with comm.computing():`` block; default: zero. On
             "mpi", the rank sleeps for this duration after the block.
         faults: Faults to inject ("sim" only), such as ``[dectool.sim.MessageLoss(0.1),
-            dectool.sim.Crash(rank=3, at=1.5)]``.
+            dectool.sim.Crash(rank=3, at=1.5)]``, or the report of an elastic run to replay.
         detection: Failure detection delay [s], measured from when a lost message would have arrived
             or its sender crashed.
         missing: Fault tolerance policy for lost messages in neighbor averages: "error",
@@ -222,7 +225,7 @@ def start(
     compute: ComputeModel | None,
     seed: int,
     ranks_per_node: int | None,
-    faults: Sequence[Fault] = (),
+    faults: Sequence[Fault] | FaultReport = (),
     detection: float = DETECTION,
     missing: str = "error",
     min_workers: int = 1,
@@ -290,6 +293,11 @@ def start(
 
 def _check_hosts(backend: str | BaseCluster, n: int, hosts: Sequence[Host]) -> None:
     """Check that the backend accepts hosts, and that they have slots for ``n`` ranks."""
+    if getattr(backend, "backend", backend) == "elastic":
+        raise ArgumentError(
+            "backend 'elastic' starts workers only on this machine; omit hosts=, and make the same "
+            "call on each host with backend=dectool.Elastic(join=..., slots=...)"
+        )
     if isinstance(backend, BaseCluster):
         raise ArgumentError(
             "hosts= cannot be applied to running processes; pass it to Cluster(hosts=...)"

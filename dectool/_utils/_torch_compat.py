@@ -17,10 +17,11 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.dropout import _DropoutNd
-from torch.utils import _device, _python_dispatch
+from torch.utils import _device, _python_dispatch, _pytree
 
 from dectool.errors import UnsupportedOperation
 
+pytree: Any = _pytree
 _torch: Any = torch
 _autograd: Any = torch._C._autograd
 

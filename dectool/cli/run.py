@@ -18,8 +18,9 @@ import typer
 
 import dectool
 from dectool._runtime._run import DETECTION
+from dectool._utils._spec import plain
 from dectool._utils._text import nearest
-from dectool.cli import _options as options, _script, _specs as specs
+from dectool.cli import _elastic, _options as options, _script, _specs as specs
 from dectool.cli._faults import check_detection, parse_faults
 from dectool.cli._output import check_distinct_files, check_target, console, format_number
 from dectool.cli._tables import print_json
@@ -71,7 +72,7 @@ def run(
     ] = None,
     topology: options.Graph = "ring",
     weights: options.Weights = None,
-    backend: options.Backend = "sim",
+    backend: _elastic.Backend = None,
     network: options.Network = None,
     compute: options.Compute = None,
     gpu: Annotated[
@@ -85,7 +86,16 @@ def run(
     ] = None,
     fault: options.Faults = None,
     detection: options.Detection = DETECTION,
-    missing: options.Missing = "error",
+    missing: Annotated[
+        str | None,
+        typer.Option(
+            metavar="POLICY",
+            help="Policy for lost messages and ranks: error, renormalize or self. Default: error; "
+            "on elastic, self, except for a script with PyTorch's own DDP.",
+            parser=plain,
+            show_default=False,
+        ),
+    ] = None,
     min_workers: Annotated[
         int, typer.Option(help="Pause training while fewer ranks are alive.", metavar="N")
     ] = 1,
@@ -97,7 +107,7 @@ def run(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="Save a timeline trace for Perfetto (sim and mpi).",
+            help="Save a timeline trace for Perfetto (not on stacked).",
             show_default=False,
         ),
     ] = None,
@@ -118,12 +128,16 @@ def run(
             help="On GPUs, reduce in the simulator's order instead of with NCCL's collectives.",
         ),
     ] = False,
+    join: _elastic.Join = None,
+    slots: _elastic.Slots = None,
 ) -> None:
     """Run FILE on N ranks (4 unless set by -n, topology or hosts).
 
     If FILE defines program(comm), that function is called. Otherwise FILE runs as a script, as
     under torchrun; in a simulation its work takes its measured time, unless --compute is given.
     """
+    chosen = _elastic.parse_backend(backend, join, slots)
+    backend = chosen if isinstance(chosen, str) else chosen.backend
     check_detection(detection, fault)
     check_target("--trace", trace)
     check_distinct_files(("FILE", file), ("--trace", trace), ("--curve", curve))
@@ -139,7 +153,6 @@ def run(
         ),
         "faults": parse_faults(fault),
         "detection": detection,
-        "missing": missing,
         "min_workers": min_workers,
         "seed": seed,
         "ranks_per_node": ranks_per_node,
@@ -153,12 +166,15 @@ def run(
     if module and function != "program":
         raise ArgumentError(f"-m runs {file} as a script; omit --function, or pass its file")
     args, report = tuple(arguments or ()), None
+    is_script = function == "program" and bool(module or compat or _source.is_script(tree))
+    uses_dectool = bool(strategy) or not is_script or _source.imports(tree, "dectool")
+    settings["missing"] = missing or ("self" if backend == "elastic" and uses_dectool else "error")
     # With --json, standard output must hold only JSON, so the ranks print to standard error.
-    with redirect_stdout(sys.stderr) if as_json else nullcontext():
-        if function == "program" and (module or compat or _source.is_script(tree)):
+    with redirect_stdout(sys.stderr) if as_json else nullcontext(), _elastic.print_log():
+        if is_script:
             script = Options(str(file), args, module, strategy or None, cuda_is_cpu, compat)
             script = script._replace(curve=curve is not None)
-            report = launch(script, None, backend, settings, last=_script.owns_process)
+            report = launch(script, None, chosen, settings, last=_script.owns_process)
             result = report.result
         elif compat:
             raise ArgumentError(f"{file} uses {compat}, so it runs as a script; omit --function")
@@ -168,7 +184,7 @@ def run(
                 "takes the communicator; choose the strategy there, with optim.DistributedOptimizer"
             )
         else:
-            result = _call(file, function, (str(file), *args), backend, settings)
+            result = _call(file, function, (str(file), *args), chosen, settings)
     if curve is not None:
         _script.save_curve(report.curves if report else result.values[0], curve, strategy)
     written = None
@@ -184,13 +200,16 @@ def run(
     else:
         _show(result, f"{file.name}: {function} on a {graph.name}, {backend}")
     if result.faults is not None:
-        console().print(str(result.faults))
+        console().print(str(result.faults), soft_wrap=True)
+        if result.faults.outages:
+            replay = _elastic.format_replay(result.faults)
+            console().print(f"to replay it in the simulator: {replay}", soft_wrap=True)
     if written is not None:
         console().print(f"trace: {written} (open it in ui.perfetto.dev)", soft_wrap=True)
 
 
 def _call(
-    file: Path, function: str, argv: tuple[str, ...], backend: str, settings: dict[str, Any]
+    file: Path, function: str, argv: tuple[str, ...], backend: Any, settings: dict[str, Any]
 ) -> dectool.Result:
     """Run a function defined in a file on every rank."""
     with _extend_path(file), _annotate_errors(file), _set_argv(argv):
@@ -259,7 +278,7 @@ def _set_argv(argv: tuple[str, ...]) -> Iterator[None]:
         sys.argv = before
 
 
-def _bind_argv(program: Callable[..., Any], argv: tuple[str, ...], backend: str) -> Any:
+def _bind_argv(program: Callable[..., Any], argv: tuple[str, ...], backend: Any) -> Any:
     """Wrap a program so that MPI worker processes see the same ``sys.argv``."""
 
     @functools.wraps(program)  # cloudpickle chooses by __module__ how to pickle it
@@ -267,7 +286,7 @@ def _bind_argv(program: Callable[..., Any], argv: tuple[str, ...], backend: str)
         sys.argv = list(argv)
         return program(comm)
 
-    return call if backend == "mpi" and argv[1:] else program
+    return call if backend not in ("sim", "stacked") and argv[1:] else program
 
 
 @contextmanager

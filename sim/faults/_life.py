@@ -2,20 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, Self, final
+from typing import Any, Self, final
 
 from dectool.communicator import Channel
-from dectool.communicator.operations._membership import STEP
+from dectool.communicator.operations._membership import Numbered, first_number
 from dectool.sim._task import RankState
-
-_TRAINING = STEP << 24
-"""First number of the neighbor operations after an optimizer step; those of loops are lower."""
-
-
-class Numbered(NamedTuple):
-    """Last part of a channel whose messages are matched by the number of the operation."""
-
-    number: int
 
 
 @final
@@ -97,7 +88,7 @@ class Life(RankState):
     @property
     def base(self) -> int:
         """Number of the first neighbor operation after its latest optimizer step; 0 before any."""
-        return _TRAINING + self.trained * STEP if self.trained > 0 else 0
+        return first_number(self.trained)
 
     @property
     def words(self) -> str:

@@ -8,14 +8,14 @@ from collections.abc import Hashable, Sequence
 from typing import NoReturn, cast, final
 
 from dectool.communicator import Channel, Message
-from dectool.communicator.operations._membership import STEP, Lives, Reliable, Ticket
+from dectool.communicator.operations._membership import STEP, Lives, Numbered, Reliable, Ticket
 from dectool.communicator.operations._survivors import RETURNS, Fallible, Survivors
 from dectool.errors import PeerLostError
 from dectool.sim._engine import Engine
 from dectool.sim._operations import SimOperations
 from dectool.sim._task import Task
 from dectool.sim.faults._engine import FaultyEngine
-from dectool.sim.faults._life import Life, Numbered
+from dectool.sim.faults._life import Life
 
 
 @final
@@ -67,10 +67,7 @@ class FaultyOperations(SimOperations, Fallible):
             return step
         step = self._world_engine.enter(self.task, step)
         if life.joined:
-            self.count_from((step + 1) * STEP)
-            for group in self._groups.values():
-                group.count_from((step + 1) * STEP)
-            self.survivors.enter(self, step)
+            self.begin_step(step)
         return step
 
     def advance(self, steps: int) -> None:
@@ -168,7 +165,11 @@ class FaultyOperations(SimOperations, Fallible):
 
     # -- rejoining -------------------------------------------------------------------------------
 
-    def ask(self) -> tuple[Ticket, Message | None]:
+    def is_behind(self, position: int) -> bool:
+        """Return ``False``: dry steps take no simulated time."""
+        return False
+
+    def ask(self, *, joins: bool = True) -> tuple[Ticket, Message | None]:
         """Block until a member admits this rank; it ends for good if all have finished."""
         engine, life = self._world_engine, self._life
         engine.catch_up(self.task)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dectool.backends._cores import core_numbers
 from dectool.backends._jobs._endings import FAILED, RETURNED, STOPPED, Ended
 from dectool.backends._jobs._pack import pack_value
+from dectool.backends._jobs._records import Record, draw_compute_times, observation
 from dectool.backends._jobs._report import waiting
 from dectool.backends._jobs._trace import Recorder, merged_trace
 from dectool.backends.devices import Session, has_device, own_device
@@ -24,7 +25,7 @@ from dectool.backends.mpi.messages._beside import Beside, threads_may_call
 from dectool.backends.mpi.messages._courier import Courier
 from dectool.backends.mpi.messages._engine import Engine
 from dectool.backends.mpi.messages._objects import gather, post_object, receive_objects
-from dectool.backends.mpi.messages._records import Record, Records, observation
+from dectool.backends.mpi.messages._records import Records
 from dectool.backends.mpi.operations._ledger import mismatches
 from dectool.backends.mpi.operations._operations import MPIClock, MPIOperations
 from dectool.backends.mpi.windows._service import WindowService
@@ -183,7 +184,7 @@ def _run(
         engine,
         start=time.perf_counter(),
         seed=settings.seed,
-        compute=_compute_times(settings, rank),
+        compute=draw_compute_times(settings, rank),
         records=records,
     )
     comm = Communicator(MPIOperations(engine, clock, local_size=local_size), settings)
@@ -247,17 +248,6 @@ def _outcome(shares: Sequence[Share], settings: Settings) -> Outcome:
             for other, transport in sorted(share.transports.items())
         },
     )
-
-
-def _compute_times(settings: Settings, rank: int) -> Callable[[float | None], float] | None:
-    """Return a function that samples this rank's compute times [s]; ``None`` without a model."""
-    if settings.compute is None:
-        return None
-    from dectool.sim.compute import ComputeTimes
-
-    times = ComputeTimes(settings.compute, settings.size, settings.seed)
-    numbers = itertools.count()
-    return lambda flops: times.one_rank(rank, next(numbers), flops)
 
 
 class _Nodes(NamedTuple):

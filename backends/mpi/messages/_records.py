@@ -3,24 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import Any
 
+from dectool.backends._jobs._records import Record, observation
 from dectool.backends.mpi.messages._engine import Engine
 from dectool.backends.mpi.messages._objects import post_object, receive_objects
-from dectool.communicator import Observation, Observer, StopRun
+from dectool.communicator import Observer, StopRun
 
 _CHANNEL = ("record",)
-
-
-class Record(NamedTuple):
-    """The value of one rank at a step, with the time [s], messages and payload bytes up to then."""
-
-    step: int
-    value: Any
-    time: float
-    messages: int
-    bytes: int
 
 
 class Records:
@@ -77,15 +68,3 @@ class Records:
         for rank in range(1, size):
             post_object(engine, ends, rank, _CHANNEL)
         return ends
-
-
-def observation(records: Sequence[Record]) -> Observation:
-    """Combine the records of all ranks at one step."""
-    return Observation(
-        records[0].step,
-        [record.value for record in records],
-        stacked=False,
-        time=max(record.time for record in records),
-        messages=sum(record.messages for record in records),
-        bytes=sum(record.bytes for record in records),
-    )

@@ -20,13 +20,14 @@ from dectool._experiments.solving._checkpoint import (
 from dectool._experiments.solving._oracle import Oracle, check_oracle
 from dectool._experiments.solving._pace import by_steps, by_time, check_pace, checked_duration
 from dectool._experiments.solving._recorder import HistoryRecorder
-from dectool._runtime._arguments import default_backend
-from dectool._runtime._cluster import TIMEOUT, Cluster
+from dectool._runtime._arguments import checked_faults, default_backend
+from dectool._runtime._pool import TIMEOUT, BaseCluster
 from dectool._runtime._run import DETECTION, start as start_run
 from dectool._utils._checks import check_int
 from dectool._utils._text import nearest
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
+from dectool.fault_report import FaultReport
 from dectool.history import History
 from dectool.metrics import KNOWN, check_known
 from dectool.problems import Problem
@@ -51,10 +52,10 @@ def solve(
     topology: Topology | Schedule | None = None,
     steps: int | None = None,
     duration: float | None = None,
-    backend: str | Cluster | None = None,
+    backend: str | BaseCluster | None = None,
     network: NetworkModel | None = None,
     compute: ComputeModel | None = None,
-    faults: Sequence[Fault] = (),
+    faults: Sequence[Fault] | FaultReport = (),
     detection: float = DETECTION,
     missing: str = "error",
     seed: int = 0,
@@ -85,7 +86,7 @@ def solve(
         duration: Time to run [s], instead of ``steps``, for asynchronous algorithms: each rank
             takes as many steps as it can. Virtual time in a simulation, wall-clock time on "mpi".
         backend: "stacked" (fast, synchronous), "sim" (discrete-event simulation), "mpi" (real
-            processes), or an open :class:`dectool.Cluster`.
+            processes), "elastic" (the same without MPI), or an open :class:`dectool.Cluster`.
             Default: "stacked", or "sim" if ``network`` is a :class:`dectool.sim.Fabric`.
         network: Model of the interconnect; default: messages arrive instantly. Not supported by
             "mpi", which uses the real network.
@@ -175,7 +176,7 @@ def solve(
         "problem": problem.name,
         "topology": schedule.name,
         "size": problem.size,
-        "backend": backend.backend if isinstance(backend, Cluster) else backend,
+        "backend": backend.backend if isinstance(backend, BaseCluster) else backend,
         "network": repr(network),
         "compute": repr(compute),
         "seed": _plain(seed),
@@ -187,7 +188,11 @@ def solve(
         about |= {"duration": duration, "record_interval": limit.interval}
     if faults:
         _check_faulty(resume, checkpoint)
-        about |= {"faults": repr(list(faults)), "detection": detection, "missing": missing}
+        about |= {
+            "faults": repr(list(checked_faults(faults, "sim"))),
+            "detection": detection,
+            "missing": missing,
+        }
     recorder = HistoryRecorder(
         problem,
         steps,

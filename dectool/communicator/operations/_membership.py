@@ -14,12 +14,40 @@ from typing import NamedTuple, NoReturn, final
 
 from dectool.communicator.arrays._packing import Message
 from dectool.communicator.operations._types import Channel
+from dectool.errors import BackendError
 
 STEP = 1 << 20
 """Numbers reserved for the operations of each step."""
 
+_TRAINING = STEP << 24
+"""First number of the neighbor operations after an optimizer step; those of loops are lower."""
+
 Lives = tuple[tuple[int, int], ...]
 """Ranks of a group, ascending, each with the number of its life."""
+
+
+def first_number(trained: int) -> int:
+    """Return the number of the first neighbor operation after this many optimizer steps."""
+    return _TRAINING + trained * STEP if trained > 0 else 0
+
+
+class Numbered(NamedTuple):
+    """Last part of a channel whose messages are matched by the number of the operation."""
+
+    number: int
+
+
+class MembershipError(BackendError):
+    """The members have changed, and this rank cannot reach the keys to agree on that.
+
+    Args:
+        text: The message.
+        directory: Where a rank that trains saves its state before it stops.
+    """
+
+    def __init__(self, text: str, directory: str = ".") -> None:
+        super().__init__(text)
+        self.directory = directory
 
 
 @final
@@ -112,8 +140,15 @@ class Membership(abc.ABC):
         """
 
     @abc.abstractmethod
-    def ask(self) -> tuple[Ticket, Message | None]:
-        """Block until a member admits this rank; return its state, or ``None`` if none is left."""
+    def is_behind(self, position: int) -> bool:
+        """Tell whether members would wait long for a rank at this :attr:`Survivors.position`."""
+
+    @abc.abstractmethod
+    def ask(self, *, joins: bool = True) -> tuple[Ticket, Message | None]:
+        """Block until a member admits this rank; return its state, or ``None`` if none is left.
+
+        A rank that :meth:`is_behind` passes ``joins=False``, and only gets the state.
+        """
 
     @abc.abstractmethod
     def act_alone(self) -> None:
@@ -133,4 +168,8 @@ class Membership(abc.ABC):
 
     @abc.abstractmethod
     def pause(self) -> bool:
-        """Block until a rank returns, if fewer than ``min_workers`` are present; tell whether."""
+        """Block until a rank returns, if fewer than ``min_workers`` are present; tell whether.
+
+        Raises:
+            MembershipError: This rank must stop.
+        """

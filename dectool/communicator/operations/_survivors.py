@@ -65,6 +65,13 @@ class Fallible(ByMessages, Membership):
         """Return ``work(group, ranks)`` for the group of live ranks; all of them must call it."""
         return self.survivors.run(self, name, work)[0]
 
+    def begin_step(self, step: int) -> None:
+        """Number all operations within a step of a loop, as a rank that joins there will."""
+        self.count_from((step + 1) * STEP)
+        for group in self._groups.values():
+            group.count_from((step + 1) * STEP)
+        self.survivors.enter(self, step)
+
 
 class Loop(Protocol):
     """What takes over :meth:`Communicator.steps` in a program that trains."""
@@ -105,6 +112,7 @@ class Survivors:
 
     Attributes:
         loop: Takes over :meth:`steps`.
+        position: Steps that a joiner would have to run dry; ``None`` if it could skip them.
         loaders: The rank's data loaders by the order of creation, whose positions follow a rejoin.
     """
 
@@ -116,6 +124,7 @@ class Survivors:
         self._groups: dict[Channel, _Group] = {}
         self._step, self._loops = -1, 0
         self.loop: Loop | None = None
+        self.position: int | None = None
         self.loaders: list[weakref.ref[Any]] = []
 
     # -- numbers ---------------------------------------------------------------------------------

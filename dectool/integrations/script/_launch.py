@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dectool._runtime._arguments import checked_size
+from dectool._runtime._elastic import Elastic
 from dectool._runtime._init import TIMEOUT
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._run import run
@@ -37,7 +38,7 @@ def run_script(
     strategy: Strategy | Algorithm | str | None = None,
     cuda_is_cpu: bool = False,
     compat: str | None = None,
-    backend: str = "sim",
+    backend: str | Elastic = "sim",
     curve: bool = False,
     **settings: Any,
 ) -> ScriptReport:
@@ -55,7 +56,7 @@ def run_script(
             such as ``"diloco:every=50"``. Default: PyTorch's DDP runs.
         cuda_is_cpu: Whether the script sees one virtual GPU per local rank, and runs on the CPU.
         compat: "bluefog" or "bagua", if the script imports that library.
-        backend: "sim" or "mpi".
+        backend: "sim", "mpi", "elastic", or a :class:`dectool.Elastic` with options.
         curve: Whether the report gets ``curves``, with the training loss of each step.
         **settings: Arguments of :func:`dectool.run`, such as ``network``, ``topology``, ``seed``
             and ``ranks_per_node``. Without ``compute``, simulated work takes its measured time;
@@ -97,7 +98,12 @@ def checked_options(
 
 
 def launch(
-    options: Options, n: int | None, backend: str, settings: dict[str, Any], *, last: bool = False
+    options: Options,
+    n: int | None,
+    backend: str | Elastic,
+    settings: dict[str, Any],
+    *,
+    last: bool = False,
 ) -> ScriptReport:
     """Run a script, with the arguments of :func:`_launch_here`.
 
@@ -113,7 +119,7 @@ def launch(
 
 
 def _launch_here(
-    options: Options, n: int | None, backend: str, settings: dict[str, Any]
+    options: Options, n: int | None, backend: str | Elastic, settings: dict[str, Any]
 ) -> ScriptReport:
     """Run a script. A simulation patches this process, and forks its ranks from it.
 
@@ -127,12 +133,17 @@ def _launch_here(
     from dectool.sim import ComputeModel
 
     if backend == "stacked":
-        raise ArgumentError(f"{options.target} is a script, which needs --backend sim or mpi")
+        raise ArgumentError(
+            f"{options.target} is a script, which needs --backend sim or mpi, or elastic"
+        )
     file, simulated = _source.located(options.target, module=options.module), backend in _SIMULATED
     settings = {"timeout": TIMEOUT, "stall_timeout": TIMEOUT / 6, **settings}
     size = _size(n, settings)
     each, network = settings.get("ranks_per_node"), settings.get("network")
-    nodes = Nodes.requested(size, each, network, settings.get("hosts"))
+    slots = backend._options.slots if isinstance(backend, Elastic) else None
+    nodes = Nodes.requested(
+        size, each or (len(slots) if slots else None), network, settings.get("hosts")
+    )
     compute = settings.get("compute") if isinstance(settings.get("compute"), ComputeModel) else None
     counts = simulated and compute is not None and compute.needs_work
     options = options._replace(
@@ -153,7 +164,7 @@ def _launch_here(
             options = options._replace(nodes=Nodes.requested(size))
         prepare(options)
         _source.preload(file, root(options), options.compat)
-    elif backend == "mpi":
+    elif backend in ("mpi", "elastic") or isinstance(backend, Elastic):
         from dectool.backends.devices._choice import SHOW_ALL
 
         settings["env"] = {**SHOW_ALL, **(settings.get("env") or {})}

@@ -73,7 +73,8 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     """
     rank = _state.rank = Rank(comm, options, options.nodes or Nodes.of(comm), directory)
     _ambient.script = _ambient.Script(comm, rank.optimizers, options.strategy)
-    if not options.simulated:
+    # A process group of NCCL could neither lose a rank nor take one back.
+    if not options.simulated and comm.backend != "elastic":
         rank.own_group = not options.cuda_is_cpu and _has_gpus(comm)
     if "RANK" not in os.environ or options.simulated:
         os.environ.update(torchrun_variables(comm, reachable=rank.own_group, nodes=rank.nodes))

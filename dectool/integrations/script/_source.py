@@ -117,6 +117,11 @@ def _imports(tree: ast.AST) -> set[str]:
     return names
 
 
+def imports(tree: ast.Module, package: str) -> bool:
+    """Return whether a module imports from a package."""
+    return any(name.partition(".")[0] == package for name in _imports(tree))
+
+
 def _imports_torch(tree: ast.Module) -> bool:
     return any(name.partition(".")[0] in _TRAINING for name in _imports(tree))
 

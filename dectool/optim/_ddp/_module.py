@@ -14,6 +14,7 @@ from dectool.communicator import Communicator, _ambient
 from dectool.errors import UnsupportedOperation
 from dectool.optim._ddp._engine import DDPEngine
 from dectool.optim._ddp._handle import OptimizerHandle
+from dectool.optim._ddp._stand_in import StandIn
 from dectool.optim._ddp._updates import UpdateWatch
 from dectool.optim._engine._checks import describe_tensor
 from dectool.optim._engine._fsdp import is_sharded
@@ -75,6 +76,7 @@ class WrappedModule:
         self.handles: list[OptimizerHandle] = []
         self.running: Any = None
         self.updates = UpdateWatch(strategy)
+        self.stand_in = StandIn(module)
         self._met: weakref.WeakKeyDictionary[torch.optim.Optimizer, OptimizerHandle]
         self._met = weakref.WeakKeyDictionary()
         self._optimized: set[torch.Tensor] = set()

@@ -169,6 +169,9 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
     def forward(self, *inputs: Any, **keywords: Any) -> Any:
         """Call the model."""
         inputs, keywords = self._before_forward(inputs, keywords)
+        if self._is_behind():
+            assert self._wrapped is not None
+            return self._wrapped.stand_in(inputs, keywords)
         if not self._splits_graph():
             return self._call_module(*inputs, **keywords)
         outer = _torch_compat.set_active_ddp(self)
@@ -190,6 +193,14 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         if self.device_ids and (inputs or keywords) and torch.cuda.is_available():
             return _torch_compat.move_inputs(inputs, keywords, self.device_ids[0])
         return inputs, keywords
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _is_behind(self) -> bool:
+        if is_behind := any(stepper.is_behind for stepper in self._steppers):
+            return is_behind
+        if self._wrapped is not None:
+            self._wrapped.stand_in.clear()
+        return False
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _splits_graph(self) -> bool:

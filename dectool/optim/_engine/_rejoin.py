@@ -4,6 +4,9 @@ It asks for a peer's state when it wraps its model. The first peer to end a step
 there on the others count on the new rank. Its program meanwhile runs its loop *dry*, with steps
 that do nothing, until it ends the same step and takes over the state. Whatever the loop derives
 from its own counters is then right too. ``comm.steps`` skips all but the last dry iteration.
+
+On real processes dry steps take time. A rank that is far behind first gets the state without being
+counted on, and asks again once its loop is close.
 """
 
 from __future__ import annotations
@@ -12,11 +15,13 @@ import warnings
 import weakref
 from collections import deque
 from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast, final
 
 import torch
 
 from dectool.communicator import Communicator
+from dectool.communicator.operations._membership import MembershipError
 from dectool.communicator.operations._survivors import RETURNS, Fallible
 from dectool.errors import UnsupportedOperation
 from dectool.optim._engine import _snapshot
@@ -55,7 +60,8 @@ def _check_tolerance(strategy: Strategy, ops: Fallible) -> None:
     if fatal := [text for name, text in _CAUSES.items() if name in hazards & tolerance.fatal]:
         raise UnsupportedOperation(
             f"{strategy!r} cannot survive {' or '.join(fatal)}, which this run may have; use a "
-            "fault-tolerant strategy, such as AllReduce(), DiLoCo() or AWC()"
+            "fault-tolerant strategy, such as AllReduce(), DiLoCo() or AWC(), or pass "
+            "missing='error' to end the run when a rank is lost"
         )
     if ops.rank == 0 and tolerance.biased and hazards:
         warnings.warn(
@@ -89,6 +95,9 @@ class Recovery:
     Args:
         ops: Operations of the ranks that train.
         by_node: Whether the ranks of a node fail and rejoin together.
+
+    Attributes:
+        is_behind: Whether the rank runs dry steps that no other rank waits for.
     """
 
     def __init__(self, ops: Fallible, *, by_node: bool) -> None:
@@ -104,13 +113,18 @@ class Recovery:
         ops.advance(0)
         if node is not None and node.size > 1:
             node.fail_together(range(node.size))
+        self.is_behind = ops.rejoining and ops.is_behind(0)
         if ops.rejoining:
-            ticket, message = ops.ask()
-            ops.survivors.follow(ticket)
-            if message is None:
-                ops.resume()  # nobody is left, so the run continues from this rank's own state
-            else:
-                self._received = _snapshot.decode(message)
+            self._fetch()
+
+    def _fetch(self) -> None:
+        self._received = None  # which frees an earlier state before the next arrives
+        ticket, message = self._ops.ask(joins=not self.is_behind)
+        self._ops.survivors.follow(ticket)
+        if message is None:
+            self._ops.resume()  # nobody is left, so the run continues from this rank's own state
+        else:
+            self._received = _snapshot.decode(message)
 
     @property
     def dry(self) -> bool:
@@ -127,7 +141,9 @@ class Recovery:
     def restore_model(self, number: int) -> None:
         """Write the received model, if any, so that a strategy's state can start from it."""
         if self._received is not None and number in self._received["steppers"]:
-            _snapshot.restore_model(self._steppers[number], self._received["steppers"][number])
+            stepper, saved = self._steppers[number], self._received["steppers"][number]
+            _snapshot.check_setup(stepper, saved)
+            _snapshot.restore_model(stepper, saved)
 
     def get_position(self, number: int) -> int:
         """Return how often the program has ended a step of a stepper, skipped ones included."""
@@ -143,6 +159,13 @@ class Recovery:
         ops = self._ops
         self._positions[number] += 1
         ops.advance(1)
+        position = sum(self._positions.values())
+        ops.survivors.position = None if self._marks else position
+        if self.is_behind:
+            if ops.is_behind(position):
+                return
+            self.is_behind = False
+            self._fetch()
         if self._received is not None:
             target, position = self._received["after"]
             if number == target and self._positions[number] > position:
@@ -154,8 +177,14 @@ class Recovery:
             if self._can_serve() and ops.has_requests():
                 state = _snapshot.encode(self._capture(number))
                 ops.admit(ops.survivors.issue_ticket(ops), state)
-            if not ops.pause():
-                return
+            try:
+                if not ops.pause():
+                    return
+            except MembershipError as error:
+                path = Path(error.directory, f"rank-{ops.me}.pt").absolute()
+                _snapshot.save(self._steppers[number], path)
+                error.add_note(f"its checkpoint after step {self._steppers[number].r.k} is {path}")
+                raise
 
     def _can_serve(self) -> bool:
         """Tell whether a dry step would leave another rank as this one is."""

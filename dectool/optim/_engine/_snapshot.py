@@ -1,25 +1,27 @@
 """The state that a rank hands to one that rejoins: model, optimizers, schedulers and strategy.
 
-It travels as the bytes of ``torch.save``, and is read with ``weights_only=True``.
+It travels as JSON and the bytes of each tensor, so that nothing is unpickled.
 """
 
 from __future__ import annotations
 
 import copy
-import io
+import json
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 
+from dectool._io._atomic import written_whole
+from dectool._io._json import from_json, to_json
 from dectool.communicator import Message
 from dectool.communicator.arrays._packing import Phantom
 from dectool.errors import ContractError
 from dectool.optim._engine import _plain_optimizers, _serialization
 from dectool.optim._engine._module_optimizer import ModuleOptimizer
 from dectool.optim._params._parameters import parameters_of
-from dectool.optim.flops import _map_tensors
 
 if TYPE_CHECKING:
     from dectool.optim._engine._step import Stepper
@@ -30,19 +32,72 @@ _OPAQUE = "__opaque__"
 
 def encode(state: dict[str, Any]) -> Message:
     """Return a state as a message; meta tensors count with the size that they stand for."""
-    file = io.BytesIO()
-    torch.serialization.save(state, file)  # a script's torch.save is watched for saved models
-    sizes: list[int] = []
-    _map_tensors(lambda x: sizes.append(x.nbytes if x.is_meta else 0), state)
-    data = np.frombuffer(file.getvalue(), np.uint8)
-    return Message((data, Phantom((sum(sizes),), 1)) if any(sizes) else (data,), None)
+    buffers: list[Any] = []
+
+    def describe(x: torch.Tensor) -> list[Any]:
+        sparse, x = (x.sparse_dim(), x.to_dense()) if x.is_sparse else (None, x)
+        # In memory order, since fused optimizers need their state to be laid out like the weights.
+        order = sorted(range(x.ndim), key=x.stride, reverse=True)
+        packed = x.resolve_conj().permute(order).contiguous()
+        if x.is_meta:
+            buffers.append(Phantom((x.nbytes,), 1))
+        else:
+            buffers.append(packed.cpu().view(-1).view(torch.uint8).numpy())
+        dtype = str(x.dtype).removeprefix("torch.")
+        return [len(buffers), dtype, packed.shape, order, x.device.type, sparse]
+
+    text = json.dumps(to_json(state, describe)).encode()
+    return Message((np.frombuffer(text, np.uint8), *buffers), None)
 
 
 def decode(message: Message) -> dict[str, Any]:
     """Invert :func:`encode`."""
-    file = io.BytesIO(np.asarray(message.buffers[0]).tobytes())
-    state: dict[str, Any] = torch.load(file, weights_only=True)
+
+    def build(described: list[Any]) -> torch.Tensor:
+        index, name, shape, order, device, sparse = described
+        data, dtype = message.buffers[index], vars(torch)[name]
+        if isinstance(data, Phantom) or not data.size:
+            x = torch.empty(shape, dtype=dtype, device=device)
+        else:
+            x = torch.from_numpy(data.copy()).view(dtype).view(shape).to(device)
+        x = x.permute(np.argsort(order).tolist())
+        return x if sparse is None else x.to_sparse(sparse)
+
+    state: dict[str, Any] = from_json(json.loads(np.asarray(message.buffers[0]).tobytes()), build)
     return state
+
+
+def save(stepper: Stepper, path: Path) -> None:
+    """Write the model and the optimizers as a plain PyTorch checkpoint, without communication."""
+    stepper.lifecycle.finish_average()
+    module, local = stepper.model.module, stepper.r.optimizer
+    states = [one.state_dict() for one in _optimizers(stepper)]
+    if not isinstance(local, ModuleOptimizer):  # those of a wrapped module have the entry already
+        states[0][_serialization.KEY] = stepper.state_dict()
+    checkpoint = {
+        "model": _tensors(stepper) if module is None else module.state_dict(),
+        "optimizer": states[0] if len(states) == 1 else states,
+        "step": stepper.r.k,
+    }
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with written_whole(path) as draft:
+        torch.serialization.save(checkpoint, draft)  # a script's torch.save is watched
+
+
+def check_setup(stepper: Stepper, saved: Mapping[str, Any]) -> None:
+    """Raise a ``ContractError`` if the sender of a :func:`capture` trains something else."""
+    mine = _serialization.identity(stepper.strategy)
+    pairs = [("strategy", *map(_serialization.describe, (mine, saved["identity"])))]
+    for name, x in _tensors(stepper).items():
+        if isinstance(x, torch.nn.Parameter) and name in saved["tensors"]:
+            both = x, saved["tensors"][name]
+            pairs.append((name, *(f"of shape {list(one.shape)}" for one in both)))
+    for name, own, theirs in pairs:
+        if own != theirs:
+            raise ContractError(
+                f"rank {stepper.model.comm.rank} cannot join with {name} {own}, since the others "
+                f"have {name} {theirs}; use the same model and strategy on all ranks"
+            )
 
 
 def capture(stepper: Stepper) -> dict[str, Any]:
@@ -54,6 +109,7 @@ def capture(stepper: Stepper) -> dict[str, Any]:
     with torch.no_grad():
         state = stepper.strategy.hand_over(r, lifecycle.state) if lifecycle.started else {}
     return {
+        "identity": _serialization.identity(stepper.strategy),
         "step": r.k,
         "timing": (r.timing.steps, float(r.timing.exposed)),
         "tensors": {name: one.detach().clone() for name, one in tensors.items()},
@@ -143,7 +199,7 @@ def _schedulers(r: Any) -> list[Any]:
 
 
 def _plain(value: Any) -> Any:
-    """Return a copy that ``weights_only=True`` reads."""
+    """Return a copy that :func:`encode` can send."""
     if isinstance(value, np.generic):
         return value.item()
     if isinstance(value, torch.Tensor):

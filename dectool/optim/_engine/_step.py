@@ -132,6 +132,11 @@ class Stepper:
         return self._recovery is not None and self._recovery.dry
 
     @property
+    def is_behind(self) -> bool:
+        """Whether it is dry, and so far behind that no other rank waits for it yet."""
+        return self._recovery is not None and self._recovery.is_behind
+
+    @property
     def differs_between_ranks(self) -> bool:
         """Whether the ranks' models may differ between two steps."""
         return bool((1 if self.replicas is None else self.replicas.size) < self.r.comm.size)

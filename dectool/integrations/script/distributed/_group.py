@@ -45,7 +45,8 @@ def _check_all_ranks_stay(comm: Communicator) -> None:
     if ops.survives and ops.can_shrink:
         raise UnsupportedOperation(
             "PyTorch's DistributedDataParallel divides gradients by the world size and cannot take "
-            "a rank back, so it does not survive these faults; pass --strategy allreduce"
+            "a rank back, so it does not survive these faults; pass --strategy allreduce, or "
+            "--missing error"
         )
 
 
@@ -188,8 +189,8 @@ class Group(dist.ProcessGroup):
     def broadcast(self, tensors: Any, opts: Any) -> Started:
         """Copy the root's tensors."""
         tensors, root = [*_tensors(tensors)], getattr(opts, "rootRank", opts)
-        replay_broadcast(self.comm, self._name, root, tensors)
-        return Started(tensors, [self.comm.ibroadcast(x.detach(), root) for x in tensors])
+        record = replay_broadcast(self.comm, self._name, root, tensors)
+        return Started(tensors, [self.comm.ibroadcast(x.detach(), root) for x in tensors], record)
 
     def _gather(self, x: Tensor) -> Any:
         """Start an all-gather, in which the first survivor's row stands in for a lost rank's."""

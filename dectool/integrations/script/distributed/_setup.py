@@ -11,6 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dectool.backends.devices import has_device
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import package
@@ -47,7 +48,9 @@ def _check_ranks(given: dict[str, Any]) -> None:
 
 def install(options: _state.Options) -> None:
     """Replace the functions that create and describe process groups."""
-    dist.Backend.register_backend(NAME, Group, extended_api=True, devices=["cpu"])
+    on_gpus = has_device() and not (options.simulated or options.cuda_is_cpu)
+    devices = ["cpu", "cuda"] if on_gpus else ["cpu"]
+    dist.Backend.register_backend(NAME, Group, extended_api=True, devices=devices)
     init, new_group, get_backend = dist.init_process_group, dist.new_group, dist.get_backend
     destroy = dist.destroy_process_group
     generation = 0

@@ -6,7 +6,7 @@ import functools
 import os
 import socket
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 import torch.distributed as dist
 
@@ -20,10 +20,12 @@ _FileStore, _TCPStore = _dist.FileStore, _dist.TCPStore
 
 @functools.cache
 def shared() -> Any:
-    """Return the store of the job; on real processes, the first call is collective."""
+    """Return the store of the job; on MPI, the first call is collective."""
     rank = _state.current()
     if rank.directory is not None:
         return _FileStore(os.path.join(rank.directory, "store"), -1)
+    if rank.comm.backend == "elastic":
+        return cast(Any, rank.comm._operations).worker.open_store()
     host = "127.0.0.1" if rank.nodes.count == 1 else socket.gethostname()
     server = None
     if rank.comm.rank == 0:

@@ -1,0 +1,321 @@
+"""Where a worker is in the run, and how one that has restarted becomes a member.
+
+All requests are fields of a worker's status, which every peer has a copy of. In training, members
+answer a request with an offer at the end of a step. The joiner accepts one, and that donor admits
+it at the end of its next step, so no member ever waits for a joiner's reply. In a plain loop over
+``comm.steps``, the members instead hold their step for one round trip.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, NoReturn, final
+
+from dectool.backends.elastic import _wire
+from dectool.backends.elastic._events import logger
+from dectool.backends.elastic._mailbox import Mailbox
+from dectool.backends.elastic._peers import Peer
+from dectool.communicator import Message
+from dectool.communicator.operations import Missing
+from dectool.communicator.operations._membership import STEP, Ticket, first_number
+from dectool.errors import PeerLostError
+
+_LONGEST_CATCH_UP = 60.0
+"""Longest time for which members wait for a joiner whose dry steps are as slow as theirs [s]."""
+
+
+class _Position(NamedTuple):
+    """What a peer tells of its progress; see the attributes of :class:`Admission`."""
+
+    highest: int
+    step: int
+    trained: int
+    position: int | None
+
+
+class _Sample(NamedTuple):
+    """The positions of this worker and of the slowest member at a time [s]."""
+
+    time: float
+    own: int
+    theirs: int
+
+
+@final
+class Admission:
+    """The progress of one worker, and its side of every rejoin.
+
+    Args:
+        mailbox: The worker's mailbox.
+
+    Attributes:
+        step: The step of its loop over ``comm.steps``; -1 before any.
+        trained: Optimizer steps of the run at its position; -1 without a distributed optimizer.
+        highest: Highest number of a neighbor operation that it has begun.
+        tickets: The latest lives of each rank that were admitted, with their tickets.
+        get_position: Returns :attr:`Survivors.position`.
+        leave: Ends the worker for a cause, so that it is started again.
+        dismiss: Ends the worker, because the members have finished.
+    """
+
+    leave: Callable[[str], NoReturn]
+    dismiss: Callable[[], NoReturn]
+
+    def __init__(self, mailbox: Mailbox) -> None:
+        self._mailbox, self._me = mailbox, mailbox.me
+        self.step = self.trained = self.highest = -1
+        self.tickets: defaultdict[int, deque[tuple[int, Ticket]]]
+        self.tickets = defaultdict(lambda: deque(maxlen=8))
+        self.get_position: Callable[[], int | None] = lambda: None
+        self._requests = itertools.count()
+        self._donors: Sequence[int] = ()
+        self._served: dict[int, Any] = {}
+        self._received: tuple[Ticket, Message] | None = None
+        self._samples: list[_Sample] = []
+        self._seen_version, self._paused_at = -1, 0.0
+        self._has_warned = False
+        mailbox.observers.append(self._observe)
+        mailbox.handlers.update(
+            position=self._on_position,
+            offer=self._on_offer,
+            admitted=self._on_admitted,
+            state=self._on_state,
+        )
+
+    def count_steps(self) -> int:
+        """Return the number of steps that the run has completed."""
+        return max(self.trained, self.step, 0)
+
+    def _observe(self, peer: Peer) -> None:
+        mailbox, me = self._mailbox, self._me
+        if peer.ticket is None and (admitted := peer.status.get("admitted")) is not None:
+            self._enroll(peer, *admitted)
+        if not mailbox.bases or me.has_finished:
+            return
+        if me.ticket is not None:
+            for mate in (mailbox.peers.get(rank) for rank in mailbox.unit):
+                if mate is None or not (mate.is_member or mate.has_finished):
+                    self.leave("fails together with the other ranks of its node")
+        if not me.has_joined and me.ticket is None:
+            members = [one for one in mailbox.peers.values() if one.ticket is not None]
+            if not any(one.lost is None and not one.has_finished for one in members):
+                if any(one.has_finished for one in members):
+                    self.dismiss()
+                self.leave("has no member left to rejoin")
+
+    def _enroll(self, peer: Peer, floor: int, described: list[Any]) -> None:
+        """Count on a worker from a neighbor operation and the collectives of a ticket on."""
+        if peer.ticket is None:
+            peer.floor, peer.ticket = floor, _decode_ticket(described)
+            self.tickets[peer.rank].append((peer.start, peer.ticket))
+            kept = peer.abandoned.items()
+            peer.abandoned = {key: one for key, one in kept if (one[0].number or 0) >= floor}
+            if peer is self._me:
+                for other in self._mailbox.peers.values():
+                    self._mailbox.discard(other, self._mailbox.is_stale)
+
+    def _collect_positions(self) -> dict[Peer, _Position]:
+        mailbox = self._mailbox
+        peers = mailbox.others
+        answers = mailbox.wait([mailbox.call(peer, "position") for peer in peers])
+        pairs = zip(peers, answers, strict=True)
+        return {peer: _Position(*one) for peer, one in pairs if not isinstance(one, Missing)}
+
+    def _on_position(self, peer: Peer, message: None, call: str) -> None:
+        with self._mailbox.lock:
+            position = self.get_position() if self._me.has_joined else None
+            self._mailbox.answer(peer, call, self.highest, self.step, self.trained, position)
+
+    def _listen(self, *, holds: bool = False) -> list[_Position]:
+        """Make all peers send their gossip from now on; return their positions."""
+        self._mailbox.publish(listens=True, holds=holds)
+        positions = self._collect_positions()
+        for peer, position in positions.items():
+            peer.missed = position.highest
+        return [*positions.values()]
+
+    def resume(self) -> None:
+        """Take part in the steps from here on."""
+        self._mailbox.publish(joined=True, holds=False, request=None, steps=self.count_steps())
+
+    # -- plain loops -----------------------------------------------------------------------------
+
+    def enter(self, step: int) -> int:
+        """Begin a step and return it; a joiner begins the next that no peer has begun."""
+        mailbox = self._mailbox
+        if not self._me.has_joined:
+            positions = self._listen(holds=True)
+            if any(one.trained >= 0 for one in positions):
+                mailbox.publish(listens=False, holds=False)
+                return step  # it rejoins when it creates its optimizer
+            step = self.step = max([step, *(1 + one.step for one in positions)])
+            first = (step + 1) * STEP
+            mailbox.publish(admitted=[first, _encode_ticket(Ticket(first))])
+            self.resume()
+        with mailbox.lock:
+            mailbox.block(lambda: not any(one.status.get("holds") for one in mailbox.others))
+            self.step = step
+        return step
+
+    # -- the joiner in training ------------------------------------------------------------------
+
+    def is_behind(self, position: int) -> bool:
+        """Return whether members would wait too long if they admitted this worker now."""
+        now, samples = time.monotonic(), self._samples
+        if samples and position < samples[-1].theirs - 1 and now < samples[-1].time + 1.0:
+            return True
+        known = [one.position for one in self._collect_positions().values()]
+        theirs = min((one for one in known if one is not None), default=0)
+        if theirs - position <= 1:
+            return False
+        if position:  # the time before the first step says nothing about the others
+            self._samples = [*samples[:1], _Sample(now, position, theirs)]
+        if not samples or now < samples[0].time + 2.0 or position == samples[0].own:
+            return True
+        first = samples[0]
+        if theirs - first.theirs < 0.8 * (position - first.own) and theirs > first.theirs:
+            return True  # it is gaining on them
+        needed = (theirs - position) * (now - first.time) / (position - first.own)
+        if needed <= _LONGEST_CATCH_UP or theirs == first.theirs:
+            return False
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "rank %d is %d steps behind, and its dry steps are too slow to catch up; loop over "
+                "comm.steps(), or resume from a recent checkpoint",
+                self._me.rank,
+                theirs - position,
+            )
+        return True
+
+    def ask(self, donors: Sequence[int], *, joins: bool) -> tuple[Ticket, Message]:
+        """Block until a donor has sent its state, and has admitted this worker if it joins."""
+        mailbox = self._mailbox
+        if joins:
+            self._listen()
+        self._donors = donors
+        ranks = [*mailbox.unit] if joins and mailbox.unit else [self._me.rank]
+        mailbox.publish(request=[next(self._requests), joins, ranks], donor=None)
+        mailbox.block(lambda: self._received or self._has_lost_donor(), timeout=math.inf)
+        if self._received is None:
+            self.leave("has lost the rank that was to send its state")
+        received, self._received = self._received, None
+        if not joins:
+            mailbox.publish(request=None, donor=None)
+        return received
+
+    def _has_lost_donor(self) -> bool:
+        ticket = self._me.ticket
+        rank: Any = self._me.status["donor"] if ticket is None else ticket.donor
+        donor = self._mailbox.peers.get(rank)
+        return donor is not None and (not donor.is_member or donor.has_finished)
+
+    def _list_applicants(self, peer: Peer) -> list[Peer]:
+        """Return the workers of a request that a peer speaks for, once all of them have made it."""
+        if peer.ticket is not None or (request := peer.status.get("request")) is None:
+            return []
+        unit = [self._mailbox.peers.get(rank) for rank in request[2]]
+        ready = [
+            one
+            for one in unit
+            if one and not one.lost and (one.status.get("request") or [0])[1:] == request[1:]
+        ]
+        return ready if len(ready) == len(unit) and unit[0] is peer else []
+
+    def _on_offer(self, peer: Peer, message: None, number: int) -> None:
+        with self._mailbox.lock:
+            status = self._me.status
+            is_open = self._list_applicants(self._me) and status["donor"] is None
+            if is_open and status["request"][0] == number and peer.rank in self._donors:
+                self._mailbox.publish(donor=peer.rank)
+
+    def _on_admitted(self, donor: Peer, message: None, workers: Any, *admitted: Any) -> None:
+        mailbox = self._mailbox
+        with mailbox.lock:
+            known = [mailbox.peers.get(rank) for rank, _ in workers]
+            peers = [one for one in known if one and [one.rank, one.start] in workers]
+            for peer in peers:  # all before any update, since a unit must be complete
+                self._enroll(peer, *admitted)
+            for peer in peers:
+                mailbox.update(peer)
+            if self._me in peers:  # the donor may die before it has told everyone
+                mailbox.publish(admitted=admitted)
+
+    def _on_state(self, donor: Peer, message: Message, described: Any, trained: int) -> None:
+        if self._me.ticket is not None:
+            self.trained = trained
+        self._received = _decode_ticket(described), message
+        self._mailbox.wake_all()
+
+    # -- the members in training -----------------------------------------------------------------
+
+    def has_requests(self) -> bool:
+        """Answer new requests with an offer; return whether a joiner has accepted this worker's."""
+        with self._mailbox.lock:
+            for peer in self._mailbox.others:
+                if self._list_applicants(peer) and peer.status["donor"] is None:
+                    self._mailbox.send(peer, "offer", peer.status["request"][0])
+            return bool(self._list_accepted())
+
+    def _list_accepted(self) -> list[Peer]:
+        return [
+            peer
+            for peer in self._mailbox.others
+            if self._list_applicants(peer)
+            and peer.status["donor"] == self._me.rank
+            and self._served.get(peer.rank) != (peer.start, peer.status["request"][0])
+        ]
+
+    def admit(self, ticket: Ticket, state: Message) -> None:
+        """Send a state to the workers that have accepted this one's offer."""
+        mailbox, described, receivers = self._mailbox, _encode_ticket(ticket), []
+        with mailbox.lock:
+            for peer in self._list_accepted():
+                number, joins, _ = peer.status["request"]
+                self._served[peer.rank] = peer.start, number
+                receivers += (unit := self._list_applicants(peer))
+                if joins:  # before this worker's next vote, as `Membership.roster` requires
+                    workers = [[one.rank, one.start] for one in unit]
+                    admitted = workers, first_number(self.trained), described
+                    mailbox.broadcast("admitted", *admitted)
+                    self._on_admitted(self._me, None, *admitted)
+        for peer in receivers:
+            mailbox.count(1, state.nbytes)
+            mailbox.send(peer, "state", described, self.trained, message=state)
+
+    def pause(self) -> bool:
+        """Block until a peer changes, if fewer than ``min_workers`` are present; return whether.
+
+        Raises:
+            PeerLostError: No peer has changed within the run's timeout.
+        """
+        mailbox, needed = self._mailbox, self._mailbox.settings.min_workers
+        with mailbox.lock:
+            present = sum(one.is_member or one.has_finished for one in mailbox.peers.values())
+            if present >= needed:
+                return False
+            if self._seen_version != mailbox.version:
+                self._seen_version, self._paused_at = mailbox.version, time.monotonic()
+            elif time.monotonic() - self._paused_at > mailbox.settings.timeout:
+                raise PeerLostError(
+                    f"min_workers={needed}, but only {present} of {mailbox.settings.size} ranks "
+                    f"have been present for {mailbox.settings.timeout:g} s; lower it, or start "
+                    "the other sites again"
+                )
+            else:
+                mailbox.sleep(1.0)
+        return True
+
+
+def _encode_ticket(ticket: Ticket) -> list[Any]:
+    numbers = {_wire.encode_channel(context): one for context, one in ticket.numbers.items()}
+    return [ticket.first, numbers, ticket.donor]
+
+
+def _decode_ticket(described: list[Any]) -> Ticket:
+    first, numbers, donor = described
+    return Ticket(first, {_wire.decode_channel(key): one for key, one in numbers.items()}, donor)

@@ -1,0 +1,187 @@
+"""The process of a worker that the launcher has forked.
+
+It talks to its launcher in pickles over a socket pair, which no other process can reach.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import io
+import linecache
+import logging
+import mmap
+import os
+import pickle
+import struct
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn, final
+
+from dectool.backends._jobs._failure import Failure, failure_of
+from dectool.backends._jobs._pack import dumps, load_with_names, pack_value
+from dectool.backends._jobs._trace import Recorder
+from dectool.backends.devices._choice import assign_gpu
+from dectool.backends.elastic._events import Event, logger
+from dectool.backends.elastic._options import Location, Options, read_token
+from dectool.backends.elastic._rendezvous import RunFinishedError
+from dectool.backends.elastic._store import StoreUnreachableError
+from dectool.backends.elastic._worker import Host, Worker
+from dectool.communicator import StopRun, _ambient, seeded_process
+from dectool.errors import DeadlockError
+
+PROGRESS = struct.Struct("qq")
+"""A worker's number and steps, in a file that the launcher reads after it has died."""
+
+_ENDINGS: dict[type, str] = {RunFinishedError: "late", StoreUnreachableError: "cut off"}
+
+
+class Assignment(NamedTuple):
+    """What a worker is to run.
+
+    Attributes:
+        job: The pickled program, arguments and settings.
+        source: The lines of a program without a file, by its name.
+        observes: ``None`` without an observer; else whether that may end the run.
+        directory: The launcher's private directory.
+    """
+
+    rank: int
+    local_rank: int
+    options: Options
+    location: Location
+    job: bytes
+    source: dict[str, list[str]]
+    observes: bool | None
+    directory: str
+    cwd: str
+    path: list[str]
+
+
+class Share(NamedTuple):
+    """One rank's contribution to the outcome; the value is pickled, and ``ended`` is wall-clock."""
+
+    value: bytes
+    seconds: float
+    ended: float
+    messages: int
+    bytes: int
+    unreceived: Sequence[tuple[int, int, Any]]
+    recorder: Recorder | None
+
+
+@final
+class _Launcher(Host, logging.Handler):
+    """The worker's side of the connection; it forwards the log too."""
+
+    def __init__(self, connection: Connection, assignment: Assignment) -> None:
+        super().__init__()
+        self._connection, self._observes = connection, assignment.observes
+        self._sending = threading.Lock()
+        with Path(assignment.directory, f"progress {assignment.rank}").open("r+b") as file:
+            self._progress = mmap.mmap(file.fileno(), PROGRESS.size)
+
+    def tell(self, *words: Any) -> None:
+        data = dumps(words)
+        with self._sending:
+            self._connection.send_bytes(data)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.tell("log", record.levelno, record.getMessage())
+
+    def report(self, event: Event) -> None:
+        self.tell("event", event)
+
+    def report_stall(self, start: float, end: float) -> None:
+        self.tell("stall", start, end)
+
+    def note(self, start: int, steps: int) -> None:
+        PROGRESS.pack_into(self._progress, 0, start, steps)
+
+    def observe(self, step: int, *record: Any) -> None:
+        if self._observes is not None:
+            self.tell("record", step, *record)
+        if self._observes and self._connection.recv():
+            raise StopRun
+
+    def end(self, *, restarts: bool) -> NoReturn:
+        try:
+            self.tell("left" if restarts else "dismissed")
+        finally:
+            os._exit(0)
+
+
+def run_child(connection: Connection) -> NoReturn:
+    """Receive an assignment, run it, and report how it has ended."""
+    assignment: Assignment = connection.recv()
+    launcher = _Launcher(connection, assignment)
+    logger.handlers, logger.propagate = [launcher], False
+    os.chdir(assignment.cwd)
+    sys.path[:] = assignment.path
+    for name, lines in assignment.source.items():
+        linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
+    worker = None
+    try:
+        assign_gpu(assignment.local_rank)
+        program, args, settings = load_with_names(pickle.Unpickler(io.BytesIO(assignment.job)))
+        rank, local_rank, options, location = assignment[:4]
+        token = read_token(location)
+        worker = Worker(
+            rank, local_rank, options, settings, location, token, assignment.directory, launcher
+        )
+        with seeded_process(settings.seed, rank):
+            launcher.tell("returned", _run(worker, program, args))
+    except BaseException as error:
+        is_member = worker is not None and worker.mailbox.me.has_joined
+        kind = _ENDINGS.get(type(error), "failed" if is_member else "refused")
+        launcher.tell(kind, _describe(error, worker))
+    _exit()
+
+
+def _run(worker: Worker, program: Any, args: Sequence[Any]) -> Share:
+    mailbox, began = worker.mailbox, time.perf_counter()
+    try:
+        value = _ambient.call(program, worker.comm, args)
+    except StopRun:
+        value = None
+    if not mailbox.me.has_joined:
+        logger.warning(
+            "rank %d stays out: its program has returned before it reached the step of the others; "
+            "write the loop as `for step in comm.steps(...)`, or give a script a --strategy",
+            mailbox.me.rank,
+        )
+        worker.host.end(restarts=False)
+    times = worker.comm.now(), time.time()
+    if mailbox.recorder is not None:
+        mailbox.recorder.start, mailbox.recorder.end = began, time.perf_counter()
+    packed = pack_value(value, mailbox.me.rank)
+    worker.finish()
+    unreceived = [] if mailbox.survives else mailbox.list_unreceived()
+    return Share(packed, *times, mailbox.messages, mailbox.bytes, unreceived, mailbox.recorder)
+
+
+def _describe(error: BaseException, worker: Worker | None) -> Failure:
+    """Return a failure; one that only follows from that of another rank has its line as text."""
+    failure, line = failure_of(error), vars(error).get("line")
+    if worker is None or line is None:
+        return failure
+    if isinstance(error, DeadlockError):
+        return Failure("stalled", None, line)
+    is_effect = error is worker.mailbox.error and any(p.lost for p in worker.mailbox.peers.values())
+    return failure._replace(kind="stopped", text=line) if is_effect else failure
+
+
+def _exit() -> NoReturn:
+    """End as Python would, but without the second that it takes to unload PyTorch."""
+    with suppress(BaseException):
+        threading._shutdown()  # type: ignore[attr-defined]
+        atexit._run_exitfuncs()
+        gc.collect()  # which closes the files that a script has left open
+        sys.stdout.flush()
+        sys.stderr.flush()
+    os._exit(0)

@@ -1,0 +1,114 @@
+"""The log of joins and losses, and the report that follows from them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import NamedTuple, final
+
+from dectool.fault_report import FaultReport, Outage, RankEvent
+
+logger = logging.getLogger("dectool.elastic")
+
+LOSSES = ("crash", "left out")
+
+
+class Event(NamedTuple):
+    """What happened to a worker.
+
+    Attributes:
+        rank: Its slot.
+        start: The number of earlier workers in that slot.
+        kind: "join" for a founder, "absent" for a slot without one, "restart", "rejoin",
+            "finish", or one of :data:`LOSSES`.
+        time: Wall-clock time [s].
+        step: Steps that the run had completed.
+        cause: Follows "rank 3" in a sentence.
+    """
+
+    rank: int
+    start: int
+    kind: str
+    time: float
+    step: int
+    cause: str
+
+
+@final
+class Journal:
+    """Logs each event once, however many workers report it.
+
+    Args:
+        size: Number of slots.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._events: dict[tuple[int, int, str], Event] = {}
+        self._stalls: list[tuple[float, float]] = []
+
+    def add(self, event: Event, *, logs: bool = True) -> None:
+        """Record an event, unless it is known."""
+        key = event.rank, event.start, "loss" if event.kind in LOSSES else event.kind
+        if key in self._events or event.kind == "finish":
+            return
+        self._events[key] = event
+        if logs:
+            level = logging.INFO if event.kind in ("join", "restart") else logging.WARNING
+            logger.log(level, "%s", _describe(event))
+
+    def add_stall(self, start: float, end: float) -> None:
+        """Record a time in which a member waited because of a failure."""
+        self._stalls = _merge([*self._stalls, (start, end)])
+
+    def summarize(self, end: float, messages: int, nbytes: int) -> FaultReport:
+        """Return the report of a run that has ended at a wall-clock time [s]."""
+        events = sorted(self._events.values(), key=lambda event: event.time)
+        origin = min([one.time for one in events if one.kind == "join"] or [events[0].time])
+        outages, away = list[Outage](), dict[int, int]()
+        for rank, _, kind, time, step, cause in events:
+            time = max(0.0, time - origin)
+            if kind in (*LOSSES, "absent") and rank not in away:
+                away[rank] = len(outages)
+                outages.append(Outage(rank, cause, time, None, step, None))
+            elif kind in ("rejoin", "join") and rank in away:
+                index = away.pop(rank)
+                outages[index] = outages[index]._replace(stop=time, stop_step=step)
+        stalls = [(a - origin, min(b, end) - origin) for a, b in self._stalls if a < end]
+        duration, wasted = end - origin, 0.0
+        for rank in range(self._size):
+            own = [(one.start, one.stop or duration) for one in outages if one.rank == rank]
+            wasted += sum(min(b, duration) - a for a, b in _merge(own + stalls) if a < duration)
+        return FaultReport(
+            tuple(
+                RankEvent(one.rank, one.kind, max(0.0, one.time - origin))
+                for one in events
+                if one.kind in (*LOSSES, "restart", "rejoin")
+            ),
+            messages=messages,
+            bytes=nbytes,
+            outages=tuple(outages),
+            stalls=tuple(stalls),
+            goodput=1.0 - wasted / (self._size * duration) if duration > 0 else 1.0,
+        )
+
+
+def _describe(event: Event) -> str:
+    rank, step = f"rank {event.rank}", f"after step {event.step}"
+    return {
+        "join": f"{rank} has joined: {event.cause}",
+        "absent": f"{rank} {event.cause}",
+        "restart": f"{rank} has started again: {event.cause}",
+        "rejoin": f"{rank} has rejoined {step}",
+    }.get(event.kind, f"{rank} is lost {step}: it {event.cause}")
+
+
+def _merge(spans: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
+    """Return the union of intervals; the phases of one stall are less than 10 ms apart."""
+    merged: list[tuple[float, float]] = []
+    for start, end in sorted(spans):
+        if merged and start <= merged[-1][1] + 0.01:
+            merged[-1] = merged[-1][0], max(merged[-1][1], end)
+        else:
+            merged.append((start, end))
+    return merged

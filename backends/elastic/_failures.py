@@ -1,0 +1,205 @@
+"""What follows when a link breaks or a worker hangs: who is left out, and who must stop.
+
+Both ends of a broken link may be alive, and each would go on without the other. So a member writes
+its verdict on the other to the store, and then reads whether there is one on itself; at most one
+of them stays. A minority waits before it writes, so that the majority is first. Steps do not wait
+for verdicts, except on the minority's side.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import threading
+import time
+from collections.abc import Callable, Hashable
+from contextlib import suppress
+from typing import Any, NoReturn, final
+
+from dectool.backends.elastic._events import Event
+from dectool.backends.elastic._mailbox import Mailbox
+from dectool.backends.elastic._peers import PENDING, Peer, Receipt
+from dectool.backends.elastic._rendezvous import name_ending
+from dectool.backends.elastic._store import Keys, StoreUnreachableError
+from dectool.communicator.operations._membership import Lives, MembershipError
+from dectool.errors import BackendError, PeerLostError
+
+
+@final
+class Arbiter:
+    """Decides on the losses that one worker sees.
+
+    Args:
+        mailbox: The worker's mailbox, in a generation.
+        keys: The store.
+        generation: The number of that generation.
+        count_steps: Returns the steps of the run so far.
+        report: Receives each event.
+        end: Ends the process, for the given reason, so that it is started again.
+
+    Attributes:
+        stranded: Set once the store was needed and did not answer. The worker is then alone.
+    """
+
+    def __init__(
+        self,
+        mailbox: Mailbox,
+        keys: Keys,
+        generation: int,
+        count_steps: Callable[[], int],
+        report: Callable[[Event], None],
+        end: Callable[[], NoReturn],
+    ) -> None:
+        self._mailbox, self._keys, self._generation = mailbox, keys, generation
+        self._count_steps, self._report, self._end = count_steps, report, end
+        self._timeout = mailbox.options.collective_timeout
+        self._patience = mailbox.options.progress_timeout or mailbox.settings.timeout / 2
+        self._cases: set[Peer] = set()
+        self._probes: dict[Peer, tuple[Receipt, float]] = {}
+        self.stranded: MembershipError | None = None
+        with mailbox.lock:
+            mailbox.observers.append(self._observe)
+            mailbox.handlers["probe"] = self._on_probe
+            if mailbox.survives:
+                mailbox.on_delay = self._probe
+            for peer in [*mailbox.peers.values()]:
+                self._observe(peer)
+
+    def leave(self, cause: str) -> NoReturn:
+        """End this worker as if it had crashed: no handler of the program runs."""
+        me = self._mailbox.me
+        verdict = self._describe(me, cause)
+        with suppress(BackendError):
+            verdict = Event(*self._keys.setdefault(name_ending(me.rank, me.start), verdict, 0.0))
+        self._report(verdict)
+        self._end()
+
+    def _describe(self, peer: Peer, cause: str) -> Event:
+        return Event(peer.rank, peer.start, "left out", time.time(), self._count_steps(), cause)
+
+    # -- broken links ----------------------------------------------------------------------------
+
+    def _observe(self, peer: Peer) -> None:
+        mailbox = self._mailbox
+        if peer.lost is None or peer.is_judged or peer in self._cases:
+            return
+        if peer.has_finished or self.stranded is not None:
+            peer.is_judged = True
+        elif not mailbox.survives:
+            text = f"rank {mailbox.me.rank} has lost rank {peer.rank}, which {peer.lost}"
+            mailbox.fail(PeerLostError(f"{text}; pass missing='self' to continue without it"))
+        else:
+            self._cases.add(peer)
+            verdict = self._describe(peer, f"{peer.lost}, as seen by rank {mailbox.me.rank}")
+            threading.Thread(target=self._judge, args=(peer, verdict), daemon=True).start()
+
+    def _judge(self, peer: Peer, verdict: Event) -> None:
+        mailbox, began = self._mailbox, time.monotonic()
+        try:
+            while self.stranded is None:
+                waited = time.monotonic() - began
+                try:
+                    if self._settle(peer, verdict, waited):
+                        break
+                except StoreUnreachableError as error:
+                    if waited > mailbox.options.store_timeout and self._weigh() > 0:
+                        self._strand(error)
+                time.sleep(min(0.005 + waited / 4, self._timeout / 10))
+        except BackendError as error:
+            mailbox.fail(error)
+        with mailbox.lock:
+            peer.is_judged = True
+            self._cases.discard(peer)
+            mailbox.update(peer)
+
+    def _settle(self, peer: Peer, verdict: Event, waited: float) -> bool:
+        """Read or write the verdict on a peer, if it is time; return whether there is one."""
+        mailbox, keys, me = self._mailbox, self._keys, self._mailbox.me
+        # Links of one partition break within a heartbeat of each other, a fifth of the timeout.
+        # Meanwhile the launcher of a worker that has died writes the true cause.
+        is_due = waited > self._timeout * (0.25 + 0.5 * self._weigh())
+        key = name_ending(peer.rank, peer.start)
+        self._check_own_verdict()
+        if is_due and (me.ticket is not None or peer.ticket is None):
+            found = keys.setdefault(key, verdict, 0.0)
+        elif (found := keys.get(key, 0.0)) is None:
+            if waited > 2 * self._timeout:  # the members have not lost it
+                self.leave(f"cannot reach rank {peer.rank}")
+            return False
+        self._check_own_verdict()
+        mailbox.broadcast("exclude", peer.rank, peer.start)
+        if found[3] >= mailbox.origin or peer.status:
+            self._report(Event(*found))
+        return True
+
+    def _check_own_verdict(self) -> None:
+        me = self._mailbox.me
+        if self._keys.get(name_ending(me.rank, me.start), 0.0) and not me.has_finished:
+            self.leave("was left out")
+
+    def _weigh(self) -> int:
+        """Return 0 in a majority, 1 in the half with the lowest rank, and else 2."""
+        with self._mailbox.lock:
+            members = sorted(
+                (peer.rank, peer.has_finished or (peer.lost is None and not peer.is_suspect))
+                for peer in self._mailbox.peers.values()
+                if peer.ticket is not None and not peer.is_judged
+            )
+        surplus = 2 * sum(is_near for _, is_near in members) - len(members)
+        return 0 if surplus > 0 else 1 if surplus == 0 and members and members[0][1] else 2
+
+    def await_verdicts(self, *, only_in_minority: bool = False) -> None:
+        """Block until all losses are confirmed, or the worker is stranded."""
+        if self._cases:
+            self._mailbox.block(lambda: not self._cases or (only_in_minority and not self._weigh()))
+
+    # -- decisions of collectives ----------------------------------------------------------------
+
+    def decide(self, key: Hashable, proposal: Lives | None, minority: bool) -> Lives | None:
+        """Write a key unless it has a value, and return its value.
+
+        Raises:
+            MembershipError: The worker is stranded.
+        """
+        if minority:
+            self.await_verdicts()
+        if self.stranded is None:
+            try:
+                (lives,) = self._keys.setdefault(f"{self._generation} {key}", [proposal])
+            except StoreUnreachableError as error:
+                self._strand(error)
+            else:
+                return None if lives is None else tuple((rank, life) for rank, life in lives)
+        assert self.stranded is not None
+        raise self.stranded
+
+    def _strand(self, error: StoreUnreachableError) -> None:
+        mailbox, options = self._mailbox, self._mailbox.options
+        with mailbox.lock:
+            self.stranded = self.stranded or MembershipError(
+                f"rank {mailbox.me.rank} stops, because the members have changed and it {error} "
+                f"after store_timeout={options.store_timeout:g} s; restart the run, with the store "
+                "on etcd if it must outlive any one host",
+                options.checkpoint_dir,
+            )
+            for peer in mailbox.others:
+                mailbox.lose(peer, "cannot be agreed with")
+
+    # -- hangs -----------------------------------------------------------------------------------
+
+    def _probe(self, peers: list[Peer], waited: float) -> None:
+        """Ask the peers of a long wait whether their programs still run; heartbeats do not tell."""
+        now = time.monotonic()
+        for peer in peers if waited >= self._patience else ():
+            receipt, asked = self._probes.get(peer, (None, 0.0))
+            if receipt is None or receipt.content is not PENDING:
+                self._probes[peer] = self._mailbox.call(peer, "probe"), now
+            elif now - asked > self._timeout:  # a thread that hangs has the GIL
+                self._mailbox.lose(peer, f"has made no progress for {waited:.0f} s")
+        self._probes = {peer: one for peer, one in self._probes.items() if peer.lost is None}
+
+    def _on_probe(self, peer: Peer, message: Any, call: str) -> None:
+        idle = time.monotonic() - self._mailbox.active_at
+        if idle >= self._patience:
+            faulthandler.dump_traceback(2)
+            self.leave(f"has made no progress for {idle:.0f} s, while rank {peer.rank} waited")
+        self._mailbox.answer(peer, call)

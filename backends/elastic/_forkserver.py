@@ -1,0 +1,163 @@
+"""A process that has imported the libraries, and forks workers, so that a restart is fast.
+
+The launcher is not forked itself: it may have threads, or a GPU. The server kills its children
+when the launcher has gone.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from typing import final
+
+_THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
+
+
+@final
+class ForkServer:
+    """The launcher's handle of the server.
+
+    Args:
+        env: Additional environment variables. The default is one BLAS thread per worker.
+    """
+
+    def __init__(self, env: Mapping[str, str]) -> None:
+        self._env = {**dict.fromkeys(_THREADS, "1"), **os.environ, **env}
+        self._socket, theirs = socket.socketpair()
+        self._connection = Connection(os.dup(self._socket.fileno()))
+        self._exits: dict[int, Callable[[int], None]] = {}
+        self._count = 0
+        path = [os.path.abspath(entry) for entry in sys.path]
+        code = f"import sys; sys.path[:] = {path!r}; from {__name__} import serve; serve()"
+        with theirs:
+            # In a session of its own, so that Ctrl-C reaches only the launcher.
+            self._process = subprocess.Popen(
+                [sys.executable, "-c", code, str(theirs.fileno())],
+                stdin=subprocess.DEVNULL,
+                env=self._env,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,
+            )
+        self._reader = threading.Thread(target=self._read_exits, daemon=True)
+        self._reader.start()
+
+    def fits(self, env: Mapping[str, str]) -> bool:
+        """Return whether it is alive, and a new server would have the same environment."""
+        now = {**dict.fromkeys(_THREADS, "1"), **os.environ, **env}
+        names = (now.keys() | self._env.keys()) - {"PYTEST_CURRENT_TEST"}
+        return self._reader.is_alive() and all(now.get(n) == self._env.get(n) for n in names)
+
+    def fork(
+        self, modules: Sequence[str], descriptors: Sequence[int], exited: Callable[[int], None]
+    ) -> int:
+        """Start a worker, and return its handle.
+
+        Args:
+            modules: The server imports these first.
+            descriptors: The worker's connection to the launcher, its stdout and its stderr.
+            exited: Called by another thread with its exit code, or the negated signal.
+        """
+        self._count += 1
+        self._exits[self._count] = exited
+        self._connection.send(("fork", self._count, modules))
+        socket.send_fds(self._socket, [b"\0"], descriptors)
+        return self._count
+
+    def send_signal(self, handle: int, number: int) -> None:
+        """Send a signal to a worker, unless it has ended."""
+        with suppress(OSError):
+            self._connection.send(("signal", handle, int(number)))
+
+    def _read_exits(self) -> None:
+        with suppress(EOFError, OSError):
+            while True:
+                handle, code = self._connection.recv()
+                self._exits.pop(handle)(code)
+        if self._exits:
+            with suppress(OSError):  # the server was killed, and has left its children behind
+                os.killpg(self._process.pid, signal.SIGKILL)
+        for exited in [*self._exits.values()]:
+            exited(-signal.SIGKILL)
+
+    def close(self) -> None:
+        """End the server and its workers."""
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_WR)
+        self._reader.join()
+        self._process.wait()
+        self._connection.close()
+        self._socket.close()
+
+
+def serve() -> None:
+    """Fork and signal workers until the launcher has gone."""
+    launcher = socket.socket(fileno=int(sys.argv[1]))
+    connection = Connection(os.dup(launcher.fileno()))
+    wake_read, wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    signal.set_wakeup_fd(wake_write)
+    signal.signal(signal.SIGCHLD, lambda number, frame: None)
+    signal.signal(signal.SIGTERM, lambda number, frame: None)  # a scheduler sends it to everyone
+    children: dict[int, int] = {}
+    with suppress(EOFError, OSError):
+        while True:
+            if wake_read in select.select([launcher.fileno(), wake_read], [], [])[0]:
+                os.read(wake_read, 4096)
+                while children and (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                    if ended[0] in children:
+                        connection.send(
+                            (children.pop(ended[0]), os.waitstatus_to_exitcode(ended[1]))
+                        )
+                continue
+            kind, handle, argument = connection.recv()
+            if kind == "signal":
+                for pid in (pid for pid, one in children.items() if one == handle):
+                    os.kill(pid, argument)
+                continue
+            descriptors = socket.recv_fds(launcher, 1, 3)[1]
+            _preload(argument)
+            if (pid := os.fork()) == 0:
+                connection.close()
+                launcher.close()
+                _become_worker(*descriptors)
+            children[pid] = handle
+            for descriptor in descriptors:
+                os.close(descriptor)
+    os.killpg(0, signal.SIGKILL)  # with the workers' own children, such as those of a DataLoader
+
+
+def _preload(modules: Sequence[str]) -> None:
+    if new := [name for name in modules if name not in sys.modules]:
+        for name in new:
+            with suppress(Exception):  # the worker reports it, if it needs the module
+                importlib.import_module(name)
+        gc.freeze()  # a collection in a worker would copy every page with an object
+
+
+def _become_worker(connection: int, stdout: int, stderr: int) -> None:
+    try:
+        signal.set_wakeup_fd(-1)
+        for number in (signal.SIGCHLD, signal.SIGTERM):
+            signal.signal(number, signal.SIG_DFL)
+        os.set_inheritable(connection, False)
+        for descriptor, target, stream in ((stdout, 1, sys.stdout), (stderr, 2, sys.stderr)):
+            os.dup2(descriptor, target)
+            os.close(descriptor)
+            stream.reconfigure(line_buffering=True, write_through=False)  # type: ignore[union-attr]
+        from dectool.backends.elastic._child import run_child
+
+        run_child(Connection(connection))
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(1)

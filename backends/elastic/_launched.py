@@ -1,0 +1,163 @@
+"""A worker whose process torchrun, srun or another launcher has started: ``dectool.init``."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from typing import NoReturn, final
+
+from dectool.backends.elastic._events import Event, Journal, logger
+from dectool.backends.elastic._options import Location, Options, parse_join, read_token
+from dectool.backends.elastic._rendezvous import await_endings
+from dectool.backends.elastic._store import host_store
+from dectool.backends.elastic._worker import Host, Worker
+from dectool.communicator import Communicator, Settings
+from dectool.errors import ArgumentError, BackendError
+
+_RESTARTS = "DECTOOL_RESTARTS"
+"""Number of times in a row that this process has replaced itself without rejoining."""
+
+_SLURM = {
+    "RANK": "SLURM_PROCID",
+    "WORLD_SIZE": "SLURM_STEP_NUM_TASKS",
+    "LOCAL_RANK": "SLURM_LOCALID",
+    "GROUP_RANK": "SLURM_NODEID",
+    "GROUP_WORLD_SIZE": "SLURM_STEP_NUM_NODES",
+}
+
+
+@final
+class LaunchedWorker(Host):
+    """Makes this process a worker of the job that its environment describes.
+
+    Raises:
+        BackendError: The environment is incomplete, or the worker is refused.
+    """
+
+    def __init__(self, options: Options, settings: Settings) -> None:
+        if options.slots is not None:
+            raise ArgumentError("slots has no effect in init(), where the launcher sets the rank")
+        env, self._options, self._cwd = os.environ, options, os.getcwd()
+        self._env = dict(env)
+        _translate_slurm()
+        rank, size = _read_rank()
+        parent = None if len(tempfile.gettempdir()) < 70 else "/tmp"
+        self._directory = tempfile.mkdtemp(None, "dectool-", parent)
+        self._journal, self._worker = Journal(size), None
+        try:
+            one_host = (
+                env.get("LOCAL_WORLD_SIZE") == str(size) or env.get("GROUP_WORLD_SIZE") == "1"
+            )
+            location = self._locate_store(size, one_host=one_host)
+            token = read_token(location, one_host=one_host)
+            is_hosted = not options.join and env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+            if rank == 0 and location.kind == "tcp" and not is_hosted:
+                self._store = host_store(location)
+            self._rank, local_rank = rank, int(env.get("LOCAL_RANK", "0"))
+            settings = settings._replace(size=size)
+            self._worker = Worker(
+                rank, local_rank, options, settings, location, token, self._directory, self
+            )
+        except BaseException:
+            self.close()
+            raise
+        self.comm: Communicator = self._worker.comm
+
+    def _locate_store(self, size: int, *, one_host: bool) -> Location:
+        env = os.environ
+        if self._options.join:
+            location = parse_join(self._options.join)
+        elif size == 1:
+            return Location("directory", (), self._directory)
+        elif absent := [name for name in ("MASTER_ADDR", "MASTER_PORT") if not env.get(name)]:
+            raise BackendError(
+                f"this process is one of {size}, but cannot find the others without "
+                f"{' and '.join(absent)}; set that, or pass backend=dectool.Elastic(join=...)"
+            )
+        else:
+            is_own = one_host and env.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+            host = "127.0.0.1" if is_own else env["MASTER_ADDR"]
+            name = env.get("TORCHELASTIC_RUN_ID", "run")
+            location = Location("tcp", ((host, int(env["MASTER_PORT"])),), name)
+        # torchrun restarts all workers, perhaps with other ranks, and keeps its store.
+        attempt = env.get("TORCHELASTIC_RESTART_COUNT", "0")
+        return location if attempt == "0" else location._replace(name=f"{location.name}-{attempt}")
+
+    def _is_first(self) -> bool:
+        """Return whether this is the lowest member, which logs for all."""
+        if self._worker is None:
+            return self._rank == 0
+        return not any(one.ticket and one.rank < self._rank for one in self._worker.mailbox.others)
+
+    def report(self, event: Event) -> None:
+        """Log an event."""
+        if event.rank == self._rank and event.kind == "rejoin":
+            self._env.pop(_RESTARTS, None)
+        self._journal.add(event, logs=self._is_first())
+
+    def report_stall(self, start: float, end: float) -> None:
+        """Record a wait that a failure has caused."""
+        self._journal.add_stall(start, end)
+
+    def end(self, *, restarts: bool) -> NoReturn:
+        """Replace the process by a new start of its command; torchrun would restart all ranks."""
+        self.close()
+        attempts = int(self._env.get(_RESTARTS, "0"))
+        if restarts and attempts < self._options.max_restarts:
+            logger.warning("rank %d was left out, and starts again", self._rank)
+            os.chdir(self._cwd)
+            # The new image closes the sockets, and only then waits.
+            words = ["-c", f'sleep {min(2**attempts // 2, 30)}; exec "$@"', "sh", sys.executable]
+            env = {**self._env, _RESTARTS: str(attempts + 1)}
+            os.execve("/bin/sh", ["sh", *words, *sys.orig_argv[1:]], env)
+        os._exit(int(restarts))
+
+    def finish(self, *, failed: bool) -> None:
+        """End the run together with the other members, and log its report."""
+        worker, is_first, end = self._worker, self._is_first(), time.time()
+        try:
+            if worker is not None and worker.mailbox.me.has_joined and not failed:
+                worker.finish()
+                if is_first and (report := self._journal.summarize(end, 0, 0)).outages:
+                    logger.warning("%s", report)
+                if hasattr(self, "_store"):
+                    await_endings(worker.keys, self.comm.size, self._options.collective_timeout)
+        except BackendError:
+            traceback.print_exc()
+            self.close()
+            os._exit(1)  # an exception in an exit handler does not change the status
+        self.close()
+
+    def close(self) -> None:
+        """Remove the worker's directory."""
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+
+def _read_rank() -> tuple[int, int]:
+    env = os.environ
+    rank = env.get("RANK") or env.get("OMPI_COMM_WORLD_RANK") or env.get("PMI_RANK") or "0"
+    size = env.get("WORLD_SIZE") or env.get("OMPI_COMM_WORLD_SIZE") or env.get("PMI_SIZE") or "1"
+    if not (f"{rank}{size}".isdecimal() and int(rank) < int(size)):
+        raise BackendError(f"RANK={rank} must be an integer from 0 to below WORLD_SIZE={size}")
+    env.update(RANK=rank, WORLD_SIZE=size)
+    return int(rank), int(size)
+
+
+def _translate_slurm() -> None:
+    """Set torchrun's variables from those of a step of srun, unless torchrun runs within it."""
+    env = os.environ
+    if "RANK" in env or not all(name in env for name in _SLURM.values()):
+        return
+    env.update({name: env[theirs] for name, theirs in _SLURM.items()})
+    step = 16 * int(env.get("SLURM_JOB_ID", "0")) + int(env.get("SLURM_STEP_ID", "0"))
+    env.setdefault("MASTER_PORT", str(20000 + step % 10000))  # below the ephemeral ports
+    if env["GROUP_WORLD_SIZE"] == "1":
+        env.setdefault("MASTER_ADDR", "127.0.0.1")
+    elif "MASTER_ADDR" not in env and shutil.which("scontrol"):
+        command = ["scontrol", "show", "hostnames", env["SLURM_STEP_NODELIST"]]
+        env["MASTER_ADDR"] = subprocess.check_output(command, text=True).split()[0]

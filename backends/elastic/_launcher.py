@@ -1,0 +1,416 @@
+"""The launcher of a site: starts the workers of its slots, and starts again those that are lost.
+
+It takes no part in the run's decisions. One thread handles a queue of actions, which other threads
+fill from the workers' connections and from the store.
+"""
+
+from __future__ import annotations
+
+import codecs
+import functools
+import os
+import pickle
+import queue
+import signal
+import socket
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, final
+
+from dectool.backends._jobs._endings import GRACE
+from dectool.backends._jobs._failure import Failure, error_of
+from dectool.backends._jobs._pack import pack_job, source_of, unpack_values
+from dectool.backends._jobs._records import Record, observation
+from dectool.backends._jobs._sigterm import SAVE_TIMEOUT, deferred_sigterm
+from dectool.backends._jobs._trace import Recorder, merged_trace
+from dectool.backends.devices import has_device
+from dectool.backends.elastic._child import PROGRESS, Assignment, Share
+from dectool.backends.elastic._events import LOSSES, Event, Journal, logger
+from dectool.backends.elastic._forkserver import ForkServer
+from dectool.backends.elastic._options import Location, Options, parse_join, read_token
+from dectool.backends.elastic._rendezvous import agree_on_run, await_endings, name_ending
+from dectool.backends.elastic._store import Keys, host_store
+from dectool.communicator import Outcome, Settings
+from dectool.communicator.operations._membership import MembershipError
+from dectool.errors import ArgumentError, BackendError
+
+_OF_EVERY_WORKER = ("elastic._child", "devices._cuda", "devices._torch_device")
+_PRELOADED = ("dectool", "networkx", "numpy", "scipy")
+
+_FIRST_DELAY, _LONGEST_DELAY = 0.25, 30.0
+"""Back-off before a restart, which doubles until the slot's worker has rejoined [s]."""
+
+
+def run_site(
+    program: Callable[..., Any],
+    args: Sequence[Any],
+    settings: Settings,
+    options: Options,
+    server: ForkServer | None = None,
+) -> Outcome:
+    """Run a program on the slots of this site; the values of other ranks are ``None``.
+
+    Raises:
+        ArgumentError: The slots or the token do not fit the run.
+        BackendError: The site was refused, or none of its workers has finished.
+        Exception: The program's exception on the lowest rank that failed.
+    """
+    slots = options.slots or tuple(range(settings.size))
+    _check_slots(slots, settings, options)
+    with ExitStack() as stack:
+        # A Unix socket's path has at most 103 bytes.
+        parent = None if len(tempfile.gettempdir()) < 70 else "/tmp"
+        directory = stack.enter_context(tempfile.TemporaryDirectory(None, "dectool-", parent))
+        location = (
+            parse_join(options.join) if options.join else Location("directory", (), directory)
+        )
+        token = read_token(location)
+        job = pack_job(program, args, settings._replace(observer=None))
+        if server is None:
+            stack.callback((server := ForkServer(settings.env)).close)
+        hosted = host_store(location) if location.kind == "tcp" else None
+        keys = Keys(location, token, options.collective_timeout, options.store_timeout)
+        agree_on_run(keys, settings)
+        observes = None if settings.observer is None else settings.observer.live
+        template = Assignment(
+            0,
+            0,
+            options,
+            location,
+            job,
+            source_of(program),
+            observes,
+            directory,
+            os.getcwd(),
+            sys.path,
+        )
+        output = [stack.enter_context(_Forwarder(name)) for name in ("stdout", "stderr")]
+        launcher = _Launcher(slots, settings, template, server, keys, output)
+        with deferred_sigterm(launcher.request_termination, stack.close):
+            outcome = launcher.run()
+        if hosted is not None and len(slots) < settings.size:
+            await_endings(keys, settings.size, options.collective_timeout)
+        return outcome
+
+
+def _check_slots(slots: Sequence[int], settings: Settings, options: Options) -> None:
+    if max(slots) >= settings.size:
+        raise ArgumentError(
+            f"slots has {max(slots)}, but n={settings.size}; pass as n the number of ranks at all "
+            f"sites together, and slots from 0 to n - 1"
+        )
+    if len(slots) < settings.size and options.join is None:
+        raise ArgumentError(
+            f"slots has only {len(slots)} of {settings.size} ranks; pass join='HOST:PORT' of the "
+            "first site, where the others find this one"
+        )
+    if len(slots) < settings.size and settings.observer is not None:
+        raise ArgumentError("solve measures all ranks in this process; omit slots")
+
+
+@dataclass(eq=False)
+class _Process:
+    """A worker, as its launcher sees it.
+
+    Attributes:
+        ending: Its last word, such as "returned", and the value that came with it.
+        records: What it has observed, by step, until the other ranks have too.
+        is_observed: Whether observations wait for it.
+    """
+
+    rank: int
+    connection: Connection
+    records: dict[int, Record]
+    is_observed: bool
+    handle: int = 0
+    ending: tuple[Any, ...] = ()
+
+
+@final
+class _Launcher:
+    def __init__(
+        self,
+        slots: Sequence[int],
+        settings: Settings,
+        template: Assignment,
+        server: ForkServer,
+        keys: Keys,
+        output: Sequence[_Forwarder],
+    ) -> None:
+        self._slots, self._settings, self._template = slots, settings, template
+        self._server, self._keys, self._output = server, keys, output
+        self._options, self._survives = template.options, settings.missing != "error"
+        self._actions: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._journal = Journal(settings.size)
+        self._processes: dict[int, _Process] = {}
+        self._due: dict[int, float] = {}
+        self._attempts = dict.fromkeys(slots, 0)
+        self._shares: dict[int, Share] = {}
+        self._failures: dict[int, Failure] = {}
+        self._excuses: dict[int, Failure] = {}
+        self._kill_at: float | None = None
+        self._observed, self._stops = -1, False
+        self._dead: list[_Process] = []
+        self._has_ended = threading.Event()
+
+    def run(self) -> Outcome:
+        try:
+            for rank in self._slots:
+                self._start(rank)
+            if self._survives:
+                threading.Thread(target=self._watch_verdicts, daemon=True).start()
+            while self._processes or self._due:
+                self._step()
+        finally:
+            self._has_ended.set()
+            for process in self._processes.values():
+                self._server.send_signal(process.handle, signal.SIGKILL)
+        return self._conclude()
+
+    def _step(self) -> None:
+        now = time.monotonic()
+        for rank in [rank for rank, due in self._due.items() if due <= now]:
+            del self._due[rank]
+            self._start(rank)
+        if self._kill_at is not None and self._kill_at <= now:
+            for process in self._processes.values():
+                process.ending = process.ending or ("dismissed",)
+                if process.ending[0] != "returned":  # its exit handlers may upload results
+                    self._server.send_signal(process.handle, signal.SIGKILL)
+        with suppress(queue.Empty):
+            self._actions.get(timeout=max(0.0, min([now + 0.5, *self._due.values()]) - now))()
+
+    def _stop(self, seconds: float) -> None:
+        """Start no more workers, and kill those that have not ended after some time."""
+        self._due.clear()
+        self._kill_at = self._kill_at or time.monotonic() + seconds
+
+    def request_termination(self) -> None:
+        """Pass SIGTERM on to the workers; a signal handler may call this."""
+        self._actions.put(self._terminate)
+
+    def _terminate(self) -> None:
+        self._stop(SAVE_TIMEOUT)
+        for process in self._processes.values():
+            self._server.send_signal(process.handle, signal.SIGTERM)
+
+    # -- workers ---------------------------------------------------------------------------------
+
+    def _start(self, rank: int) -> None:
+        self._progress_file(rank).write_bytes(PROGRESS.pack(-1, 0))
+        ours, theirs = socket.socketpair()
+        process = _Process(rank, Connection(ours.detach()), {}, self._observed < 0)
+        reader = threading.Thread(target=self._read, args=(process,), daemon=True)
+
+        def exited(code: int) -> None:
+            threading.Thread(target=self._bury, args=(process, reader, code), daemon=True).start()
+
+        reader.start()
+        with theirs:
+            descriptors = [theirs.fileno(), *(one.descriptor for one in self._output)]
+            process.handle = self._server.fork(_list_modules(), descriptors, exited)
+        self._processes[rank] = process
+
+    def _progress_file(self, rank: int) -> Path:
+        return Path(self._template.directory, f"progress {rank}")
+
+    def _read(self, process: _Process) -> None:
+        rank = process.rank
+        with suppress(EOFError, OSError):
+            process.connection.send(
+                self._template._replace(rank=rank, local_rank=self._slots.index(rank))
+            )
+            while True:
+                data = process.connection.recv_bytes()
+                self._actions.put(functools.partial(self._hear, process, data))
+
+    def _hear(self, process: _Process, data: bytes) -> None:
+        match pickle.loads(data):
+            case "log", level, text:
+                logger.log(level, "%s", text)
+            case "event", event:
+                self._note(event)
+            case "stall", start, end:
+                self._journal.add_stall(start, end)
+            case "record", *fields:
+                process.is_observed, process.records[fields[0]] = True, Record(*fields)
+                self._hand_over()
+            case ending:
+                process.ending = ending
+                if ending[0] == "failed":
+                    # Without the store, the other workers are about to save their checkpoints.
+                    saves = isinstance(ending[1].error, MembershipError)
+                    self._stop(self._options.store_timeout + SAVE_TIMEOUT if saves else GRACE)
+
+    def _note(self, event: Event) -> None:
+        self._journal.add(event)
+        if event.rank in self._processes and event.start == self._read_progress(event.rank)[0]:
+            if event.kind == "rejoin":
+                self._attempts[event.rank] = 0
+            elif event.kind in LOSSES:  # it may be frozen
+                self._server.send_signal(self._processes[event.rank].handle, signal.SIGKILL)
+
+    def _read_progress(self, rank: int) -> tuple[int, int]:
+        data = self._progress_file(rank).read_bytes()
+        return PROGRESS.unpack(data) if len(data) == PROGRESS.size else (-1, 0)
+
+    def _watch_verdicts(self) -> None:
+        """Find workers that are left out and cannot notice, if no sibling tells of it."""
+        while not self._has_ended.wait(self._options.collective_timeout):
+            with suppress(BackendError, OSError):
+                for rank in [*self._processes]:
+                    found = self._keys.get(name_ending(rank, self._read_progress(rank)[0]), 0.0)
+                    if found is not None:
+                        self._actions.put(functools.partial(self._note, Event(*found)))
+
+    def _bury(self, process: _Process, reader: threading.Thread, code: int) -> None:
+        """Tell the other sites why a worker has died; the store may be slow, so in a thread."""
+        event = None
+        with suppress(BackendError, OSError):
+            start, steps = self._read_progress(process.rank)
+            if code and start >= 0 and self._survives:
+                event = Event(process.rank, start, "crash", time.time(), steps, _explain(code))
+                event = Event(*self._keys.setdefault(name_ending(process.rank, start), event, 0.0))
+        reader.join(GRACE)  # a child of the worker may keep the connection open
+        self._actions.put(functools.partial(self._conclude_worker, process, code, event))
+
+    def _conclude_worker(self, process: _Process, code: int, event: Event | None) -> None:
+        rank = process.rank
+        self._dead.append(self._processes.pop(rank))
+        process.connection.close()
+        kind, value = (*process.ending, None)[:2] if process.ending else ("died", None)
+        if event is not None and kind != "dismissed":
+            self._journal.add(event)
+        failure = value if isinstance(value, Failure) else Failure("ended", None, str(code))
+        if kind == "returned":
+            self._shares[rank] = value
+            self._stop(SAVE_TIMEOUT)  # a worker returns only once all members have finished
+        elif kind == "failed" or (not self._survives and kind != "dismissed"):
+            self._failures[rank] = failure
+            self._stop(GRACE)
+        elif kind == "refused" and not self._attempts[rank] and not self._has_members(rank):
+            self._failures[rank] = failure
+            self._stop(0.0)
+        elif kind != "dismissed":
+            self._excuses[rank] = failure
+            self._restart(rank, kind, code, failure)
+        self._hand_over()
+
+    def _has_members(self, rank: int) -> bool:
+        return any(self._read_progress(other)[1] for other in self._processes if other != rank)
+
+    def _restart(self, rank: int, kind: str, code: int, failure: Failure) -> None:
+        attempts, most = self._attempts[rank], self._options.max_restarts
+        is_hopeless = kind == "late" or (kind == "cut off" and not self._has_members(rank))
+        if self._kill_at is not None or is_hopeless:
+            return
+        if kind == "refused":
+            logger.error("rank %d cannot rejoin: %s", rank, failure.text.strip())
+        elif code == -signal.SIGTERM:
+            logger.warning("rank %d is not started again after SIGTERM", rank)
+        elif attempts >= most:
+            logger.error("rank %d is not started again, since max_restarts=%d", rank, most)
+        else:
+            self._attempts[rank] += 1
+            self._due[rank] = time.monotonic() + min(_FIRST_DELAY * 2**attempts, _LONGEST_DELAY)
+
+    # -- results ---------------------------------------------------------------------------------
+
+    def _hand_over(self) -> None:
+        """Pass the steps to the observer that all workers which take part have reached."""
+        observer, live = self._settings.observer, [*self._processes.values()]
+        everyone = live + (dead := [one for one in self._dead if one.records])
+        while observer and (steps := [min(one.records) for one in everyone if one.records]):
+            step = min(steps)
+            is_new = step > self._observed and not self._stops
+            if is_new and any(one.is_observed and not one.records for one in live):
+                break
+            found = {one: one.records.pop(step) for one in everyone if step in one.records}
+            if is_new:
+                records = [Record(step, None, 0.0, 0, 0)] * self._settings.size
+                for process, record in found.items():
+                    records[process.rank] = record
+                self._observed, self._stops = step, observer.collect(observation(records))
+            for process in found if observer.live else ():
+                with suppress(OSError):
+                    process.connection.send(self._stops)
+        self._dead = dead
+
+    def _conclude(self) -> Outcome:
+        settings, shares = self._settings, self._shares
+        failures = self._failures or ({} if shares else self._excuses)
+        if failures or not shares:
+            errors = (one.error for one in failures.values() if one.error is not None)
+            error = error_of(failures, settings.size, {}) or next(errors, None)
+            raise error or BackendError("no worker of this site has finished the run")
+        ranks, end = range(settings.size), max(one.seconds for one in shares.values())
+        ended = max(one.ended for one in shares.values())
+        messages = sum(one.messages for one in shares.values())
+        nbytes = sum(one.bytes for one in shares.values())
+        values = dict(
+            zip(shares, unpack_values([one.value for one in shares.values()]), strict=True)
+        )
+        recorders = {rank: one.recorder for rank, one in shares.items() if one.recorder}
+        return Outcome(
+            values=[values.get(rank) for rank in ranks],
+            times=[shares[rank].seconds if rank in shares else end for rank in ranks],
+            messages=messages,
+            bytes=nbytes,
+            trace=merged_trace([recorders.get(rank) or Recorder() for rank in ranks])
+            if recorders
+            else None,
+            unreceived=[lost for one in shares.values() for lost in one.unreceived],
+            observer=settings.observer,
+            faults=self._journal.summarize(ended, messages, nbytes) if self._survives else None,
+        )
+
+
+def _explain(code: int) -> str:
+    if code >= 0:
+        return f"has exited with status {code}"
+    names = {one.value: one.name for one in signal.Signals}
+    return f"was killed by {names.get(-code, f'signal {-code}')}"
+
+
+def _list_modules() -> list[str]:
+    """Return the libraries that workers will probably need, as this process has."""
+    loaded = [name for name in [*sys.modules] if name.partition(".")[0] in _PRELOADED]
+    names = [f"dectool.backends.{name}" for name in _OF_EVERY_WORKER] + ["scipy.sparse.csgraph"]
+    names += [name for name in loaded if "__" not in name and not name.startswith("dectool.cli")]
+    if "torch" in sys.modules:
+        # Every optimizer imports the compiler, which may touch a GPU; after that, no fork works.
+        names += ["torch"] if has_device() else ["torch", "torch._dynamo"]
+    return names
+
+
+@final
+class _Forwarder:
+    """A pipe whose content is copied to ``sys.stdout`` or ``sys.stderr``, as a notebook needs."""
+
+    def __init__(self, name: str) -> None:
+        self._stream = getattr(sys, name)
+        source, self.descriptor = os.pipe()
+        self._thread = threading.Thread(target=self._copy, args=(source,), daemon=True)
+
+    def __enter__(self) -> _Forwarder:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        os.close(self.descriptor)
+        self._thread.join(GRACE)
+
+    def _copy(self, source: int) -> None:
+        decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        while data := os.read(source, 1 << 16):
+            with suppress(OSError, ValueError):  # workers must not block on a closed stream
+                self._stream.write(decoder.decode(data))
+                self._stream.flush()
+        os.close(source)

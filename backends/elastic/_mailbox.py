@@ -1,0 +1,263 @@
+"""Matching messages and answers to receipts, and the rules for when one is missing."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, final
+
+from dectool._utils._text import format_size
+from dectool.backends.elastic import _wire
+from dectool.backends.elastic._mesh import Mesh
+from dectool.backends.elastic._options import Options
+from dectool.backends.elastic._peers import PENDING, Label, Peer, Receipt
+from dectool.communicator import Channel, Message, Settings
+from dectool.communicator.operations import Missing
+from dectool.communicator.operations._membership import Reliable
+from dectool.errors import BackendError
+
+
+@final
+class Mailbox(Mesh):
+    """The messages of one worker.
+
+    Attributes:
+        on_stall: Called with the start and the end of a wait that a failure has prolonged [s].
+        messages: Messages that the program has sent.
+        bytes: Their payload.
+    """
+
+    def __init__(self, rank: int, options: Options, settings: Settings) -> None:
+        super().__init__(rank, options, settings)
+        self.on_stall: Callable[[float, float], None] = lambda start, end: None
+        self.messages = self.bytes = self._unclaimed = 0
+        self._revoked: set[str] = set()
+        self._calls = itertools.count()
+        self.handlers.update(
+            data=self._on_data,
+            answer=self._on_answer,
+            revoke=lambda peer, message, view: self.revoke(view),
+            ping=lambda peer, message, call: self.answer(peer, call),
+        )
+
+    def update(self, peer: Peer) -> None:
+        """Follow a change of a peer, and give up what it will not send."""
+        super().update(peer)
+        self._give_up_awaited(peer)
+
+    def _replace(self, peer: Peer) -> None:
+        if (old := self.peers.get(peer.rank)) is not None:
+            self.discard(old, lambda label: True)
+        super()._replace(peer)
+
+    # -- messages --------------------------------------------------------------------------------
+
+    def find(self, rank: int, channel: Channel) -> Peer:
+        """Return the worker at the other end of a channel; a lost one if there is none."""
+        tag, peer = channel[0], self.peers.get(rank)
+        life = tag.lives[rank] if type(tag) is Reliable and tag.lives is not None else None
+        if peer is not None and life in (None, peer.life):
+            return peer
+        if life is not None:  # if its hello is only late, it must not wait for this worker
+            self.exclude(rank, self.bases[rank] + life)
+        return Peer(rank, -1, None, lost="has no worker that takes part")
+
+    def post(self, message: Message, dest: int, channel: Channel) -> None:
+        """Send a message of the program, unless the peer cannot use it."""
+        peer, label = self.find(dest, channel), Label.of(channel)
+        is_internal = peer is self.me and label.view is not None
+        if not is_internal:
+            self.count(1, message.nbytes)
+            if self.recorder is not None:
+                self.recorder.sent(dest, _wire.decode_channel(label.key), message.nbytes)
+        if peer is self.me or label.view is not None or (self.me.has_joined and peer.listens):
+            self.throttle(peer, channel)
+            self.send(peer, "data", *label, message=message)
+
+    def count(self, messages: int, nbytes: int) -> None:
+        """Count messages of the program, and their payload."""
+        with self.lock:
+            self.messages += messages
+            self.bytes += nbytes
+
+    def _on_data(self, peer: Peer, message: Message, *fields: Any) -> None:
+        label = Label(*fields)
+        if self.recorder is not None:
+            self.recorder.arrived(_wire.decode_channel(label.key), peer.rank)
+        with self.lock:
+            if label.key in peer.abandoned:
+                _pop(peer.abandoned, label.key)
+            elif label.key in peer.awaited:
+                receipt = _pop(peer.awaited, label.key)
+                receipt.complete(message)
+            elif label.view not in self._revoked and not self.is_stale(label):
+                self._unclaimed += _measure(message)
+                peer.early.setdefault(label.key, deque()).append((label, message))
+                if self._unclaimed - _measure(message) > self.options.queue_bytes:
+                    self.fail(self._describe_overflow(peer))
+
+    def _describe_overflow(self, peer: Peer) -> BackendError:
+        return BackendError(
+            f"rank {self.me.rank} holds {format_size(self._unclaimed)} of messages that it has not "
+            f"received, the latest from rank {peer.rank}; receive them sooner, or raise "
+            f"queue_bytes={self.options.queue_bytes}"
+        )
+
+    def is_stale(self, label: Label) -> bool:
+        """Return whether a message is gossip from before this worker's first operation."""
+        return label.number is not None and label.number < self.me.floor < math.inf
+
+    def discard(self, peer: Peer, chosen: Callable[[Label], bool]) -> None:
+        """Drop some of a peer's early messages; the caller holds the lock."""
+        for key in [key for key, queue in peer.early.items() if chosen(queue[0][0])]:
+            self._unclaimed -= sum(_measure(message) for _, message in peer.early.pop(key))
+
+    def expect(self, source: int, channel: Channel) -> Receipt:
+        """Return the receipt of the next message from a rank on a channel."""
+        receipt = Receipt(source, channel, Label.of(channel))
+        with self.lock:
+            peer = self.find(source, channel)
+            if receipt.label.key in peer.early:
+                _, receipt.content = _pop(peer.early, receipt.label.key)
+                self._unclaimed -= _measure(receipt.content)
+            else:
+                self._await(peer, receipt)
+        return receipt
+
+    def _await(self, peer: Peer, receipt: Receipt) -> None:
+        if not self._give_up(peer, receipt):
+            peer.awaited.setdefault(receipt.label.key, deque()).append(receipt)
+            receipt.was_late = not peer.has_joined
+
+    def call(
+        self,
+        peer: Peer,
+        kind: str,
+        *args: Any,
+        message: Message | None = None,
+        channel: Channel = ("the start of the run",),
+        convert: Callable[[Any, Any], Any] = lambda values, message: values,
+        is_urgent: bool = False,
+    ) -> Receipt:
+        """Send a request; its handler gets a name for :meth:`answer` before the arguments."""
+        receipt = Receipt(peer.rank, channel, Label(str(next(self._calls))))
+        receipt.convert, receipt.is_urgent = convert, is_urgent
+        with self.lock:
+            self._await(peer, receipt)
+        if receipt.content is PENDING:
+            self.send(peer, kind, receipt.label.key, *args, message=message)
+        return receipt
+
+    def answer(self, peer: Peer, call: str, *values: Any, message: Message | None = None) -> None:
+        """Answer a :meth:`call`."""
+        self.send(peer, "answer", call, values, message=message)
+
+    def _on_answer(self, peer: Peer, message: Message | None, call: str, values: Any) -> None:
+        with self.lock:
+            if call in peer.awaited:
+                receipt = _pop(peer.awaited, call)
+                assert receipt.convert is not None
+                receipt.complete(receipt.convert(values, message))
+
+    # -- missing messages ------------------------------------------------------------------------
+
+    def revoke(self, view: str) -> bool:
+        """End all present and future receives of a view; return whether that is new."""
+        with self.lock:
+            if view in self._revoked:
+                return False
+            self._revoked.add(view)
+            for peer in [*self.peers.values()]:
+                self.discard(peer, lambda label: label.view == view)
+                self._give_up_awaited(peer)
+            return True
+
+    def _give_up_awaited(self, peer: Peer) -> None:
+        for key in [*peer.awaited]:
+            while key in peer.awaited and self._give_up(peer, peer.awaited[key][0]):
+                _pop(peer.awaited, key).was_late = not peer.has_finished
+
+    def _give_up(self, peer: Peer, receipt: Receipt) -> bool:
+        """Complete a receipt with :class:`Missing` if its message will not come in time."""
+        if (reason := self._explain_absence(peer, receipt)) is None:
+            return False
+        label = receipt.label
+        if label.number is not None and peer.lost is None and peer.listens and self.me.has_joined:
+            peer.abandoned.setdefault(label.key, deque()).append(label)
+        key = peer.rank, self.me.rank, receipt.channel
+        receipt.complete(Missing(key, reason, time.time() - self.origin, peer=True))
+        return True
+
+    def _explain_absence(self, peer: Peer, receipt: Receipt) -> str | None:
+        label, is_answer = receipt.label, receipt.convert is not None
+        if label.view in self._revoked:
+            return "whose group has lost a member"
+        if peer.has_finished and (peer.lost or not is_answer) and peer is not self.me:
+            return "whose program has returned"
+        if peer.lost is not None:
+            return f"which {peer.lost}"
+        if peer is self.me or label.view is not None:
+            return None
+        if receipt.is_urgent and peer.is_suspect and peer.rank not in self.unit:
+            return f"which has been silent for {self.options.gossip_timeout:g} s"
+        if is_answer:
+            return None
+        if not self.me.has_joined:
+            return "whose step this rank has not reached"
+        number = label.number
+        if peer.ticket is None or (number is not None and not peer.floor <= number > peer.missed):
+            return "which only participates in later operations"
+        return None
+
+    # -- waiting ---------------------------------------------------------------------------------
+
+    def wait(self, receipts: Sequence[Receipt], timeout: float | None = None) -> list[Any]:
+        """Block until all receipts are complete; return their contents, or raise one of them."""
+        left = [one for one in reversed(receipts) if one.content is PENDING]
+        if left:
+            start, waiter = time.time(), threading.Condition(self.lock)
+
+            def done() -> bool:
+                while left and left[-1].content is not PENDING:
+                    left.pop()
+                for receipt in left[-1:]:
+                    receipt.waiter = waiter
+                return not left
+
+            def missing() -> list[Receipt]:
+                return [one for one in reversed(left) if one.content is PENDING]
+
+            self.block(done, missing, timeout, waiter)
+            if any(one.was_late for one in receipts) and self.me.has_joined:
+                self.on_stall(start, time.time())
+        contents = [one.content for one in receipts]
+        for content in contents:
+            if isinstance(content, BaseException):
+                raise content
+        return contents
+
+    def list_unreceived(self) -> list[tuple[int, int, Channel]]:
+        """Return source, destination and channel of each message that was never received."""
+        with self.lock:
+            return [
+                (peer.rank, self.me.rank, _wire.decode_channel(key))
+                for peer in self.peers.values()
+                for key, queue in peer.early.items()
+                for _ in queue
+            ]
+
+
+def _measure(message: Message) -> int:
+    """Return the memory of a message, with an estimate of its objects; meta tensors have none."""
+    return 512 + sum(one.nbytes for one in message.buffers if hasattr(one, "dtype"))
+
+
+def _pop(queues: dict[str, deque[Any]], key: str) -> Any:
+    first = queues[key].popleft()
+    if not queues[key]:
+        del queues[key]
+    return first

@@ -1,0 +1,319 @@
+"""The communicator's operations and clock on one worker."""
+
+from __future__ import annotations
+
+import contextvars
+import itertools
+import threading
+import time
+from collections.abc import Callable, Hashable, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, cast, final
+
+from dectool.backends._jobs._report import deadlock
+from dectool.backends.elastic._peers import PENDING, Receipt
+from dectool.backends.elastic._windows import MessageStore
+from dectool.communicator import ByMessages, Channel, Clock, Message, Pending
+from dectool.communicator.operations import Missing
+from dectool.communicator.operations._membership import (
+    STEP,
+    Lives,
+    MembershipError,
+    Numbered,
+    Reliable,
+    Ticket,
+    first_number,
+)
+from dectool.communicator.operations._survivors import Fallible, Survivors
+from dectool.communicator.windows._cells import Opening, Store
+from dectool.errors import DeadlockError
+
+if TYPE_CHECKING:
+    from dectool.backends.elastic._worker import Worker
+
+
+@final
+class ElasticClock(Clock):
+    """Wall-clock time since the beginning of the run.
+
+    Args:
+        worker: The worker.
+        draw: Returns the duration of this rank's next computation [s], or ``None``.
+    """
+
+    def __init__(self, worker: Worker, draw: Callable[[float | None], float] | None) -> None:
+        super().__init__(worker.mailbox.settings.seed, worker.mailbox.me.rank)
+        self._worker, self._draw = worker, draw
+        self._start = time.perf_counter() - max(0.0, time.time() - worker.mailbox.origin)
+
+    def now(self) -> float:
+        """Return the seconds since the run began."""
+        return time.perf_counter() - self._start
+
+    def elapse(self, seconds: float) -> None:
+        """Sleep, except in the dry steps of a rank that catches up."""
+        if not self._worker.is_replaying:
+            time.sleep(seconds)
+
+    def compute(self, flops: float | None) -> None:
+        """Sleep for a time sampled from the run's compute model, if it has one."""
+        if self._draw is not None:
+            self.elapse(self._draw(flops))
+
+    @property
+    def bytes_sent(self) -> int:
+        """Payload bytes that this worker has sent."""
+        return self._worker.mailbox.bytes
+
+    def observe(self, step: int, value: Any) -> None:
+        """Pass ``value`` to the run's observer; the time this takes is subtracted."""
+        before, mailbox = time.perf_counter(), self._worker.mailbox
+        self._worker.host.observe(step, value, self.now(), mailbox.messages, mailbox.bytes)
+        self._start += time.perf_counter() - before
+
+
+class ElasticOperations(ByMessages):
+    """Operations in a run that ends when a worker is lost."""
+
+    backend: ClassVar[str] = "elastic"
+    has_windows: ClassVar[bool] = True
+
+    def __init__(self, worker: Worker, clock: Clock, *, local_size: int) -> None:
+        self.worker, self.mailbox = worker, worker.mailbox
+        size = self.mailbox.settings.size
+        super().__init__(self.mailbox.me.rank, size, clock, local_size=local_size)
+        self.in_background = False
+
+    @property
+    def has_thread(self) -> bool:
+        """Messages always move while the program computes."""
+        return True
+
+    def post(self, message: Message, dest: int, channel: Channel) -> None:
+        """Send a message; blocks only while the queue to ``dest`` is full."""
+        self.mailbox.post(message, self.world(dest), channel)
+
+    def expect(self, source: int, channel: Channel) -> Pending:
+        """Return a receipt for the next message from ``source`` on ``channel``."""
+        return self.mailbox.expect(self.world(source), channel)
+
+    def wait(self, pending: Sequence[Pending]) -> list[Any]:
+        """Block until all are complete; return the results."""
+        mailbox, receipts = self.mailbox, cast("Sequence[Receipt]", pending)
+        contents = mailbox.wait(receipts)
+        if not self.loses and (absent := [r for r in receipts if type(r.content) is Missing]):
+            text = deadlock([mailbox.describe_wait(absent)], mailbox.settings.size)
+            raise mailbox.attach_line(mailbox.error or DeadlockError(text), absent)
+        return contents
+
+    def ready(self, pending: Sequence[Pending]) -> bool:
+        """Return whether all receipts are complete."""
+        if self.mailbox.error is not None:
+            raise self.mailbox.error
+        if all(map(self.arrived, pending)):
+            return True
+        time.sleep(0)  # a loop that polls would keep the GIL from the receiving thread
+        return False
+
+    def arrived(self, pending: Pending) -> bool:
+        """Return whether a receipt is complete."""
+        return cast(Receipt, pending).content is not PENDING
+
+    def background(self, work: Callable[[Self], Any]) -> Pending:
+        """Run a blocking operation in a thread."""
+        (twin, number), mailbox, running = self.twin(), self.mailbox, self.worker.running
+        twin.in_background = True
+        if mailbox.recorder is not None:
+            work = mailbox.recorder.timed_work(work, f"operation {number}")
+        receipt = Receipt(self.me, ("a non-blocking operation",))
+
+        def run() -> None:
+            try:
+                result = work(twin)
+            except BaseException as error:
+                result = error
+            with mailbox.lock:
+                running.discard(receipt)
+                receipt.complete(result)
+
+        running.add(receipt)
+        context = contextvars.copy_context()  # which has NumPy's error state
+        threading.Thread(target=context.run, args=(run,), daemon=True).start()
+        return receipt
+
+    def open_window(self, opening: Opening) -> Store:
+        """Create this rank's part of a window."""
+        return MessageStore(self, opening, self.worker.windows)
+
+
+@final
+class FallibleOperations(ElasticOperations, Fallible):
+    """Operations in a run that goes on without lost workers, and takes them back.
+
+    Neighbor operations are numbered as in the simulator, by the step that they belong to.
+    """
+
+    def __init__(self, worker: Worker, clock: Clock, *, local_size: int) -> None:
+        super().__init__(worker, clock, local_size=local_size)
+        self._admission, self._arbiter = worker.admission, worker.arbiter
+        self.survivors = survivors = Survivors(late=self.rejoining)
+        self._admission.get_position = lambda: survivors.position
+        self._base = 0
+
+    @property
+    def restarts(self) -> int:
+        """Number of earlier workers in this slot."""
+        return self.mailbox.me.start
+
+    @property
+    def gone(self) -> tuple[int, ...]:
+        """Ranks without a member; one that has finished is not gone."""
+        peers = [self.mailbox.peers.get(self.world(rank)) for rank in range(self.size)]
+        return tuple(
+            rank
+            for rank, peer in enumerate(peers)
+            if rank != self.rank and not (peer and (peer.is_member or peer.has_finished))
+        )
+
+    @property
+    def rejoining(self) -> bool:
+        """Whether this rank has restarted or joined late, and does not take part in steps yet."""
+        return not self.mailbox.me.has_joined
+
+    # -- numbers ---------------------------------------------------------------------------------
+
+    def enter(self, step: int) -> int:
+        """Begin a step; return it, or the step at which a restarted rank continues."""
+        if self._admission.trained >= 0 or step == self._admission.step:
+            return step
+        if self.rejoining:
+            self._arbiter.await_verdicts()
+        step = self._admission.enter(step)
+        if not self.rejoining:
+            self.begin_step(step)
+        self.worker.note_progress()
+        return step
+
+    def advance(self, steps: int) -> None:
+        """Count optimizer steps; dry ones after the first do not sleep."""
+        admission = self._admission
+        admission.trained = max(admission.trained, 0) + (0 if self.rejoining else steps)
+        self.worker.is_replaying = self.rejoining and steps > 0
+        self.worker.note_progress()
+
+    def numbered(self, operation: str, peer: int | None = None) -> tuple[Channel, int]:
+        """Return a channel that ends in the number of the call, and that number."""
+        admission, base = self._admission, first_number(self._admission.trained)
+        # A non-blocking operation keeps the numbers of the step in which it was started.
+        if self._base != base and not (self.rejoining or self.in_background):
+            self._base = base
+            self.counters.clear()
+        pair = () if peer is None else (min(self.rank, peer), max(self.rank, peer))
+        name = f"{operation} {pair}" if pair else operation
+        if name not in self.counters:
+            # Before its first step, a restarted rank uses numbers that match nobody's.
+            start = -STEP if self.rejoining else max(self.first, self._base, self.mailbox.me.floor)
+            self.counters[name] = (*self.context, operation, *pair), itertools.count(int(start))
+        channel, numbers = self.counters[name]
+        number = next(numbers)
+        if operation != "background":
+            with self.mailbox.lock:
+                admission.highest = max(admission.highest, number)
+        return (*channel, Numbered(number)), number
+
+    # -- agreement -------------------------------------------------------------------------------
+
+    @property
+    def hazards(self) -> frozenset[str]:
+        """Anything can happen to real workers; only a late join is known in advance."""
+        is_complete = len(self.worker.generation.founders) == self.mailbox.settings.size
+        usual = {"loss", "crash", "restart", "loss of rank 0"}
+        return frozenset(usual if is_complete else {*usual, "join"})
+
+    @property
+    def can_shrink(self) -> bool:
+        """Whether this group can lose a member while this rank lives."""
+        unit = self.mailbox.unit
+        return self.size > 1 and not all(self.world(rank) in unit for rank in range(self.size))
+
+    def roster(self, context: Channel, after: int, number: int) -> dict[int, int]:
+        """Return the latest life of each rank whose first collective is in (after, number]."""
+        lives = dict.fromkeys(range(self.size), 0) if after < -1 else {}
+        with self.mailbox.lock:
+            for rank in range(self.size):
+                for start, ticket in self._admission.tickets.get(self.world(rank), ()):
+                    if after < ticket.start(context) <= number:
+                        lives[rank] = start - self.mailbox.bases[self.world(rank)]
+        return lives
+
+    def decide(self, key: Hashable, proposal: Lives | None, minority: bool) -> Lives | None:
+        """Write a key unless it has a value, and return its value."""
+        began, attempt = time.time(), cast("tuple[Any, int, int]", key)[-1]
+        if attempt > 1 and proposal is not None and not minority:
+            # Two others may have lost only each other; a proposal with both cannot succeed.
+            time.sleep(self.mailbox.options.collective_timeout / 20 * (attempt - 1))
+        try:
+            return self._arbiter.decide(key, proposal, minority)
+        except MembershipError:
+            if self.survivors.loop is None:
+                raise
+            # It ends the step alone, so that its state is consistent when `pause` raises.
+            return proposal and ((self.rank, self.mailbox.me.life),)
+        finally:
+            self.mailbox.on_stall(began, time.time())
+
+    def revoke(self, tag: Reliable) -> None:
+        """End all ranks' receives under a tag."""
+        if self.mailbox.revoke(repr(tag)):
+            self.mailbox.broadcast("revoke", repr(tag))
+
+    def leave(self) -> NoReturn:
+        """End this worker; its launcher starts another."""
+        if self._arbiter.stranded is not None:
+            raise self._arbiter.stranded
+        self._arbiter.leave("was left out of a collective")
+
+    def fail_together(self, ranks: Sequence[int]) -> None:
+        """Make some ranks a unit; leave if it has lost a rank already."""
+        with self.mailbox.lock:
+            self.mailbox.unit = [*map(self.world, ranks)]
+            self.mailbox.update(self.mailbox.me)
+
+    # -- rejoining -------------------------------------------------------------------------------
+
+    def is_behind(self, position: int) -> bool:
+        """Return whether the others would wait too long for this rank's dry steps."""
+        return self._admission.is_behind(position)
+
+    def ask(self, *, joins: bool = True) -> tuple[Ticket, Message | None]:
+        """Block until a member sends its state; the worker ends if none is left."""
+        self._arbiter.await_verdicts()
+        return self._admission.ask([*map(self.world, range(self.size))], joins=joins)
+
+    def act_alone(self) -> None:
+        """Do nothing: the value of a rank that never rejoins is dropped anyway."""
+
+    def resume(self) -> None:
+        """Take part in the steps from here on."""
+        self.worker.is_replaying = False
+        self._admission.resume()
+
+    def has_requests(self) -> bool:
+        """Return whether a rank waits for this one's state."""
+        self._capture_began = time.time()
+        return self._admission.has_requests()
+
+    def admit(self, ticket: Ticket, state: Message) -> None:
+        """Send this rank's state to those that wait for it."""
+        self._admission.admit(ticket, state)
+        self.mailbox.on_stall(self._capture_began, time.time())
+
+    def pause(self) -> bool:
+        """Block while this rank may be cut off, or fewer than ``min_workers`` are present."""
+        began = time.time()
+        self._arbiter.await_verdicts(only_in_minority=True)
+        if self._arbiter.stranded is not None:
+            raise self._arbiter.stranded
+        has_paused = self._admission.pause()
+        if has_paused or time.time() > began + 0.05:
+            self.mailbox.on_stall(began, time.time())
+        return has_paused

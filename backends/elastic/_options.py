@@ -1,0 +1,133 @@
+"""Settings of an elastic run, its token, and the addresses that follow from ``join``."""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import os
+import socket
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from dectool.errors import ArgumentError
+
+TOKEN = "DECTOOL_TOKEN"
+_SHORTEST_TOKEN = 16
+
+
+class Options(NamedTuple):
+    """The validated arguments of :class:`dectool.Elastic`."""
+
+    join: str | None
+    slots: tuple[int, ...] | None
+    address: str | None
+    gossip_timeout: float
+    collective_timeout: float
+    progress_timeout: float | None
+    store_timeout: float
+    max_restarts: int
+    queue_bytes: int
+    checkpoint_dir: str
+
+
+class Location(NamedTuple):
+    """Where the keys of a run are.
+
+    Attributes:
+        kind: "tcp", "etcd" or "directory".
+        servers: Host and port of each server.
+        name: Prefix of the keys, or the path of the directory.
+    """
+
+    kind: str
+    servers: tuple[tuple[str, int], ...]
+    name: str
+
+    def __str__(self) -> str:
+        return ",".join(f"{host}:{port}" for host, port in self.servers) or self.name
+
+
+def parse_join(text: str) -> Location:
+    """Return the location that ``join`` names.
+
+    Example:
+        >>> parse_join("etcd://a,b:4001/run-1")
+        Location(kind='etcd', servers=(('a', 2379), ('b', 4001)), name='run-1')
+    """
+    kind, separator, rest = text.partition("://")
+    kind, rest = (kind, rest) if separator else ("tcp", text)
+    hosts, _, name = rest.partition("/")
+    try:
+        parts = [urlsplit(f"//{host}") for host in hosts.split(",")]
+        servers = tuple((one.hostname or "", one.port or 2379 * (kind == "etcd")) for one in parts)
+    except ValueError:
+        servers = (("", 0),)
+    is_valid = bool(name) if kind == "etcd" else kind == "tcp" and len(servers) == 1
+    if not (is_valid and all(host and port for host, port in servers)) or "@" in hosts:
+        raise ArgumentError(
+            f"join={text!r} must be HOST:PORT of the first site, such as 'a:29400', or "
+            "etcd://HOST:PORT/NAME with a new name for each run"
+        )
+    return Location(kind, servers, name or "run")
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host is written as one that only this machine can reach."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def read_token(location: Location, *, one_host: bool = False) -> str | None:
+    """Return the token; ``None`` if the run is confined to this machine and has none.
+
+    Raises:
+        ArgumentError: It is needed, and missing or short.
+    """
+    token = os.environ.get(TOKEN, "").strip()
+    if location.kind == "directory" or one_host:
+        return None
+    if not token and all(is_loopback(host) for host, _ in location.servers):
+        return None
+    if len(token) < _SHORTEST_TOKEN:
+        state = f"has only {len(token)} characters" if token else "is not set"
+        raise ArgumentError(
+            f"a run that other hosts join at {location} needs a shared secret, but {TOKEN} "
+            f"{state}; export the same {_SHORTEST_TOKEN} or more random characters at every site, "
+            "such as the output of: openssl rand -hex 32"
+        )
+    return token
+
+
+def derive_key(token: str | None, purpose: str) -> bytes:
+    """Return 32 secret bytes, which differ for each purpose."""
+    return hashlib.sha256(f"dectool {purpose} {token or ''}".encode()).digest()
+
+
+def resolve_interface(host: str) -> str:
+    """Return the address to listen on, so that other machines reach this one as ``host``."""
+    address = str(socket.getaddrinfo(host, None, socket.AF_INET)[0][4][0])
+    # Debian maps a machine's own name to 127.0.1.1, which says nothing about how others see it.
+    return "0.0.0.0" if is_loopback(address) and not is_loopback(host) else address
+
+
+def find_own_address(location: Location, given: str | None) -> tuple[str, str]:
+    """Return the interface to listen on, and the host that peers connect to.
+
+    Raises:
+        ArgumentError: A host name cannot be resolved to IPv4, or has no route.
+    """
+    host, port = location.servers[0]
+    try:
+        if (interface := resolve_interface(given or host)) == "0.0.0.0" or given:
+            return interface, given or host
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect((interface, port))  # only looks up the route; nothing is sent
+            own: str = probe.getsockname()[0]
+    except OSError as error:
+        raise ArgumentError(
+            f"cannot find a route to {given or host!r} ({error.strerror}); pass a host with an "
+            f"IPv4 address in {'address' if given else 'join'}="
+        ) from None
+    return own, own

@@ -1,0 +1,242 @@
+"""How a worker finds the others, and founds a run or finds one to join.
+
+A worker writes its card to the store, then connects to all that are listed there; of any two, at
+least one sees the other. If no member answers, the waiting workers found a new *generation*, whose
+programs start from the beginning. The first proposal for it counts.
+
+Keys: "run"; "generation G"; "worker RANK START"; "ended RANK START", which says why it has ended.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import threading
+import time
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import dectool
+from dectool._utils._text import listing
+from dectool.backends.elastic._events import logger
+from dectool.backends.elastic._links import Card
+from dectool.backends.elastic._mailbox import Mailbox
+from dectool.backends.elastic._store import RUN, Keys
+from dectool.backends.elastic._wire import PROTOCOL
+from dectool.communicator import Settings
+from dectool.communicator.operations._membership import Ticket
+from dectool.errors import BackendError
+
+_GRACE = 6
+"""Timeouts of collectives after which a generation may begin without some slots."""
+
+
+class RunFinishedError(BackendError):
+    """The members have finished before this worker could join."""
+
+
+class Generation(NamedTuple):
+    """A start of the program on all workers that were there.
+
+    Attributes:
+        number: Number of earlier generations.
+        bases: For each slot, the start of its founder, or of the worker before its first joiner.
+        founders: The ranks that take part from the beginning.
+        node_sizes: Number of consecutive ranks on each machine.
+        time: Wall-clock time of its beginning [s].
+    """
+
+    number: int
+    bases: list[int]
+    founders: list[int]
+    node_sizes: list[int]
+    time: float
+
+
+def name_ending(rank: int, start: int) -> str:
+    """Return the key that says why a worker has ended."""
+    return f"ended {rank} {start}"
+
+
+def agree_on_run(keys: Keys, settings: Settings) -> None:
+    """Write the description of the run, or compare it with the one in the store.
+
+    Raises:
+        BackendError: They differ.
+    """
+    graph = settings.schedule or settings.topology
+    mine = {
+        "dectool": dectool.__version__,
+        "protocol": PROTOCOL,
+        "n": settings.size,
+        "seed": settings.seed,
+        "missing": settings.missing,
+        "min_workers": settings.min_workers,
+        "ranks_per_node": settings.local_size,
+        "topology": None if graph is None else graph.name,
+    }
+    theirs = keys.setdefault(RUN, {**mine, "nonce": os.urandom(16).hex()})
+    for name, value in mine.items():
+        if theirs.get(name) != value:
+            raise BackendError(
+                f"the run at {keys.location} has {name}={theirs.get(name)!r}, but this site has "
+                f"{name}={value!r}; use the same at every site, or join under another address or "
+                "name"
+            )
+
+
+def read_latest(keys: Keys, rank: int, known: int = -1) -> tuple[int, Card | None]:
+    """Return the number and the card of a slot's latest worker after a known one, if any."""
+    card = None
+    while (found := keys.get(f"worker {rank} {known + 1}")) is not None:
+        known, card = known + 1, Card(*found)
+    return known, card
+
+
+def await_endings(keys: Keys, size: int, seconds: float) -> None:
+    """Keep the store up until all workers have ended, or for some time [s]."""
+    deadline = time.monotonic() + seconds
+    with suppress(BackendError):
+        for rank in range(size):
+            start, card = read_latest(keys, rank)
+            while card and not keys.get(name_ending(rank, start)) and time.monotonic() < deadline:
+                time.sleep(0.05)
+
+
+def register(mailbox: Mailbox, keys: Keys) -> None:
+    """Take this worker's slot.
+
+    Raises:
+        BackendError: A live worker has it.
+    """
+    me, own = mailbox.me, mailbox.links.card
+    start, card = read_latest(keys, me.rank)
+    if card is None or keys.get(name_ending(me.rank, start)) or not _answers(mailbox, card):
+        me.start, me.card = start + 1, own
+        card = Card(*keys.setdefault(f"worker {me.rank} {me.start}", own))
+    if card != own:
+        raise BackendError(
+            f"rank {me.rank} is already taken by process {card.pid} on {card.host}; give each "
+            "site its own slots, such as --slots 0-7 and --slots 8-15"
+        )
+
+
+def _answers(mailbox: Mailbox, card: Card) -> bool:
+    events, changed = list[bool](), threading.Event()
+
+    def note(is_up: bool) -> None:
+        events.append(is_up)
+        changed.set()
+
+    timeout = mailbox.options.collective_timeout
+    link = mailbox.links.connect(card, timeout, note, reconnects=False)
+    changed.wait(2 * timeout)
+    link.close()
+    return events[:1] == [True]
+
+
+def enter_generation(mailbox: Mailbox, keys: Keys) -> Generation:
+    """Block until this worker is a founder, or knows members that it can join.
+
+    Raises:
+        RunFinishedError: The run is over.
+        BackendError: Too few workers have come within the timeout.
+    """
+    settings, began, has_reported = mailbox.settings, time.monotonic(), False
+    latest: Generation | None = None
+    _meet_all(mailbox, keys)
+    while True:
+        mailbox.block(lambda: all(peer.status for peer in mailbox.others))
+        version, waited = mailbox.version, time.monotonic() - began
+        number = 0 if latest is None else latest.number + 1
+        if (found := keys.get(f"generation {number}")) is not None:
+            latest = Generation(*found)
+            continue
+        if latest is not None and _has_members(mailbox, latest):
+            _adopt(mailbox, keys, latest)
+            return latest
+        if latest is not None:
+            _check_not_finished(mailbox, keys)
+        here = [
+            mailbox.me,
+            *(one for one in mailbox.others if one.status.get("generation", 0) is None),
+        ]
+        ranks = sorted(one.rank for one in here)
+        is_late = waited > _GRACE * mailbox.options.collective_timeout
+        if len(ranks) >= (_count_needed(settings, number) if is_late else settings.size):
+            keys.setdefault(f"generation {number}", _propose(mailbox, number, ranks))
+            continue
+        absent = listing([rank for rank in range(settings.size) if rank not in ranks])
+        text = f"after {waited:.0f} s, rank {absent} of {settings.size} has not come"
+        if waited > settings.timeout:
+            raise BackendError(
+                f"{text} to {keys.location}, or cannot be reached; start the other sites with "
+                "these slots, and let all hosts connect to each other on any TCP port"
+            )
+        if is_late and not has_reported and mailbox.me.rank == ranks[0]:
+            has_reported = True
+            logger.warning("%s; min_workers lets a run begin without it", text)
+        with mailbox.lock:
+            if mailbox.version == version:
+                mailbox.sleep(min(1.0, mailbox.options.collective_timeout))
+
+
+def _meet_all(mailbox: Mailbox, keys: Keys) -> None:
+    for rank in range(mailbox.settings.size):
+        known = mailbox.peers[rank].start if rank in mailbox.peers else -1
+        start, card = read_latest(keys, rank, known)
+        if card is not None:
+            if keys.get(name_ending(rank, start)) is not None:
+                mailbox.exclude(rank, start)
+            mailbox.meet(rank, start, card)
+
+
+def _has_members(mailbox: Mailbox, generation: Generation) -> bool:
+    """Return whether a founder or a later member is alive and has not finished."""
+    return any(
+        (peer.rank in generation.founders and peer.start == generation.bases[peer.rank])
+        or (peer.status["generation"] == generation.number and peer.ticket is not None)
+        for peer in [mailbox.me, *mailbox.others]
+        if peer.status and not peer.has_finished
+    )
+
+
+def _check_not_finished(mailbox: Mailbox, keys: Keys) -> None:
+    if any(peer.has_finished for peer in mailbox.others) or keys.get("finished"):
+        raise RunFinishedError(
+            f"the run at {keys.location} has already finished; join under a new name"
+        )
+
+
+def _count_needed(settings: Settings, generation: int) -> int:
+    if settings.missing == "error":
+        return settings.size
+    if settings.min_workers > 1:
+        return settings.min_workers
+    # With less than a majority, members that only these workers cannot reach may still be training.
+    return settings.size // 2 + 1 if generation else settings.size
+
+
+def _propose(mailbox: Mailbox, number: int, founders: list[int]) -> Generation:
+    bases, machines = [], list[Any]()
+    for rank in range(mailbox.settings.size):
+        peer = mailbox.peers.get(rank)
+        start = 0 if peer is None else peer.start
+        bases.append(start if rank in founders else start - 1)
+        machines.append(peer.card.machine if peer is not None and peer.card else rank)
+    sizes = [len([*ranks]) for _, ranks in itertools.groupby(machines)]
+    return Generation(number, bases, founders, sizes, time.time())
+
+
+def _adopt(mailbox: Mailbox, keys: Keys, generation: Generation) -> None:
+    if len(mailbox.peers) < mailbox.settings.size or any(
+        generation.bases[rank] > peer.start for rank, peer in [*mailbox.peers.items()]
+    ):
+        _meet_all(mailbox, keys)  # the proposer has heard of a worker whose hello is on its way
+    with mailbox.lock:
+        mailbox.bases, mailbox.origin = generation.bases, generation.time
+        for rank, peer in mailbox.peers.items():
+            peer.life = peer.start - generation.bases[rank]
+            if peer.life == 0 and rank in generation.founders:
+                peer.ticket, peer.floor = Ticket(-1), 0
+        mailbox.publish(generation=generation.number)

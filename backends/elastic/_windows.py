@@ -1,0 +1,240 @@
+"""One-sided windows. The receiving thread applies each request, whatever the program is doing."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any, final
+
+from dectool.backends.elastic._mailbox import Mailbox
+from dectool.backends.elastic._peers import Peer, Receipt
+from dectool.backends.elastic._wire import encode_channel
+from dectool.communicator import Channel, Message, Pending
+from dectool.communicator.arrays._packing import own
+from dectool.communicator.operations import Missing
+from dectool.communicator.windows._cells import Cell, Opening, Remote, Snapshot, Store, apply, look
+from dectool.errors import WindowError
+
+if TYPE_CHECKING:
+    from dectool.backends.elastic._operations import ElasticOperations
+
+
+@final
+class _LockedCell(Cell):
+    def __init__(self, buffers: Any, weight: float) -> None:
+        super().__init__(buffers, weight)
+        self._lock = threading.Lock()
+
+    def exclusive(self) -> AbstractContextManager[Any]:
+        return self._lock
+
+
+@final
+class WindowService:
+    """Handles the requests to a worker's windows.
+
+    A request names a window by its channel and, unless one of the two workers has restarted since
+    it was opened, by a number that tells it from a later window of the same name.
+    """
+
+    def __init__(self, mailbox: Mailbox) -> None:
+        self._mailbox = mailbox
+        self.numbers = itertools.count()
+        self.open: dict[str, MessageStore] = {}
+        mailbox.handlers["window"] = self._serve
+        mailbox.observers.append(self._observe)
+
+    def _serve(
+        self, peer: Peer, message: Message, call: str, key: str, number: Any, *request: Any
+    ) -> None:
+        mailbox, store = self._mailbox, self.open.get(key)
+        if store is None or number not in (None, store.number):
+            mailbox.answer(peer, call)
+            return
+        match request:
+            case ["write", source, remote]:
+                slot, buffers = store.slots[source], store.decode(message)
+                apply(store.own, slot, Remote(*remote), buffers, store.layout.dtypes)
+                mailbox.answer(peer, call, 0.0)
+                mailbox.wake_all()
+            case ["read"]:
+                content = look(store.own)
+                mailbox.answer(peer, call, content.time, message=Message(content.buffers, None))
+            case ["lock"]:
+                with mailbox.lock:
+                    store.queue.append((peer, call))
+                    if len(store.queue) == 1:
+                        mailbox.answer(peer, call, 0.0)
+            case ["unlock"]:
+                with mailbox.lock:
+                    self._dequeue(store, peer)
+                    mailbox.answer(peer, call, 0.0)
+
+    def _dequeue(self, store: MessageStore, peer: Peer) -> None:
+        """Remove a worker from the queue of a mutex, whose first entry is the holder."""
+        held = bool(store.queue) and store.queue[0][0] is peer
+        store.queue = deque(entry for entry in store.queue if entry[0] is not peer)
+        if held and store.queue:
+            self._mailbox.answer(*store.queue[0], 0.0)
+
+    def _observe(self, peer: Peer) -> None:
+        for store in [*self.open.values()] if peer.lost else ():
+            self._dequeue(store, peer)
+
+
+@final
+class MessageStore(Store):
+    """A rank's part of a window.
+
+    Attributes:
+        number: Tells it from other windows of this worker.
+        queue: The holder of the mutex and the workers that wait for it, each with its call.
+    """
+
+    def __init__(self, ops: ElasticOperations, opening: Opening, service: WindowService) -> None:
+        self._ops, self._mailbox, self._service = ops, ops.mailbox, service
+        self._channel: Channel = (*ops.context, "window", opening.name)
+        self._key = encode_channel(self._channel)
+        self._neighbors = {ops.rank, *opening.sources, *opening.destinations}
+        self._numbers: dict[Peer, int] = {}
+        self.number = next(service.numbers)
+        self.queue: deque[tuple[Peer, str]] = deque()
+        self.own = _LockedCell(opening.buffers, opening.first_weight if opening.push_sum else 0.0)
+        self.slots = {source: _LockedCell(opening.first_slot(), 0.0) for source in opening.sources}
+        for slot in self.slots.values():
+            # A fence's message arrives after the sender's earlier writes have been applied, so
+            # there is nothing to count; counts would not survive a restart either.
+            slot.received = sys.maxsize
+        self.layout, self.decode = opening.layout, opening.decode
+        service.open[self._key] = self
+
+    @property
+    def invitation(self) -> bytes:
+        """The number of the window."""
+        return self.number.to_bytes(8, "little")
+
+    def reconnect(self) -> bool:
+        """Return whether the neighbors have opened the window with an earlier worker."""
+        return self._ops.rejoining
+
+    def connect(self, invitations: dict[int, bytes]) -> None:
+        """Remember the neighbors' numbers."""
+        for rank, invitation in invitations.items():
+            self._numbers[self._find(rank)] = int.from_bytes(invitation, "little")
+
+    def settle(self) -> None:
+        """Let the receiving thread apply what has arrived, if the program only polls."""
+        time.sleep(0)
+
+    def _find(self, rank: int) -> Peer:
+        return self._mailbox.find(self._ops.world(rank), self._channel)
+
+    def _explain_absence(self, rank: int) -> Missing | None:
+        peer, me = self._find(rank), self._mailbox.me
+        if peer is me or (peer.is_member and peer.has_joined and me.has_joined):
+            return None
+        reason = f"which {peer.lost or 'does not take part in the same step'}"
+        return Missing(
+            (peer.rank, me.rank, self._channel), reason, self._ops.clock.now(), peer=True
+        )
+
+    def _ask(self, rank: int, kind: str, *args: Any, message: Message | None = None) -> Receipt:
+        mailbox, peer, start = self._mailbox, self._find(rank), time.perf_counter()
+        channel = (*self._channel, kind) if kind == "lock" else self._channel
+        if (absent := self._explain_absence(rank)) is not None:
+            (receipt := Receipt(peer.rank, channel)).content = absent
+            return receipt
+        sent = None if message is None else message.nbytes
+
+        def convert(values: list[float], answer: Message | None) -> Any:
+            if not values:
+                text = f"window {self._channel[-1]!r} was freed by rank {peer.rank}"
+                return WindowError(text) if kind in ("read", "lock") else None
+            if mailbox.recorder is not None and sent is not None:
+                mailbox.recorder.transferred(mailbox.me.rank, peer.rank, sent, start, channel)
+            if mailbox.recorder is not None and answer is not None:
+                ends = peer.rank, mailbox.me.rank
+                mailbox.recorder.transferred(*ends, answer.nbytes, start, channel)
+            return None if answer is None else Snapshot(answer.buffers, values[0])
+
+        mailbox.throttle(peer, channel)
+        request = self._key, self._numbers.get(peer), kind, *args
+        return mailbox.call(
+            peer,
+            "window",
+            *request,
+            message=message,
+            channel=channel,
+            convert=convert,
+            is_urgent=kind != "lock" or peer.is_suspect,  # a late grant would never be returned
+        )
+
+    def send(
+        self, message: Message, shares: Sequence[tuple[int, Remote]], extra: int
+    ) -> list[Pending]:
+        """Send the value to each destination; each receipt completes once it is applied."""
+        self._mailbox.count(len(shares), len(shares) * (message.nbytes + extra))
+        is_live = message.buffers is self.own.buffers  # which neighbors may add to meanwhile
+        kept = Message(look(self.own).buffers if is_live else message.buffers, None)
+        if any(dest == self._ops.rank for dest, _ in shares):
+            kept = Message(own(kept.buffers), None)
+        return [self._ask(dest, "write", self._ops.rank, one, message=kept) for dest, one in shares]
+
+    def read(self, sources: Sequence[int]) -> list[Pending]:
+        """Request the value of each source."""
+        nbytes = sum(buffer.nbytes for buffer in self.own.buffers)
+        self._mailbox.count(len(sources), len(sources) * nbytes)
+        return [self._ask(source, "read") for source in sources]
+
+    def wait(self, done: Callable[[], bool], sources: Sequence[int]) -> Missing | None:
+        """Block until ``done()``, or until one of the sources is gone or has finished."""
+        receipts = [Receipt(self._ops.world(source), self._channel) for source in sources]
+
+        def is_over() -> bool:
+            for source, receipt in zip(sources, receipts, strict=True):
+                receipt.content = self._explain_absence(source)
+                if self._find(source).has_finished:
+                    key, now = (receipt.source, self._ops.me, self._channel), self._ops.clock.now()
+                    receipt.content = Missing(key, "whose program has returned", now, peer=True)
+            return done() or any(receipt.content for receipt in receipts)
+
+        self._mailbox.block(is_over, lambda: receipts)
+        return None if done() else next(filter(None, self._ops.wait(receipts)))
+
+    def acquire(self, owner: int) -> Missing | None:
+        """Lock the mutex of a rank."""
+        (content,) = self._ops.wait([self._ask(owner, "lock")])
+        return content  # type: ignore[no-any-return]
+
+    def release(self, owner: int) -> None:
+        """Unlock the mutex of a rank, even if that is suspected of having failed."""
+        peer = self._find(owner)
+        self._mailbox.send(peer, "window", "", self._key, self._numbers.get(peer), "unlock")
+
+    def absent(self) -> dict[int, Missing]:
+        """Return a :class:`Missing` for each neighbor without a member."""
+        if not self._ops.loses:
+            return {}
+        return {rank: one for rank in self._neighbors if (one := self._explain_absence(rank))}
+
+    def used(self, ages: dict[int, float]) -> None:
+        """Record the age [s] of each neighbor value used."""
+        if (recorder := self._mailbox.recorder) is not None:
+            now, name, world = time.perf_counter(), self._channel[-1], self._ops.world
+            recorder.uses += [
+                (world(j), now, age, name) for j, age in ages.items() if age < math.inf
+            ]
+
+    def close(self) -> None:
+        """Stop serving the window, and refuse those that wait for its mutex."""
+        with self._mailbox.lock:
+            if self._service.open.get(self._key) is self:
+                del self._service.open[self._key]
+            for peer, call in [*self.queue][1:]:
+                self._mailbox.answer(peer, call)

@@ -1,0 +1,243 @@
+"""The wire format: 4 bytes of length, a JSON header, and the bytes of each buffer, in frames.
+
+Nothing is unpickled. A buffer is allocated only once the frames that have arrived are known to
+hold exactly its bytes.
+"""
+
+from __future__ import annotations
+
+import collections
+import json
+import math
+import sys
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dectool._io._json import from_json, to_json
+from dectool.communicator import Channel, Message
+from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom
+from dectool.communicator.arrays._bucket import Bucket
+from dectool.communicator.arrays._buckets import Buckets
+from dectool.communicator.arrays._layout import BUCKET, Layout
+from dectool.errors import ArgumentTypeError
+from dectool.kernels._room import empty_message
+
+PROTOCOL = 1
+"""Version of this format and of the messages in it; the workers of a run must agree on it."""
+
+FRAME = 1 << 17
+"""Largest frame [byte]. ZeroMQ counts only a complete frame as a sign of life (libzmq #2709)."""
+
+_LARGEST_HEADER = 1 << 26
+_DTYPES = {np.dtype(code).str for code in "?bhilqBHILQefdgFDG"}
+
+
+class MalformedError(ValueError):
+    """The frames are not a message."""
+
+
+class Packet(NamedTuple):
+    """What one worker sends to another.
+
+    Attributes:
+        sender: Its rank, and the number of its start.
+        kind: Selects the handler.
+        args: JSON values for the handler.
+        message: Arrays, if any.
+    """
+
+    sender: tuple[int, int]
+    kind: str
+    args: Sequence[Any]
+    message: Message | None = None
+
+
+def encode(packet: Packet) -> list[Any]:
+    """Return the frames of a packet, which may be views of its buffers."""
+    message, arrays = packet.message, []
+    about = None
+    if message is not None:
+        arrays = [_view_bytes(one) for one in message.buffers if isinstance(one, np.ndarray)]
+        layout = message.layout and _encode_layout(message.layout)
+        about = [int(message.sequence), layout, [*map(_describe_buffer, message.buffers)]]
+    header = json.dumps([*packet.sender, packet.kind, packet.args, about]).encode()
+    parts: list[Any] = [len(header).to_bytes(4, "little") + header, *arrays]
+    if sum(map(len, parts)) <= FRAME:
+        return [b"".join(parts)]
+    return [part[at : at + FRAME] for part in parts for at in range(0, len(part), FRAME)]
+
+
+def decode(frames: Sequence[Any]) -> Packet:
+    """Invert :func:`encode`, for any division into frames.
+
+    Raises:
+        MalformedError: The frames are not a message.
+    """
+    try:
+        return _decode(_Reader(frames))
+    except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError) as error:
+        raise MalformedError(f"{type(error).__name__}: {error}"[:200]) from None
+    except RecursionError:
+        raise MalformedError("the header is nested too deeply") from None
+
+
+def _decode(reader: _Reader) -> Packet:
+    length = int.from_bytes(reader.read(4), "little")
+    if length > _LARGEST_HEADER:
+        raise ValueError(f"a header of {length} bytes")
+    rank, start, kind, args, about = json.loads(reader.read(length))
+    sequence, layout, specs = about or (0, None, [])
+    if [*map(type, (rank, start, kind, args, sequence))] != [int, int, str, list, int]:
+        raise TypeError("a field of the header has another type")
+    shapes = [_check_shape(shape) for _, shape in specs]
+    dtypes = [code if type(code) is int else _parse_dtype(code) for code, _ in specs]
+    pairs = list(zip(shapes, dtypes, strict=True))
+    size = sum(math.prod(shape) * one.itemsize for shape, one in pairs if isinstance(one, np.dtype))
+    if size != reader.left:
+        raise ValueError(f"the header announces {size} bytes, and {reader.left} follow")
+    buffers = tuple(
+        Phantom(shape, one) if isinstance(one, int) else reader.fill(empty_message(shape, one))
+        for shape, one in pairs
+    )
+    known = None if layout is None else _decode_layout(layout)
+    return Packet((rank, start), kind, args, Message(buffers, known, sequence) if about else None)
+
+
+class _Reader:
+    """Frames as one stream of bytes."""
+
+    def __init__(self, frames: Sequence[Any]) -> None:
+        self._frames = collections.deque(memoryview(frame) for frame in frames)
+        self.left = sum(map(len, self._frames))
+
+    def read(self, size: int) -> bytearray:
+        if size > self.left:
+            raise ValueError(f"{size} bytes are announced, and {self.left} follow")
+        self._copy_into(memoryview(data := bytearray(size)))
+        return data
+
+    def fill(self, array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+        self._copy_into(_view_bytes(array))
+        return array
+
+    def _copy_into(self, target: memoryview) -> None:
+        self.left -= len(target)
+        while target:
+            frame = self._frames.popleft()
+            count = min(len(frame), len(target))
+            target[:count], target = frame[:count], target[count:]
+            if count < len(frame):
+                self._frames.appendleft(frame[count:])
+
+
+def _view_bytes(array: np.ndarray[Any, Any]) -> memoryview:
+    return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+
+
+def _describe_buffer(buffer: Buffer) -> list[Any]:
+    shape = [*map(int, buffer.shape)]
+    if isinstance(buffer, Phantom):
+        return [int(buffer.itemsize), shape]
+    # The codes of the types in ml_dtypes are ambiguous.
+    return [buffer.dtype.str if buffer.dtype.str in _DTYPES else buffer.dtype.name, shape]
+
+
+def _parse_dtype(code: str) -> np.dtype[Any]:
+    """Return a numeric dtype; bytes from the wire must never become pointers to objects."""
+    if code in _DTYPES:
+        return np.dtype(code)
+    kind = vars(sys.modules["ml_dtypes"])[code]
+    if not (isinstance(kind, type) and issubclass(kind, np.generic)):
+        raise TypeError(f"dtype {code!r}")
+    return np.dtype(kind)
+
+
+def _check_shape(shape: Any) -> tuple[int, ...]:
+    if type(shape) is not list or not all(type(n) is int and 0 <= n < 1 << 62 for n in shape):
+        raise ValueError(f"shape {shape!r}")
+    return tuple(shape)
+
+
+# -- layouts -------------------------------------------------------------------------------------
+
+
+@lru_cache(maxsize=1024)
+def _encode_layout(layout: Layout) -> str:
+    return json.dumps(_describe_layout(layout))
+
+
+@lru_cache(maxsize=1024)
+def _decode_layout(text: str) -> Layout:
+    return _build_layout(json.loads(text))
+
+
+def _describe_layout(layout: Layout) -> Any:
+    return to_json((layout.leaves, layout.structure, layout.code), _describe_container)
+
+
+def _build_layout(described: Any) -> Layout:
+    leaves, structure, code = from_json(described, _build_container)
+    leaves = tuple(Leaf(origin, dtype, _check_shape([*shape])) for origin, dtype, shape in leaves)
+    if structure is not None and structure[0] == BUCKET:
+        _check_shape([*structure[1:]])
+    return Layout(leaves, structure, code)
+
+
+def _describe_container(kind: Any) -> list[Any]:
+    """Describe the type of a container in a structure, or hollow buckets."""
+    if isinstance(kind, Buckets):
+        each = [[b._buffer.itemsize, b._buffer.shape, _describe_layout(b.layout)] for b in kind]
+        about = kind._structure, kind.bucket_bytes, [b.indices for b in kind]
+        return ["buckets", to_json(about, _describe_container), each]
+    if not (isinstance(kind, type) and issubclass(kind, (dict, list, tuple))):
+        raise ArgumentTypeError(
+            f"backend 'elastic' cannot send a dict with the key {kind!r}, since it pickles "
+            "nothing; use strings, numbers or tuples of them as keys"
+        )
+    if hasattr(kind, "_fields"):
+        return ["namedtuple", kind.__module__, kind.__name__, kind._fields]
+    return [next(one.__name__ for one in (dict, list, tuple) if issubclass(kind, one))]
+
+
+def _build_container(described: Any) -> Any:
+    match described:
+        case ["buckets", about, each]:
+            buckets = object.__new__(Buckets)
+            buckets._structure, buckets.bucket_bytes, indices = from_json(about, _build_container)
+            buckets._buckets = [
+                Bucket(Phantom(_check_shape(shape), itemsize), _build_layout(layout), own)
+                for (itemsize, shape, layout), own in zip(each, indices, strict=True)
+            ]
+            return buckets
+        case ["namedtuple", module, name, fields]:
+            # Only a class that this process has already loaded; nothing is imported.
+            known = vars(sys.modules.get(module, sys)).get(name)
+            is_tuple = isinstance(known, type) and issubclass(known, tuple)
+            if is_tuple and getattr(known, "_fields", None) == tuple(fields):
+                return known
+            return collections.namedtuple(name, fields, rename=True)
+    return {"dict": dict, "list": list, "tuple": tuple}[described[0]]
+
+
+# -- channels ------------------------------------------------------------------------------------
+
+
+def _describe_part(part: Any) -> Any:
+    return part.item() if isinstance(part, np.generic) else repr(part)
+
+
+encode_channel = json.JSONEncoder(default=_describe_part, separators=(",", ":")).encode
+"""Return the text by which a channel is matched."""
+
+
+def decode_channel(text: str) -> Channel:
+    """Return a channel of plain values that has this text."""
+
+    def freeze(value: Any) -> Any:
+        return tuple(map(freeze, value)) if isinstance(value, list) else value
+
+    channel: Channel = freeze(json.loads(text))
+    return channel

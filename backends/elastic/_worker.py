@@ -1,0 +1,192 @@
+"""One worker, from its registration to its last message."""
+
+from __future__ import annotations
+
+import abc
+import math
+import time
+from contextlib import suppress
+from typing import Any, NoReturn, final
+
+from dectool.backends._jobs._records import draw_compute_times
+from dectool.backends._jobs._trace import Recorder
+from dectool.backends.devices import Session, own_device
+from dectool.backends.elastic import _rendezvous
+from dectool.backends.elastic._admission import Admission
+from dectool.backends.elastic._events import Event
+from dectool.backends.elastic._failures import Arbiter
+from dectool.backends.elastic._links import Links
+from dectool.backends.elastic._mailbox import Mailbox
+from dectool.backends.elastic._notes import Notes, VersionedStore
+from dectool.backends.elastic._operations import (
+    ElasticClock,
+    ElasticOperations,
+    FallibleOperations,
+)
+from dectool.backends.elastic._options import Location, Options, find_own_address
+from dectool.backends.elastic._peers import Peer, Receipt
+from dectool.backends.elastic._store import Keys
+from dectool.backends.elastic._windows import WindowService
+from dectool.communicator import Communicator, Settings
+from dectool.communicator.arrays._devices import install
+from dectool.errors import BackendError
+
+
+class Host(abc.ABC):
+    """What a worker needs from the process that it runs in; any thread may call it."""
+
+    @abc.abstractmethod
+    def report(self, event: Event) -> None:
+        """Log an event."""
+
+    @abc.abstractmethod
+    def report_stall(self, start: float, end: float) -> None:
+        """Record a wait that a failure has caused, in wall-clock time [s]."""
+
+    @abc.abstractmethod
+    def end(self, *, restarts: bool) -> NoReturn:
+        """End the process at once."""
+
+    def note(self, start: int, steps: int) -> None:  # noqa: B027 (only a launcher keeps them)
+        """Keep the worker's number and its steps where they outlive it."""
+
+    def observe(self, step: int, *record: Any) -> None:  # noqa: B027 (only `solve` has records)
+        """Pass the value, time, messages and bytes of a step to the run's observer."""
+
+
+@final
+class Worker:
+    """Takes a slot of a run; the constructor blocks until the program can start.
+
+    Args:
+        rank: The slot.
+        local_rank: Its index among the slots of this machine, which selects a GPU.
+        options: The options of the backend.
+        settings: The settings of the run.
+        location: Where the store is.
+        token: The run's secret, or ``None`` to accept only this machine.
+        directory: A private directory for the worker's socket.
+        host: The process.
+
+    Attributes:
+        comm: The communicator.
+        running: The receipts of the background operations that have not ended.
+        is_replaying: Whether the program's loop is catching up, in which it does not sleep.
+
+    Raises:
+        BackendError: The slot is taken, the run has other settings, or too few workers have come.
+    """
+
+    def __init__(
+        self,
+        rank: int,
+        local_rank: int,
+        options: Options,
+        settings: Settings,
+        location: Location,
+        token: str | None,
+        directory: str,
+        host: Host,
+    ) -> None:
+        self.host, self.running, self.is_replaying = host, set[Receipt](), False
+        self.keys = keys = Keys(location, token, options.collective_timeout, options.store_timeout)
+        _rendezvous.agree_on_run(keys, settings)
+        self.mailbox = mailbox = Mailbox(rank, options, settings)
+        mailbox.me.status = {"generation": None}
+        self.admission = admission = Admission(mailbox)
+        admission.leave, admission.dismiss = self._leave, lambda: host.end(restarts=False)
+        self.windows, self.notes = WindowService(mailbox), Notes(mailbox)
+        if settings.trace:
+            mailbox.recorder = Recorder()
+        address = None if token is None else find_own_address(location, options.address)
+        mailbox.links = Links(options, token, directory, address, mailbox.deliver)
+        mailbox.links.start()
+        _rendezvous.register(mailbox, keys)
+        host.note(mailbox.me.start, 0)
+        self.generation = generation = _rendezvous.enter_generation(mailbox, keys)
+        self.arbiter = Arbiter(
+            mailbox,
+            keys,
+            generation.number,
+            admission.count_steps,
+            host.report,
+            lambda: host.end(restarts=True),
+        )
+        mailbox.on_stall = host.report_stall
+        self._follow_peers()
+        # Arrays of a GPU are staged through pinned memory.
+        self.devices = Session(own_device(local_rank), everywhere=False, timeout=settings.timeout)
+        install(self.devices.arrays)
+        self.comm = self._create_communicator(settings)
+
+    def _create_communicator(self, settings: Settings) -> Communicator:
+        sizes, local_size = self.generation.node_sizes, settings.local_size
+        if local_size is None:
+            local_size = sizes[0] if len(set(sizes)) == 1 else 1
+            settings = settings._replace(node_sizes=tuple(sizes))
+        kind = FallibleOperations if self.mailbox.survives else ElasticOperations
+        clock = ElasticClock(self, draw_compute_times(settings, self.mailbox.me.rank))
+        return Communicator(kind(self, clock, local_size=local_size), settings)
+
+    def _leave(self, cause: str) -> NoReturn:
+        if not hasattr(self, "arbiter"):
+            self.host.end(restarts=True)
+        self.arbiter.leave(cause)
+
+    def _follow_peers(self) -> None:
+        """Report the founders, and from now on the restarts and rejoins at all sites."""
+        mailbox, generation, seen = self.mailbox, self.generation, dict[int, Any]()
+        for rank in range(mailbox.settings.size) if mailbox.me.life == 0 else ():
+            if rank not in generation.founders:
+                cause = "was absent when the run began"
+                self.host.report(Event(rank, -1, "absent", generation.time, 0, cause))
+        again = " as the program begins anew, since all members were lost" * (generation.number > 0)
+
+        def observe(peer: Peer) -> None:
+            state = peer.start, peer.has_joined
+            if peer.lost or peer.card is None or seen.get(peer.rank) == state:
+                return
+            is_news, seen[peer.rank] = peer.rank in seen or not peer.has_joined, state
+            cause = f"process {peer.card.pid} on {peer.card.host}"
+            event = Event(peer.rank, peer.start, "join", generation.time, 0, cause + again)
+            if peer.life != 0:
+                kind, steps = "rejoin" if peer.has_joined else "restart", peer.status.get("steps")
+                event = Event(peer.rank, peer.start, kind, time.time(), steps or 0, cause)
+            if peer.life == 0 or is_news:
+                self.host.report(event)
+
+        with mailbox.lock:
+            mailbox.observers.append(observe)
+            for peer in mailbox.peers.values():
+                observe(peer)
+
+    def open_store(self) -> VersionedStore:
+        """Return a store for the script's own keys."""
+        return VersionedStore(self.keys, self.generation.number)
+
+    def note_progress(self) -> None:
+        """Note the end of a step."""
+        self.mailbox.active_at = time.monotonic()
+        self.host.note(self.mailbox.me.start, self.admission.count_steps())
+
+    def finish(self) -> None:
+        """Serve the others until they have finished too.
+
+        Raises:
+            MembershipError: The worker has ended its program alone.
+        """
+        mailbox, me = self.mailbox, self.mailbox.me
+        self.devices.finish()
+        mailbox.block(lambda: not self.running or mailbox.error, lambda: [*self.running])
+        if self.arbiter.stranded is not None:
+            raise self.arbiter.stranded
+        mailbox.publish(finished=True)
+        # The answer shows that all earlier messages have arrived, and have been applied.
+        receipts = [mailbox.call(peer, "ping") for peer in mailbox.others]
+        mailbox.wait(receipts, math.inf)
+        members = [peer for peer in mailbox.others if peer.ticket is not None]
+        mailbox.block(lambda: all(one.lost or one.has_finished for one in members), tuple, math.inf)
+        with suppress(BackendError):
+            event = Event(me.rank, me.start, "finish", time.time(), 0, "")
+            self.keys.setdefault("finished", True, 0.0)
+            self.keys.setdefault(_rendezvous.name_ending(me.rank, me.start), event, 0.0)

@@ -1,0 +1,145 @@
+""":class:`Elastic`, the options of the elastic backend."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Self, final
+
+from dectool._runtime._arguments import check_timeout
+from dectool._runtime._pool import BaseCluster
+from dectool._utils._checks import check_float, check_int
+from dectool._utils._optional import require
+from dectool.backends.elastic._options import Options, parse_join
+from dectool.communicator import Outcome, Settings
+from dectool.errors import ArgumentError, ArgumentTypeError
+
+if TYPE_CHECKING:
+    from dectool.backends.elastic._forkserver import ForkServer
+
+
+@final
+class Elastic(BaseCluster):
+    """The elastic backend with options; pass it as ``backend=``. ``"elastic"`` is ``Elastic()``.
+
+    Workers are real processes that need no MPI. With ``missing="self"``, one that is killed, frozen
+    or cut off is left out, restarted, and rejoins. Other hosts need the same secret in the
+    environment variable ``DECTOOL_TOKEN``. See :doc:`/elastic`.
+
+    As a context manager, it keeps the libraries loaded for the workers of later runs.
+
+    Args:
+        join: Where sites meet: "HOST:PORT" of the first, or "etcd://HOST:PORT/NAME". Default: this
+            machine only, or in :func:`init` the launcher's ``MASTER_ADDR`` and ``MASTER_PORT``.
+        slots: The ranks that this site starts, such as ``range(8, 16)``; default: all.
+        address: Name or address at which others reach this machine; default: that of the interface
+            with the route to ``join``.
+        gossip_timeout: Silence [s] after which a neighbor's term is left out of an average.
+        collective_timeout: Silence [s] after which a worker is left out of the run. Neither timeout
+            limits the duration of a transfer or a step.
+        progress_timeout: Time [s] after which a worker ends itself if its program has not
+            communicated while another waits for it; default: half of the run's ``timeout``.
+        store_timeout: Time [s] for which a worker waits for the store when it needs it.
+        max_restarts: Number of times in a row that a worker is restarted without rejoining.
+        queue_bytes: Limit of the messages in flight to each peer, and of those that have arrived
+            before they are received; default: a quarter of the machine's memory.
+        checkpoint_dir: Where workers save their state if they must stop without the store.
+
+    Raises:
+        ArgumentError: An argument is invalid.
+
+    Example:
+        >>> import dectool
+        >>> site = dectool.Elastic(join="a:29400", slots=range(8, 16))
+        >>> dectool.run(train, n=16, backend=site, missing="self")  # doctest: +SKIP
+    """
+
+    backend = "elastic"
+
+    def __init__(
+        self,
+        join: str | None = None,
+        slots: Iterable[int] | None = None,
+        *,
+        address: str | None = None,
+        gossip_timeout: float = 2.0,
+        collective_timeout: float = 10.0,
+        progress_timeout: float | None = None,
+        store_timeout: float = 120.0,
+        max_restarts: int = 10,
+        queue_bytes: int | None = None,
+        checkpoint_dir: str | os.PathLike[str] = "dectool-checkpoint",
+    ) -> None:
+        for name, text in (("join", join), ("address", address)):
+            if not isinstance(text, str | None):
+                raise ArgumentTypeError(f"{name}={text!r} must be a string")
+        if join is not None:
+            parse_join(join)
+        if progress_timeout is not None:
+            progress_timeout = check_timeout("progress_timeout", progress_timeout)
+        if queue_bytes is None:
+            queue_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 4
+        collective_timeout = _check_silence("collective_timeout", collective_timeout)
+        self._server: ForkServer | None = None
+        self._keeps_server = False
+        self._options = Options(
+            join,
+            None if slots is None else _check_slots(slots),
+            address,
+            min(_check_silence("gossip_timeout", gossip_timeout), collective_timeout),
+            collective_timeout,
+            progress_timeout,
+            check_timeout("store_timeout", store_timeout),
+            check_int("max_restarts", max_restarts, 0),
+            check_int("queue_bytes", queue_bytes, 1),
+            os.path.abspath(checkpoint_dir),
+        )
+
+    def __repr__(self) -> str:
+        return f"Elastic(join={self._options.join!r}, slots={self._options.slots!r})"
+
+    def __enter__(self) -> Self:
+        """Keep the process that forks the workers from one run to the next."""
+        self._keeps_server = True
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        """End that process."""
+        server, self._server, self._keeps_server = self._server, None, False
+        if server is not None:
+            server.close()
+
+    def execute(
+        self, program: Callable[..., Any], args: Sequence[Any], settings: Settings
+    ) -> Outcome:
+        """Run a program with checked settings, on behalf of :func:`dectool.run`."""
+        require("zmq", extra="elastic", purpose="backend 'elastic'")
+        from dectool.backends.elastic._forkserver import ForkServer
+        from dectool.backends.elastic._launcher import run_site
+
+        if self._server is not None and not self._server.fits(settings.env):
+            self._server.close()
+            self._server = None
+        if self._keeps_server and self._server is None:
+            self._server = ForkServer(settings.env)
+        return run_site(program, args, settings, self._options, self._server)
+
+
+def run_elastic(program: Callable[..., Any], args: Sequence[Any], settings: Settings) -> Outcome:
+    """Run a program on ``backend="elastic"``."""
+    return Elastic().execute(program, args, settings)
+
+
+def _check_slots(slots: Any) -> tuple[int, ...]:
+    if isinstance(slots, str) or not isinstance(slots, Iterable):
+        raise ArgumentTypeError(
+            f"slots={slots!r} must be a sequence of ranks, such as range(8, 16)"
+        )
+    ranks = [check_int("slots", rank, 0) for rank in slots]
+    if not ranks or len(set(ranks)) < len(ranks):
+        raise ArgumentError(f"slots={ranks} must list at least one rank, and each only once")
+    return tuple(sorted(ranks))
+
+
+def _check_silence(name: str, value: Any) -> float:
+    return check_float(name, value, least=0.05, most=86400, unit="seconds")

@@ -1,0 +1,116 @@
+"""The options of ``dectool run`` for the elastic backend, its log, and how to replay its report."""
+
+from __future__ import annotations
+
+import logging
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated, Any
+
+import typer
+
+from dectool._runtime._arguments import replay_outages
+from dectool._runtime._elastic import Elastic
+from dectool._utils._spec import plain
+from dectool._utils._units import seconds, size
+from dectool.cli._forms import Form, parse_int, parse_spec
+from dectool.errors import ArgumentError
+from dectool.fault_report import FaultReport
+
+Backend = Annotated[
+    str | None,
+    typer.Option(
+        metavar="SPEC",
+        help="Backend: sim (default), stacked, mpi or elastic. The latter takes the options of "
+        "dectool.Elastic, as in elastic:collective_timeout=30s,max_restarts=3.",
+        show_default=False,
+    ),
+]
+Join = Annotated[
+    str | None,
+    typer.Option(
+        metavar="ADDRESS",
+        help="Where the sites of an elastic run meet: HOST:PORT of the first, or "
+        "etcd://HOST:PORT/NAME. Implies --backend elastic.",
+        show_default=False,
+    ),
+]
+Slots = Annotated[
+    str | None,
+    typer.Option(
+        metavar="RANKS",
+        help="The ranks that this site starts, such as 8-15 or 0,2; default: all.",
+        show_default=False,
+    ),
+]
+
+_TIMEOUTS = ("collective_timeout", "gossip_timeout", "progress_timeout", "store_timeout")
+_FORM = Form(
+    Elastic,
+    {
+        **dict.fromkeys(_TIMEOUTS, seconds),
+        "max_restarts": parse_int,
+        "queue_bytes": lambda text: int(size(text)),
+        "address": str,
+        "checkpoint_dir": str,
+    },
+    "elastic:collective_timeout=30s,max_restarts=3",
+    context=("join", "slots"),
+)
+
+
+def parse_backend(text: str | None, join: str | None, slots: str | None) -> str | Elastic:
+    """Return the backend that ``--backend``, ``--join`` and ``--slots`` describe.
+
+    Example:
+        >>> parse_backend(None, "a:29400", "2-3,5")
+        Elastic(join='a:29400', slots=(2, 3, 5))
+    """
+    is_site = join is not None or slots is not None
+    text = text or ("elastic" if is_site else "sim")
+    if plain(text.partition(":")[0]) == "elastic":
+        context = {"join": join, "slots": None if slots is None else _parse_slots(slots)}
+        backend: Elastic = parse_spec("backend", text, {"elastic": _FORM}, context)
+        return backend
+    if is_site:
+        raise ArgumentError(f"--join and --slots need --backend elastic, not {text}")
+    return plain(text)
+
+
+def _parse_slots(text: str) -> list[int]:
+    ranks = list[int]()
+    for part in text.split(","):
+        found = re.fullmatch(r"\s*(\d{1,6})\s*(?:-\s*(\d{1,6})\s*)?", part)
+        if found is None or int(found[2] or found[1]) < int(found[1]):
+            raise ArgumentError(f"--slots {text} must list ranks or ranges, such as 8-15 or 0,2")
+        ranks += range(int(found[1]), int(found[2] or found[1]) + 1)
+    return ranks
+
+
+@contextmanager
+def print_log() -> Iterator[None]:
+    """Print each join, loss and rejoin to standard error, with the time of day."""
+    logger, handler = logging.getLogger("dectool.elastic"), logging.StreamHandler(sys.stderr)
+    handler.setFormatter(logging.Formatter("[dectool %(asctime)s] %(message)s", "%H:%M:%S"))
+    level = logger.level
+    logger.addHandler(handler)
+    logger.setLevel(logging.INFO)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(level)
+
+
+def format_replay(report: FaultReport) -> str:
+    """Return the options that repeat a run's outages in the simulator."""
+    options = ["--missing self"]
+    faults: list[Any] = replay_outages(report)
+    for fault in faults:
+        name = "crash" if hasattr(fault, "restart_after") else "late_join"
+        after = getattr(fault, "restart_after", None)
+        restart = "" if after is None else f",restart_after={after:.3f}"
+        options.append(f"--fault {name}:{fault.rank},at={fault.at:.3f}{restart}")
+    return " ".join(options)

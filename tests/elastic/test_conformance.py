@@ -1,0 +1,72 @@
+"""Without failures, the elastic backend does what the simulator does, and needs no MPI."""
+
+from __future__ import annotations
+
+import sys
+
+import numpy as np
+import pytest
+
+import dectool
+from dectool import algorithms, problems, testing, topology
+from dectool.testing import strategies
+from tests.elastic import programs
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("check", testing.CHECKS, ids=lambda check: check.name)
+def test_the_conformance_suite_passes(elastic, small_suite, check):
+    check(testing.BackendRunner(elastic(), timeout=5.0))
+
+
+def test_random_programs_equal_the_simulator(elastic):
+    runner = testing.BackendRunner(elastic(), missing="self")
+    assert testing.check_random_programs(runner, testing.SIM, 5, 0, most=4) == 5
+
+
+@pytest.mark.parametrize("missing", ["error", "self"])
+def test_training_equals_the_simulator(elastic, missing):
+    hazards = {"loss", "crash", "restart", "loss of rank 0"} if missing == "self" else set()
+    chosen = {
+        name: (case.strategy, case.optimizer)
+        for name, case in strategies.builtin_cases().items()
+        if hazards.isdisjoint(case.strategy.tolerance.fatal)
+        and name not in ("ADPSGD", "AsynchronousLocalSGD", "OverlapSGP", "WindowAverage")
+    }
+    options = {"args": (chosen, 9), "ranks_per_node": 2, "topology": topology.ring(4)}
+    real = dectool.run(programs.train_each, backend=elastic(), missing=missing, **options)
+    simulated = dectool.run(programs.train_each, **options)
+    for ours, theirs in zip(real.values, simulated.values, strict=True):
+        assert [name for name in chosen if ours[name].tobytes() != theirs[name].tobytes()] == []
+
+
+@pytest.mark.parametrize("stop", [None, {"consensus_error": 1e-2}])
+def test_solve_equals_the_simulator(elastic, stop):
+    arguments = algorithms.EXTRA(lr=0.04), problems.Quadratic.random(4, 2, seed=1)
+    options = {"topology": topology.ring(4), "steps": 60, "stop": stop}
+    real = dectool.solve(*arguments, backend=elastic(), **options)
+    simulated = dectool.solve(*arguments, backend="sim", **options)
+    assert real.x.tobytes() == simulated.x.tobytes()
+    for column in ("step", "bytes", "messages"):
+        np.testing.assert_array_equal(real[column], simulated[column])
+
+
+def test_a_trace_has_every_message(elastic):
+    def program(comm):
+        comm.iallreduce(comm.neighbor_allreduce(np.ones(100))).wait()
+        with comm.window(np.ones(3), "w") as window:
+            window.put()
+
+    traces = [dectool.run(program, 3, backend=one, trace=True).trace for one in (elastic(), "sim")]
+    real, simulated = ([(m.source, m.dest, m.nbytes) for m in one.messages] for one in traces)
+    assert sorted(real) == sorted(simulated)
+
+
+def test_workers_load_no_mpi_and_forward_their_output(capsys):
+    def program(comm):
+        print(f"from rank {comm.rank}")
+        return comm.allreduce(1, "sum"), "mpi4py" in sys.modules
+
+    assert dectool.run(program, 2, backend="elastic").values == [(2, False)] * 2
+    assert sorted(capsys.readouterr().out.splitlines()) == ["from rank 0", "from rank 1"]

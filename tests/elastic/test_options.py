@@ -1,0 +1,110 @@
+"""Options are checked before anything starts, and the report follows from the events."""
+
+from __future__ import annotations
+
+import pytest
+
+import dectool
+from dectool import FaultReport, sim
+from dectool._runtime._arguments import replay_outages
+from dectool.backends.elastic._events import Event, Journal
+from dectool.backends.elastic._notes import VersionedStore
+from dectool.backends.elastic._options import Location
+from dectool.backends.elastic._store import RUN, Keys
+from dectool.cli._elastic import format_replay, parse_backend
+from dectool.cli._faults import parse_faults
+from dectool.errors import ArgumentError, BackendError
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"join": "a"}, "join='a' must be HOST:PORT"),
+        ({"join": "a:port"}, "join='a:port' must be"),
+        ({"join": "etcd://a:2379"}, "a new name for each run"),
+        ({"join": "http://a:1"}, "must be HOST:PORT"),
+        ({"slots": [1, 1]}, "each only once"),
+        ({"collective_timeout": float("inf")}, "collective_timeout=inf must be"),
+    ],
+)
+def test_invalid_options_are_named(options, text):
+    with pytest.raises(ArgumentError, match=text):
+        dectool.Elastic(**options)
+
+
+@pytest.mark.parametrize(
+    ("options", "token", "text"),
+    [
+        ({"slots": range(4, 8)}, "", "slots has 7, but n=4"),
+        ({"slots": [0]}, "", "only 1 of 4 ranks; pass join="),
+        ({"join": "site.invalid:1"}, "", "DECTOOL_TOKEN is not set"),
+        ({"join": "site.invalid:1"}, "hunter2", "DECTOOL_TOKEN has only 7 characters"),
+    ],
+)
+def test_a_site_that_cannot_work_is_refused_before_it_starts(options, token, text, monkeypatch):
+    monkeypatch.setenv("DECTOOL_TOKEN", token)
+    with pytest.raises(ArgumentError, match=text) as raised:
+        dectool.run(print, n=4, backend=dectool.Elastic(**options))
+    assert "hunter2" not in str(raised.value)
+
+
+def test_the_command_line_passes_options():
+    options = parse_backend("elastic:gossip_timeout=500ms,queue_bytes=2MiB", "a:1", "8-9")._options
+    assert (options.gossip_timeout, options.queue_bytes, options.slots) == (0.5, 2 << 20, (8, 9))
+    with pytest.raises(ArgumentError, match="need --backend elastic, not mpi"):
+        parse_backend("mpi", "a:1", None)
+    with pytest.raises(ArgumentError, match="--slots 7-0 must list"):
+        parse_backend(None, "a:1", "7-0")
+
+
+def open_keys(directory, token="a" * 16):
+    keys = Keys(Location("directory", (), str(directory)), token, 60.0, 60.0)
+    keys.setdefault(RUN, directory.name)
+    return keys
+
+
+def test_keys_are_written_once_and_signed(tmp_path):
+    keys = open_keys(tmp_path)
+    before = set(tmp_path.iterdir())
+    assert [keys.get("a"), keys.setdefault("a", 1), open_keys(tmp_path).setdefault("a", 2)] == [
+        None,
+        1,
+        1,
+    ]
+    with pytest.raises(BackendError, match="not signed with this DECTOOL_TOKEN"):
+        open_keys(tmp_path, "b" * 16)
+    (file,) = set(tmp_path.iterdir()) - before
+    file.write_bytes(file.read_bytes()[:-1] + b"2")
+    with pytest.raises(BackendError, match=r"key 'a' .* was not signed"):
+        keys.get("a")
+
+
+def test_a_script_store_changes_values_on_write_once_keys(tmp_path):
+    first, second = (VersionedStore(open_keys(tmp_path), 0) for _ in range(2))
+    assert [first.add("n", 2), second.add("n", 3), first.get("n")] == [2, 5, b"5"]
+    assert [first.compare_set("k", "", "x"), second.compare_set("k", "", "y")] == [b"x", b"x"]
+    assert second.delete_key("k")
+    assert [first.check(["n"]), first.check(["n", "k"])] == [True, False]
+
+
+def test_goodput_counts_absent_and_stalled_time_once():
+    journal = Journal(4)
+    for event in [
+        *(Event(rank, 0, "join", 100.0, 0, "") for rank in range(4)),
+        Event(2, 0, "crash", 110.0, 7, "was killed"),
+        Event(2, 0, "left out", 111.0, 7, "as another worker tells it"),
+        Event(2, 1, "crash", 115.0, 0, "before it had rejoined"),
+        Event(2, 2, "rejoin", 130.0, 20, ""),
+        Event(3, 0, "left out", 190.0, 60, "has fallen silent"),
+    ]:
+        journal.add(event, logs=False)
+    journal.add_stall(110.0, 112.0)
+    journal.add_stall(111.0, 113.0)
+    report = journal.summarize(200.0, 0, 0)
+    assert report.stalls == ((10.0, 13.0),)
+    assert report.goodput == pytest.approx(1 - (20 + 10 + 3 * 3) / 400)
+    assert report.crashed == (3,)
+    assert FaultReport.from_dict(report.to_dict()) == report
+    faults = [sim.Crash(2, 10.0, restart_after=20.0), sim.Crash(3, 90.0)]
+    assert replay_outages(report) == faults
+    assert parse_faults(format_replay(report).split(" --fault ")[1:]) == faults
