@@ -79,7 +79,7 @@ def as_text(lines: Iterable[SourceLine]) -> str:
     """Return lines of code as Python writes them in a traceback.
 
     Example:
-        >>> print(as_text([Line("a.py", 3, "f", "return 1 / 0")]))
+        >>> print(as_text([SourceLine("a.py", 3, "f", "return 1 / 0")]))
           File "a.py", line 3, in f
             return 1 / 0
     """

@@ -21,7 +21,7 @@ def check_memory(needed: int, what: str, fix: str) -> None:
             size.
 
     Example:
-        >>> need_room(8_000, "a vector", "use a shorter one")
+        >>> check_memory(8_000, "a vector", "use a shorter one")
     """
     if needed > _ALWAYS_THERE and needed > memory():
         raise ArgumentError(

@@ -91,7 +91,7 @@ def format_swept(value: Any) -> Any:
     """Return a swept value as a table has it: as a number where possible, or else as text.
 
     Example:
-        >>> shown("1e-3"), shown("50"), shown("adam"), shown((1, 2))
+        >>> format_swept("1e-3"), format_swept("50"), format_swept("adam"), format_swept((1, 2))
         (0.001, 50, 'adam', '(1, 2)')
     """
     if isinstance(value, (int, float)):
