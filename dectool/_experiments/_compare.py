@@ -16,8 +16,8 @@ from dectool._display._tracebacks import UsersTraceback
 from dectool._experiments.solving._solve import Stop
 from dectool._experiments.studies._arguments import (
     Sweep,
-    checked_seeds,
-    checked_sweep,
+    check_seeds,
+    check_sweep,
     named,
     placeholders,
 )
@@ -165,8 +165,8 @@ def compare(
         if type(seeds) is int and seeds > 0:
             seeds = range(seeds)
         settings = {**settings, **common, "backend": backend or "sim"}
-        study = _study(algorithms, problem, checked_sweep(sweep), metric, control, places, settings)
-        study = replace(study, seeds=checked_seeds(seeds), execution=execution)
+        study = _study(algorithms, problem, check_sweep(sweep), metric, control, places, settings)
+        study = replace(study, seeds=check_seeds(seeds), execution=execution)
         with UsersTraceback():
             return _train(study, places, settings, judging, as_model, batch)
     from dectool._experiments.studies._algorithms import compare_algorithms
@@ -182,7 +182,7 @@ def compare(
         )
     backend = default_backend(*places["networks"].values()) if backend is None else backend
     options = {**solving, **common, "backend": backend, "check": check}
-    seeds, swept = checked_seeds(seeds), checked_sweep(sweep)
+    seeds, swept = check_seeds(seeds), check_sweep(sweep)
     with UsersTraceback():
         return compare_algorithms(
             algorithms, problem, places, seeds, swept, tolerance, options, execution

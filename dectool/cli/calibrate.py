@@ -62,7 +62,7 @@ def calibrate(
     result as in: dectool run train.py --network cluster.toml:nodes=16
     """
     from dectool.planning.calibration._fit import fit
-    from dectool.planning.calibration._measure import checked_size, measure
+    from dectool.planning.calibration._measure import check_max_size, measure
 
     check_combination(
         bool(logs),
@@ -75,7 +75,7 @@ def calibrate(
     if logs:
         fabric = dectool.calibrate(logs, ranks_per_node=ranks_per_node, nics_per_node=nics_per_node)
     else:
-        arguments = checked_size("--max-size", max_size), True
+        arguments = check_max_size("--max-size", max_size), True
         result, reports = run_on_cluster(measure, arguments, n=n, hosts=hosts, launcher=launcher)
         if not reports:
             return

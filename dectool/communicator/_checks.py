@@ -12,7 +12,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology import Schedule, Topology, ring
 
 
-def checked_topology(topology: Any, size: int, argument: str = "topology") -> Topology:
+def check_topology_size(topology: Any, size: int, argument: str = "topology") -> Topology:
     """Return ``topology`` if it has ``size`` ranks.
 
     Raises:
@@ -37,7 +37,7 @@ def checked_topology(topology: Any, size: int, argument: str = "topology") -> To
     return topology
 
 
-def checked_seconds(seconds: Any, lead: tuple[int, ...]) -> Any:
+def check_elapsed(seconds: Any, lead: tuple[int, ...]) -> Any:
     """Return a duration [s]: a number, or with ``lead`` also an array of one per rank.
 
     Raises:
@@ -51,7 +51,7 @@ def checked_seconds(seconds: Any, lead: tuple[int, ...]) -> Any:
                 f"elapse: seconds has shape {times.shape}; expected a number or shape ({lead[0]},)"
             )
         for rank in np.flatnonzero(~(np.isfinite(times) & (times >= 0.0)))[:1]:
-            checked_seconds(float(times[rank]), ())
+            check_elapsed(float(times[rank]), ())
         return times
     if np.ndim(seconds):
         raise ArgumentTypeError(f"elapse: seconds={seconds!r} must be a scalar for this rank")

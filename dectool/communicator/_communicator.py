@@ -18,8 +18,8 @@ import numpy as np
 from dectool._utils._checks import check_int
 from dectool.communicator import _surviving
 from dectool.communicator._checks import (
-    checked_seconds,
-    checked_topology,
+    check_elapsed,
+    check_topology_size,
     default_topology,
 )
 from dectool.communicator._job import Settings
@@ -42,7 +42,7 @@ from dectool.communicator.arrays._packing import (
     unpack,
 )
 from dectool.communicator.compressed._coded import is_payload
-from dectool.communicator.compressed._encode import checked_compressor, compress
+from dectool.communicator.compressed._encode import check_compressor, compress
 from dectool.communicator.operations._coded_collectives import (
     ALLREDUCE,
     BROADCAST,
@@ -58,7 +58,7 @@ from dectool.communicator.operations._hierarchical import HIERARCHICAL
 from dectool.communicator.operations._missing import checked_policy
 from dectool.communicator.operations._node_rounds import block_placement
 from dectool.communicator.operations._operations import Operations
-from dectool.communicator.operations._plans import checked_peer
+from dectool.communicator.operations._plans import check_peer
 from dectool.communicator.operations._types import Pending, Started
 from dectool.communicator.windows._opening import open_window
 from dectool.communicator.windows._window import Window
@@ -219,7 +219,7 @@ class Communicator:
         self._require_single_ranks("subgroup")
         members: Sequence[int] = range(ops.size)
         if ranks is not None:
-            members = [checked_peer(rank, ops.size, "ranks") for rank in ranks]
+            members = [check_peer(rank, ops.size, "ranks") for rank in ranks]
             if ops.rank not in members or len(set(members)) < len(members):
                 raise ArgumentError(
                     f"ranks is {members} on rank {ops.rank}; list each member once, and call "
@@ -289,7 +289,7 @@ class Communicator:
 
     @topology.setter
     def topology(self, topology: Topology) -> None:
-        self._topology = checked_topology(topology, self.size)
+        self._topology = check_topology_size(topology, self.size)
 
     @property
     def schedule(self) -> Schedule:
@@ -327,7 +327,7 @@ class Communicator:
         self._require_single_ranks("isend and send")
         buffers, layout = pack(x)
         channel = (*ops.context, "message", tag)
-        ops.post(Message(own(buffers), layout), checked_peer(dest, ops.size, "dest"), channel)
+        ops.post(Message(own(buffers), layout), check_peer(dest, ops.size, "dest"), channel)
         return Request(self, (), _nothing)
 
     def recv(self, source: int, tag: int = 0) -> Any:
@@ -343,7 +343,7 @@ class Communicator:
         ops = self._operations
         self._require_single_ranks("irecv and recv")
         channel = (*ops.context, "message", tag)
-        pending = ops.expect(checked_peer(source, ops.size, "source"), channel)
+        pending = ops.expect(check_peer(source, ops.size, "source"), channel)
         return Request(self, [pending], lambda messages: _content(messages[0]))
 
     def sendrecv(self, x: Any, dest: Any, source: Any, tag: int = 0) -> Any:
@@ -390,12 +390,12 @@ class Communicator:
         ops = self._operations
         self._require_single_ranks("iexchange and exchange")
         channel = (*ops.context, "exchange", tag)
-        expected = [checked_peer(source, ops.size, "sources") for source in sources]
+        expected = [check_peer(source, ops.size, "sources") for source in sources]
         if len(set(expected)) < len(expected):
             raise ArgumentError(f"sources {list(sources)} lists a rank twice; list each rank once")
         for dest in sorted(sends):
             buffers, layout = pack(sends[dest])
-            ops.post(Message(own(buffers), layout), checked_peer(dest, ops.size, "sends"), channel)
+            ops.post(Message(own(buffers), layout), check_peer(dest, ops.size, "sends"), channel)
         pending = [ops.expect(source, channel) for source in expected]
 
         def finish(messages: Sequence[Message]) -> dict[int, Any]:
@@ -776,7 +776,7 @@ class Communicator:
         layout.require_averageable("hierarchical_neighbor_allreduce")
         if compressor is None:
             return buffers, layout
-        checked_compressor(compressor, "hierarchical_neighbor_allreduce")
+        check_compressor(compressor, "hierarchical_neighbor_allreduce")
         return dense(buffers, layout)
 
     def _coding(self, compressor: Compressor | None) -> tuple[Compressor, int] | None:
@@ -1130,7 +1130,7 @@ class Communicator:
         ops = self._operations
         if ops.survives:
             return self.ibroadcast(x, root, compressor=compressor).wait()
-        root = checked_peer(root, ops.size, "root")
+        root = check_peer(root, ops.size, "root")
         resident = MOVED if compressor is None else resident_with(compressor)
         buffers, layout = self._operations.pack_resident(x, resident)
         if compressor is None:
@@ -1145,7 +1145,7 @@ class Communicator:
         """Start a :meth:`broadcast`."""
         if type(x) is Buckets:
             return x.start(self.ibroadcast, root, compressor=compressor)
-        root = checked_peer(root, self.size, "root")
+        root = check_peer(root, self.size, "root")
         resident = MOVED if compressor is None else resident_with(compressor)
         buffers, layout = self._operations.pack_resident(x, resident)
         number = 0
@@ -1255,7 +1255,7 @@ class Communicator:
         Raises:
             ArgumentError: ``seconds`` is negative or not finite.
         """
-        self._clock.elapse(checked_seconds(seconds, self._operations.lead))
+        self._clock.elapse(check_elapsed(seconds, self._operations.lead))
 
     @contextmanager
     def computing(self, flops: float | None = None) -> Iterator[None]:
@@ -1407,7 +1407,7 @@ class Communicator:
 
     def _graph(self, topology: Topology | None) -> Topology:
         """Return the topology of an operation: the default, or the given one after a check."""
-        return self.topology if topology is None else checked_topology(topology, self.size)
+        return self.topology if topology is None else check_topology_size(topology, self.size)
 
     def _plan(
         self,

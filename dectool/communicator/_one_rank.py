@@ -109,9 +109,9 @@ class OneRankCommunicator(Communicator, abc.ABC):
         return twin, number
 
     def _checked_seconds(self, seconds: Any) -> float:
-        from dectool.communicator._checks import checked_seconds
+        from dectool.communicator._checks import check_elapsed
 
-        return float(checked_seconds(seconds, ()))
+        return float(check_elapsed(seconds, ()))
 
 
 class _AdaptedClock(Clock):

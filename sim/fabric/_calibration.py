@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from dectool._utils._text import listing
 from dectool.errors import ArgumentTypeError
 from dectool.sim import _values as values
-from dectool.sim.fabric._collective import OPERATIONS, basis, checked_collectives
+from dectool.sim.fabric._collective import OPERATIONS, basis, check_collectives
 from dectool.sim.network import Codec
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ _SMALL, _LARGE = 2**16, 2**26
 """Sizes [byte] that a table should span, so that it shows both latency and bandwidth."""
 
 
-def checked_compressors(key: str, given: Any) -> dict[str, Codec] | None:
+def check_compressors(key: str, given: Any) -> dict[str, Codec] | None:
     """Return a mapping from names to codecs; ``None`` if it is empty."""
     if not isinstance(given, Mapping) or not all(isinstance(c, Codec) for c in given.values()):
         raise ArgumentTypeError(
@@ -28,7 +28,7 @@ def checked_compressors(key: str, given: Any) -> dict[str, Codec] | None:
     return {values.text(key, name).lower(): codec for name, codec in given.items()} or None
 
 
-def checked_assumed(key: str, given: Any) -> dict[str, str] | None:
+def check_assumed(key: str, given: Any) -> dict[str, str] | None:
     """Return a mapping from names to explanations; ``None`` if it is empty."""
     if not isinstance(given, Mapping):
         raise ArgumentTypeError(
@@ -49,7 +49,7 @@ def still_valid(arguments: Mapping[str, Any], changes: Mapping[str, Any]) -> dic
     kept = dict(arguments)
     between, within = bool({"nic", "downlink"} & changes.keys()), "intra_node" in changes
     if between or within:
-        measured = checked_collectives("collectives", kept.get("collectives", ()))
+        measured = check_collectives("collectives", kept.get("collectives", ()))
         kept["collectives"] = [m for m in measured if not (between if m.nodes > 1 else within)]
     if isinstance(kept.get("assumed"), Mapping):
         kept["assumed"] = {key: why for key, why in kept["assumed"].items() if key not in changes}

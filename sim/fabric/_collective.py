@@ -88,11 +88,11 @@ class CollectiveTimes:
         if not table.times:
             raise ArgumentError("times is empty; measure at least two sizes")
         vars(self).update(
-            operation=checked_name("operation", operation, OPERATIONS),
+            operation=check_name("operation", operation, OPERATIONS),
             times=table.times,
             nodes=values.count("nodes", nodes),
             ranks_per_node=values.count("ranks_per_node", ranks_per_node),
-            library=checked_name("library", library, _LIBRARIES),
+            library=check_name("library", library, _LIBRARIES),
             error=table.error,
             source=table.source,
             _curve=Link(times=from_zero(table.times)),
@@ -168,14 +168,14 @@ def _levels(n: int) -> int:
     return (n - 1).bit_length()
 
 
-def checked_name(key: str, value: Any, known: Any) -> str:
+def check_name(key: str, value: Any, known: Any) -> str:
     """Return one of the known names."""
     if values.text(key, value) not in known:
         raise ArgumentError(f"{key}={value!r} is unknown; {nearest(value, known)}")
     return str(value)
 
 
-def checked_collectives(key: str, given: Any) -> tuple[CollectiveTimes, ...]:
+def check_collectives(key: str, given: Any) -> tuple[CollectiveTimes, ...]:
     """Return the measurements in a list of them, or of mappings of their arguments."""
     if not values.is_list(given):
         raise ArgumentTypeError(

@@ -50,9 +50,9 @@ _SCALARS: dict[str, Callable[[str, Any], Any]] = {
     "message_scale": values.factor,
     "source": values.text,
     "sum_bandwidth": values.rate,
-    "collectives": _collective.checked_collectives,
-    "compressors": _calibration.checked_compressors,
-    "assumed": _calibration.checked_assumed,
+    "collectives": _collective.check_collectives,
+    "compressors": _calibration.check_compressors,
+    "assumed": _calibration.check_assumed,
 }
 _WITH_GRAPH: tuple[str, ...] = (
     "ranks_per_node",
@@ -292,7 +292,7 @@ class Fabric(NetworkModel):
             ArgumentError: No entry of ``collectives`` applies; such a collective is simulated as
                 messages on the links.
         """
-        _collective.checked_name("operation", operation, _collective.OPERATIONS)
+        _collective.check_name("operation", operation, _collective.OPERATIONS)
         shape = len(self.node_sizes), max(self.node_sizes)
         seconds = self._collective(operation, values.size("nbytes", nbytes), *shape)
         if seconds is None or not self._within_site(range(shape[0])):
@@ -420,11 +420,11 @@ def _apply_changes(arguments: Mapping[str, Any], changes: Mapping[str, Any]) -> 
     """Return the arguments with changes, without the old values that the changes make obsolete."""
     values.check_keys(changes, _DEFAULTS)
     kept = _calibration.still_valid(arguments, changes)
-    sites = _sites.checked_sites(changes.get("sites"))
+    sites = _sites.check_sites(changes.get("sites"))
     if isinstance(sites, dict) or any(values.is_list(changes.get(key)) for key in _PER_NODE):
         kept.pop("nodes", None)
     if sites is not None and kept.get("sites") is not None and "wan" not in changes:
-        wan = _sites.checked_wan(kept.get("wan"), _sites.checked_sites(kept["sites"]))
+        wan = _sites.check_wan(kept.get("wan"), _sites.check_sites(kept["sites"]))
         if isinstance(wan, dict):
             with values.located("sites"):
                 values.check_keys(sites, kept["sites"])
@@ -455,8 +455,8 @@ def _checked(arguments: Mapping[str, Any]) -> dict[str, Any]:
         raise ArgumentTypeError(f"codec={given['codec']!r} must be a dectool.sim.Codec")
     if not isinstance(given["graph"], Graph | None):
         raise ArgumentTypeError("graph= is set by Fabric.from_graph(graph); call that instead")
-    sites = given["sites"] = _sites.checked_sites(given["sites"])
-    given["wan"] = _sites.checked_wan(given["wan"], sites)
+    sites = given["sites"] = _sites.check_sites(given["sites"])
+    given["wan"] = _sites.check_wan(given["wan"], sites)
     if given["graph"] is not None:
         lengths.append(len(given["graph"].hosts))
     if sites is not None:

@@ -19,7 +19,7 @@ Sites = tuple[str, ...] | dict[str, int] | None
 Wan = Link | dict[tuple[str, str], Link] | None
 
 
-def checked_sites(sites: Any) -> Sites:
+def check_sites(sites: Any) -> Sites:
     """Return the names of the sites, or the number of nodes at each."""
     if sites is None:
         return None
@@ -39,7 +39,7 @@ def checked_sites(sites: Any) -> Sites:
     return names
 
 
-def checked_wan(wan: Any, sites: Sites) -> Wan:
+def check_wan(wan: Any, sites: Sites) -> Wan:
     """Return one link for all pairs of sites, or the link of each pair."""
     if wan is None:
         return None

@@ -14,7 +14,7 @@ from dectool.communicator.compressed._coded import Coded
 from dectool.communicator.operations import Started, _collectives
 from dectool.communicator.operations._hierarchical import Coding
 from dectool.communicator.operations._node_rounds import block_placement
-from dectool.communicator.operations._plans import checked_peer, kept_plan
+from dectool.communicator.operations._plans import check_peer, kept_plan
 from dectool.communicator.operations._rounds import Rounds, pairwise
 from dectool.communicator.operations._types import Shard
 from dectool.compression import Compressor
@@ -246,7 +246,7 @@ class ByRows(Operations):
                         f"{name} contains -1: with backend 'stacked' every rank must send and "
                         "receive; use backend='sim'"
                     )
-                checked_peer(peer, self.size, name)
+                check_peer(peer, self.size, name)
         bad = np.flatnonzero(to[origin] != ranks)
         if len(bad):
             one = bad[0]

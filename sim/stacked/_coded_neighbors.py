@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, row_bytes
 from dectool.communicator.compressed._coded import Coded
-from dectool.communicator.compressed._encode import checked_compressor, encode_rows
+from dectool.communicator.compressed._encode import check_compressor, encode_rows
 from dectool.communicator.operations import Started
 from dectool.sim.stacked._done import Done, take
 
@@ -66,7 +66,7 @@ def start_scatter(
     """Compress edge rows one by one, and reorder them from senders to receivers."""
     operation, edges = "neighbor_alltoall", plan.edges
     ops.check_rows(buffers, len(edges), "edges")
-    checked_compressor(compressor, operation)
+    check_compressor(compressor, operation)
     degrees, rng = edges.out_degrees(ops.size), ops.clock.rng("compression")
     sizes = [np.zeros(0, np.int64)]
     received: list[tuple[Buffer, ...]] = []

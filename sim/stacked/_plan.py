@@ -10,10 +10,10 @@ import numpy as np
 import scipy.sparse as sp
 
 from dectool.communicator.operations._plans import (
-    checked_destinations,
-    checked_peer,
-    checked_weight,
-    checked_weights,
+    check_destinations,
+    check_peer,
+    check_weight,
+    check_weights,
 )
 from dectool.errors import ArgumentTypeError, ContractError
 from dectool.kernels import scale, sparse_product
@@ -136,16 +136,16 @@ def given_plan(
         sources = [{s: w for s, w in row if s != r} for r, row in enumerate(rows)]
     else:
         given = np.broadcast_to(np.asarray(self_weight, np.float64), size)
-        own = [checked_weight(w, f"self_weight[{r}]") for r, w in enumerate(given)]
+        own = [check_weight(w, f"self_weight[{r}]") for r, w in enumerate(given)]
         per_rank = one_per_rank(src_weights, size, "src_weights")
-        sources = [checked_weights(r, size, per_rank[r], "src_weights") for r in ranks]
+        sources = [check_weights(r, size, per_rank[r], "src_weights") for r in ranks]
     destinations: list[dict[int, float | None]]
     if dst_weights is None:
         assert topology is not None
         destinations = [dict.fromkeys(topology.out_neighbors(r)) for r in ranks]
     else:
         per_rank = one_per_rank(dst_weights, size, "dst_weights")
-        destinations = [checked_destinations(r, size, per_rank[r]) for r in ranks]
+        destinations = [check_destinations(r, size, per_rank[r]) for r in ranks]
     return match_plans(size, own, sources, destinations)
 
 
@@ -211,8 +211,8 @@ def pair_plan(size: int, peer: Any, self_weight: float, peer_weight: float) -> S
     Raises:
         ContractError: The pairing is not symmetric.
     """
-    mine = checked_weight(self_weight, "self_weight")
-    theirs = checked_weight(peer_weight, "peer_weight")
+    mine = check_weight(self_weight, "self_weight")
+    theirs = check_weight(peer_weight, "peer_weight")
     ranks = np.arange(size)
     peers = _partners(peer, size)
     alone = peers == ranks
@@ -232,7 +232,7 @@ def _partners(peer: Any, size: int) -> _Array:
     given = [-1 if p is None else p for p in one_per_rank(peer, size, "peer")]
     peers = np.where(np.asarray(given) == -1, ranks, np.asarray(given))
     for rank in ranks:
-        checked_peer(peers[rank], size, "peer")
+        check_peer(peers[rank], size, "peer")
     bad = np.flatnonzero(peers[peers] != ranks)
     if len(bad):
         one = bad[0]

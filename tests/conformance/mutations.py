@@ -406,19 +406,19 @@ MUTATIONS: dict[str, list[Mutation]] = {
     "reductions_without_a_meaning_are_refused": [
         instead(_communicator, "check_operator", lambda op, layout: None)
     ],
-    "ranks_out_of_range_are_named": [lax("checked_peer")],
-    "wrong_weights_are_named": [instead(_plans, "checked_weight", lambda value, name: value)],
+    "ranks_out_of_range_are_named": [lax("check_peer")],
+    "wrong_weights_are_named": [instead(_plans, "check_weight", lambda value, name: value)],
     "sends_that_nobody_expects_are_an_error": [
         instead(run_module, "_check_received", lambda unreceived: None)
     ],
-    "wrong_topologies_are_refused": [lax("checked_topology")],
+    "wrong_topologies_are_refused": [lax("check_topology_size")],
     "wrong_numbers_of_rows_are_refused": [
         instead(ByMessages, "check_rows", lambda self, *args: None),
         instead(_communicator, "same_layout", lambda mine, other, who: None),
     ],
-    "wrong_times_and_purposes_are_refused": [lax("checked_seconds")],
-    "wrong_messages_are_refused": [lax("checked_peer")],
-    "wrong_exchanges_are_refused": [lax("checked_peer")],
+    "wrong_times_and_purposes_are_refused": [lax("check_elapsed")],
+    "wrong_messages_are_refused": [lax("check_peer")],
+    "wrong_exchanges_are_refused": [lax("check_peer")],
     "wrong_splits_are_refused": [lax("check_int")],
     "ranks_that_disagree_are_told_so": [
         instead(_group, "same_layout", lambda mine, other, who: None),

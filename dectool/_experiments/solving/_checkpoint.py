@@ -36,7 +36,7 @@ class Checkpoint(NamedTuple):
     every: int
 
 
-def checked_checkpoint(path: Any, every: Any, record_every: int) -> Checkpoint | None:
+def check_checkpoint(path: Any, every: Any, record_every: int) -> Checkpoint | None:
     """Return the file and interval of checkpoints, or ``None`` if there are none.
 
     Raises:
@@ -62,10 +62,10 @@ def checked_checkpoint(path: Any, every: Any, record_every: int) -> Checkpoint |
             f"checkpoint_every={every} must be a multiple of record_every={record_every}, because "
             f"only recorded steps can be saved; use {below}, or record more often"
         )
-    return Checkpoint(_checked_target(_checked_path("checkpoint", path)), int(every))
+    return Checkpoint(_check_target(_check_path("checkpoint", path)), int(every))
 
 
-def _checked_path(name: str, path: Any) -> Path:
+def _check_path(name: str, path: Any) -> Path:
     """Return the file; for a folder, :data:`NAME` in it."""
     if not isinstance(path, (str, os.PathLike)):
         raise ArgumentTypeError(
@@ -76,7 +76,7 @@ def _checked_path(name: str, path: Any) -> Path:
     return file / NAME if file.is_dir() else file
 
 
-def _checked_target(file: Path) -> Path:
+def _check_target(file: Path) -> Path:
     folder = file.parent
     if not folder.is_dir():
         raise ArgumentError(
@@ -118,7 +118,7 @@ def check_nodes(history: History | None, schedule: Schedule) -> None:
     )
 
 
-def checked_resume(
+def check_resume(
     resume: Any, algorithm: Algorithm, problem: Problem, steps: int, x0: Any
 ) -> History | None:
     """Return the history to resume, read from its file if a path is given.
@@ -133,7 +133,7 @@ def checked_resume(
     if isinstance(resume, History):
         history, what = resume, "resume"
     elif isinstance(resume, (str, os.PathLike)):
-        file = _checked_path("resume", resume)
+        file = _check_path("resume", resume)
         what = f"resume={str(resume)!r}"
         if not file.is_file():
             raise ArgumentError(

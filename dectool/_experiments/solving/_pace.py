@@ -95,7 +95,7 @@ def by_time(
             )
 
 
-def checked_duration(
+def check_duration(
     algorithm: Any, steps: Any, duration: Any, interval: Any, others: Mapping[str, Any]
 ) -> Duration | None:
     """Return the duration, or ``None`` if steps are counted.

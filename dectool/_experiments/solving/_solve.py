@@ -12,13 +12,13 @@ import numpy as np
 from dectool._display._progress import progress_bar
 from dectool._display._tracebacks import UsersTraceback
 from dectool._experiments.solving._checkpoint import (
+    check_checkpoint,
     check_nodes,
-    checked_checkpoint,
-    checked_resume,
+    check_resume,
     nodes_of,
 )
 from dectool._experiments.solving._oracle import Oracle, check_oracle
-from dectool._experiments.solving._pace import by_steps, by_time, check_pace, checked_duration
+from dectool._experiments.solving._pace import by_steps, by_time, check_duration, check_pace
 from dectool._experiments.solving._recorder import HistoryRecorder
 from dectool._runtime._arguments import checked_faults, default_backend
 from dectool._runtime._pool import TIMEOUT, BaseCluster
@@ -154,16 +154,16 @@ def solve(
 
     backend = default_backend(network) if backend is None else backend
     counted = {"record_every": record_every, "resume": resume, "checkpoint": checkpoint}
-    limit = checked_duration(algorithm, steps, duration, record_interval, counted)
+    limit = check_duration(algorithm, steps, duration, record_interval, counted)
     steps = steps if limit is None else limit.records
     record_every = usual_interval(problem, steps) if record_every is None else record_every
     schedule = _checked(algorithm, problem, topology, steps, record_every, batch_size)
     assert steps is not None
     if isinstance(stop, Mapping):
         check_known(problem, stop, "stop")
-    history = checked_resume(resume, algorithm, problem, steps, x0)
+    history = check_resume(resume, algorithm, problem, steps, x0)
     check_nodes(history, schedule)
-    target = checked_checkpoint(checkpoint, checkpoint_every, record_every)
+    target = check_checkpoint(checkpoint, checkpoint_every, record_every)
     check_pace(algorithm, backend, resume, checkpoint)
     if check:
         check_needs(algorithm.name, algorithm.needs, schedule)

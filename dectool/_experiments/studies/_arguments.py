@@ -48,7 +48,7 @@ def _by_own_name(what: str, given: Sequence[Any], name: Callable[[Any], str]) ->
     return dict(zip(names, given, strict=True))
 
 
-def checked_seeds(seeds: Any) -> tuple[int, ...]:
+def check_seeds(seeds: Any) -> tuple[int, ...]:
     """Return distinct, non-negative seeds."""
     if not isinstance(seeds, Sequence) or isinstance(seeds, str) or not seeds:
         raise ArgumentTypeError(f"seeds is {seeds!r}; expected a list of seeds, such as range(5)")
@@ -62,7 +62,7 @@ def checked_seeds(seeds: Any) -> tuple[int, ...]:
     return tuple(map(int, seeds))
 
 
-def checked_sweep(sweep: Any) -> Sweep:
+def check_sweep(sweep: Any) -> Sweep:
     """Return the distinct values of each swept name."""
     if not isinstance(sweep, Mapping | None):
         raise ArgumentTypeError(f"sweep is {sweep!r}; expected a dict such as {{'lr': [0.1, 0.3]}}")

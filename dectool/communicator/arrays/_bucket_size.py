@@ -21,7 +21,7 @@ BUCKET_BYTES = 25 * 2**20
 """Default limit of a bucket's size [byte], that of PyTorch."""
 
 
-def checked_limit(bucket_bytes: Any) -> Any:
+def check_limit(bucket_bytes: Any) -> Any:
     """Return a limit in bytes, ``None`` or "auto" after a check.
 
     Raises:

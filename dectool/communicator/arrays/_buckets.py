@@ -18,7 +18,7 @@ from dectool.communicator.arrays._bucket import Bucket, layout_of, where_all_liv
 from dectool.communicator.arrays._bucket_size import (
     BUCKET_BYTES,
     best_limit,
-    checked_limit,
+    check_limit,
     pipeline,
 )
 from dectool.communicator.arrays._devices import of_host
@@ -119,7 +119,7 @@ class Buckets(_tree.Several, Sequence[Bucket]):
                 "all arrays must match"
             )
         total = sum(int(np.prod(leaf.shape)) * itemsize(leaf.dtype) for leaf in leaves)
-        limit = checked_limit(bucket_bytes)
+        limit = check_limit(bucket_bytes)
         turn = list(range(len(leaves)))[:: -1 if order == "reversed" else 1]
         ordered = [leaves[index] for index in turn]
         if limit == "auto":

@@ -67,7 +67,7 @@ def template(
     """
     from dectool.compression import Payload
 
-    checked_compressor(compressor, operation)
+    check_compressor(compressor, operation)
     if not compressor.fixed_size or compressor.needs_reference:
         raise ArgumentError(
             f"{operation}: {compressor.name} needs the array to determine its payload size or to "
@@ -84,7 +84,7 @@ def template(
     return Coded(compressor, layout, payloads, ())
 
 
-def checked_compressor(compressor: object, operation: str) -> Compressor:
+def check_compressor(compressor: object, operation: str) -> Compressor:
     """Return ``compressor`` if operations can use it.
 
     Raises:
@@ -127,7 +127,7 @@ def encode(
     Raises:
         ArgumentTypeError: ``compressor`` is not one, or an array has an unsupported dtype.
     """
-    checked_compressor(compressor, operation)
+    check_compressor(compressor, operation)
     payloads = []
     rows = lead[0] if lead else 1
     for buffer, leaf in vectors(buffers, layout, compressor):
@@ -149,7 +149,7 @@ def encode_rows(
         ArgumentError: The compressor needs a similar vector, and there is none.
         ArgumentTypeError: ``compressor`` is not one, or an array has an unsupported dtype.
     """
-    if checked_compressor(compressor, operation).needs_reference:
+    if check_compressor(compressor, operation).needs_reference:
         raise ArgumentError(
             f"{operation}: {compressor.name} encodes each row relative to a reference vector, "
             "which the receiver does not have; use another compressor, such as qsgd:4"

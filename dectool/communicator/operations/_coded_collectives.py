@@ -25,7 +25,7 @@ from dectool.communicator.arrays._packing import (
 from dectool.communicator.arrays._wide import narrow_buffers, sum_dtypes, widen_buffers
 from dectool.communicator.compressed import _casts
 from dectool.communicator.compressed._coded import Coded
-from dectool.communicator.compressed._encode import checked_compressor, encode, template
+from dectool.communicator.compressed._encode import check_compressor, encode, template
 from dectool.communicator.operations import _rounds
 from dectool.communicator.operations._collectives import cuts_of
 from dectool.communicator.operations._node_rounds import ALIGNMENT, grid_of
@@ -60,7 +60,7 @@ def compressed_allreduce(
         return _allreduce_in_half(ops, buffers, layout, op, compressor.dtype)
     if ops.placement is None or algorithm == "flat":
         return ops.coded_allreduce(buffers, layout, op, compressor, calls)
-    checked_compressor(compressor, "allreduce")
+    check_compressor(compressor, "allreduce")
     return between_nodes(
         ops,
         buffers,
@@ -283,7 +283,7 @@ def compress_blocks(
     lead: tuple[int, ...],
 ) -> list[Coded]:
     """Return the block of the buffers for each rank, compressed by itself."""
-    checked_compressor(compressor, "allreduce")
+    check_compressor(compressor, "allreduce")
     parts = []
     for rank in range(len(cuts[0]) - 1):
         spans = [(int(cut[rank]), int(cut[rank + 1])) for cut in cuts]

@@ -84,18 +84,18 @@ def given_plan(
         assert topology is not None
         base = plan_of(topology, rank)
     else:
-        weights = checked_weights(rank, size, src_weights, "src_weights")
+        weights = check_weights(rank, size, src_weights, "src_weights")
         sources = tuple(sorted(weights))
         place = sum(source < rank for source in sources)
         values = [weights[source] for source in sources]
-        values.insert(place, checked_weight(self_weight, "self_weight"))
+        values.insert(place, check_weight(self_weight, "self_weight"))
         base = NeighborPlan((), sources, tuple(values), place)
     factors: dict[int, float | None]
     if dst_weights is None:
         assert topology is not None
         factors = dict.fromkeys(topology.out_neighbors(rank))
     else:
-        factors = checked_destinations(rank, size, dst_weights)
+        factors = check_destinations(rank, size, dst_weights)
     dests = tuple(sorted(factors))
     scales = tuple(factors[dest] for dest in dests)
     plain = all(scale is None for scale in scales)
@@ -106,16 +106,16 @@ def pair_plan(
     rank: int, size: int, peer: Any, self_weight: float, peer_weight: float
 ) -> NeighborPlan:
     """Return the plan of an average with one peer, or with none."""
-    mine = checked_weight(self_weight, "self_weight")
-    theirs = checked_weight(peer_weight, "peer_weight")
+    mine = check_weight(self_weight, "self_weight")
+    theirs = check_weight(peer_weight, "peer_weight")
     if peer is None or peer == -1 or peer == rank:
         return NeighborPlan((), (), (1.0,), 0, pair=True)
-    other = checked_peer(peer, size, "peer")
+    other = check_peer(peer, size, "peer")
     weights, place = ((mine, theirs), 0) if rank < other else ((theirs, mine), 1)
     return NeighborPlan((other,), (other,), weights, place, pair=True)
 
 
-def checked_peer(peer: Any, size: int, argument: str) -> int:
+def check_peer(peer: Any, size: int, argument: str) -> int:
     """Return ``peer`` as an int.
 
     Raises:
@@ -133,7 +133,7 @@ def checked_peer(peer: Any, size: int, argument: str) -> int:
     return int(peer)
 
 
-def checked_weight(value: Any, argument: str) -> float:
+def check_weight(value: Any, argument: str) -> float:
     """Return a weight as a float; raise if it is not a finite number."""
     try:
         number = float(value)
@@ -144,7 +144,7 @@ def checked_weight(value: Any, argument: str) -> float:
     return number
 
 
-def checked_weights(owner: int, size: int, weights: Any, argument: str) -> dict[int, float]:
+def check_weights(owner: int, size: int, weights: Any, argument: str) -> dict[int, float]:
     """Return the weights that rank ``owner`` gives to others, after a check."""
     if not isinstance(weights, Mapping):
         raise ArgumentTypeError(
@@ -152,20 +152,20 @@ def checked_weights(owner: int, size: int, weights: Any, argument: str) -> dict[
         )
     checked = {}
     for peer, weight in weights.items():
-        rank = checked_peer(peer, size, argument)
+        rank = check_peer(peer, size, argument)
         if rank == owner:
             raise ArgumentError(
                 f"{argument} of rank {owner} contains the rank itself; use self_weight for its "
                 "own value"
             )
-        checked[rank] = checked_weight(weight, f"{argument}[{rank}]")
+        checked[rank] = check_weight(weight, f"{argument}[{rank}]")
     return checked
 
 
-def checked_destinations(owner: int, size: int, dst_weights: Any) -> dict[int, float | None]:
+def check_destinations(owner: int, size: int, dst_weights: Any) -> dict[int, float | None]:
     """Return the destinations of rank ``owner``, each with its factor or ``None``."""
     if isinstance(dst_weights, Mapping):
-        return dict(checked_weights(owner, size, dst_weights, "dst_weights"))
+        return dict(check_weights(owner, size, dst_weights, "dst_weights"))
     try:
         named = list(dst_weights)
     except TypeError:
@@ -174,8 +174,8 @@ def checked_destinations(owner: int, size: int, dst_weights: Any) -> dict[int, f
             "or a sequence of ranks"
         ) from None
     for peer in named:
-        checked_peer(peer, size, "dst_weights")
-    plain = checked_weights(owner, size, dict.fromkeys(named, 1.0), "dst_weights")
+        check_peer(peer, size, "dst_weights")
+    plain = check_weights(owner, size, dict.fromkeys(named, 1.0), "dst_weights")
     if len(plain) < len(named):
         raise ArgumentError(f"dst_weights {named} lists a rank twice; list each rank once")
     return dict.fromkeys(plain)

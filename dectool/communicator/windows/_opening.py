@@ -11,7 +11,7 @@ from dectool.communicator.arrays._arrays import Leaf
 from dectool.communicator.arrays._devices import SUMMED, resident_with
 from dectool.communicator.arrays._digest import digest
 from dectool.communicator.arrays._packing import Buffer, Layout, Message, own
-from dectool.communicator.compressed._encode import checked_compressor, encode
+from dectool.communicator.compressed._encode import check_compressor, encode
 from dectool.communicator.operations import Operations
 from dectool.communicator.windows._cells import Opening, Store, whole
 from dectool.communicator.windows._window import Window
@@ -81,7 +81,7 @@ def decoder(
     """
     if compressor is None:
         return lambda message: message.buffers
-    checked = checked_compressor(compressor, f"window {name!r}")
+    checked = check_compressor(compressor, f"window {name!r}")
     if checked.needs_reference:
         raise ArgumentError(
             f"window {name!r}: {checked.name} needs a reference vector known to both ranks, which "

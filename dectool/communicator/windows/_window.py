@@ -23,7 +23,7 @@ from dectool.communicator.arrays._packing import (
 )
 from dectool.communicator.compressed._encode import compress
 from dectool.communicator.operations import Missing, Pending
-from dectool.communicator.operations._plans import checked_weight, checked_weights, plan_of
+from dectool.communicator.operations._plans import check_weight, check_weights, plan_of
 from dectool.communicator.windows import _cells
 from dectool.communicator.windows._cells import Cell, Kind, Remote, Snapshot, Store, whole
 from dectool.errors import ArgumentError, ArgumentTypeError, ContractError, WindowError
@@ -168,7 +168,7 @@ class Window:
             known = self._live_destinations()
         share = 1.0 / (len(known) + 1)
         factors = self._parse_weights(dst_weights, share, known, "dst_weights", "out-neighbors")
-        kept = share if self_weight is None else checked_weight(self_weight, "self_weight")
+        kept = share if self_weight is None else check_weight(self_weight, "self_weight")
         total = kept + sum(factors.values())
         if abs(total - 1.0) > _TOLERANCE:
             raise ArgumentError(
@@ -263,7 +263,7 @@ class Window:
                     f"ranks is {ranks!r}; pass a dict of rank: factor, or a sequence of ranks"
                 ) from None
         if me in factors:
-            mine = {me: checked_weight(factors[me], f"ranks[{me}]")}
+            mine = {me: check_weight(factors[me], f"ranks[{me}]")}
             factors = {rank: factor for rank, factor in factors.items() if rank != me}
         known = self._plan.destinations
         return {**mine, **self._parse_weights(factors, 1.0, known, "ranks", "out-neighbors")}
@@ -271,7 +271,7 @@ class Window:
     def _send(
         self, kind: Kind, x: Any, factors: Mapping[int, float], self_weight: float | None
     ) -> Request[None]:
-        kept = 1.0 if self_weight is None else checked_weight(self_weight, "self_weight")
+        kept = 1.0 if self_weight is None else check_weight(self_weight, "self_weight")
         message = self._offer(x, kept)
         weight = self._store.own.weight
         if self.push_sum:
@@ -774,7 +774,7 @@ class Window:
                     f"{argument} is {weights!r}; pass a dict of rank: factor, or a sequence of "
                     "ranks"
                 ) from None
-        checked = checked_weights(self._ops.rank, self._ops.size, weights, argument)
+        checked = check_weights(self._ops.rank, self._ops.size, weights, argument)
         for rank in checked:
             if rank not in known:
                 raise ArgumentError(self._no_edge(rank, whom, known))
@@ -798,7 +798,7 @@ class Window:
         factors = self._parse_weights(src_weights, 1.0, known, "src_weights", "in-neighbors")
         place = sum(source < self._ops.rank for source in factors)
         weights = list(factors.values())
-        weights.insert(place, checked_weight(self_weight, "self_weight"))
+        weights.insert(place, check_weight(self_weight, "self_weight"))
         return tuple(factors), weights, place
 
     def _in_turn(self, factors: Mapping[int, float]) -> list[tuple[int, float]]:

@@ -59,7 +59,7 @@ def calibrate(
     """
     from dectool.planning.calibration import _logs
     from dectool.planning.calibration._fit import fit
-    from dectool.planning.calibration._measure import checked_size, measure
+    from dectool.planning.calibration._measure import check_max_size, measure
     from dectool.sim import _values as values
 
     paths: list[Any] = []
@@ -80,7 +80,7 @@ def calibrate(
     )
     if paths:
         return fit(_logs.read_all(paths, ranks_per_node), ranks_per_node, nics_per_node)
-    arguments = checked_size("max_size", max_size), progress
+    arguments = check_max_size("max_size", max_size), progress
     return fit(run(measure, args=arguments, **{"backend": "mpi", **options}).values[0])
 
 

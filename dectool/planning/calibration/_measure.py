@@ -34,7 +34,7 @@ _LONGEST = 0.25
 _IN_FLIGHT = 16
 
 
-def checked_size(key: str, size: int | str | None) -> int | None:
+def check_max_size(key: str, size: int | str | None) -> int | None:
     """Return the largest size to measure [byte]."""
     if size is not None and values.size(key, size) < 2**10:
         raise ArgumentError(f"{key}={size!r} must be at least 1 KiB, such as '16MiB'")
