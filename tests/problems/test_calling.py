@@ -175,7 +175,7 @@ eye = np.eye(2)
         (
             lambda: problems.Quadratic.random(2, 2, heterogeneity=-1),
             ArgumentError,
-            ["heterogeneity=-1.0"],
+            ["heterogeneity=-1 must be finite and at least 0"],
         ),
         (lambda: problems.Quadratic.random(0, 2), ArgumentError, ["n=0"]),
         (lambda: problems.LeastSquares(NAN, [1, 2], n=1), ArgumentError, ["A[1, 0] is nan"]),
@@ -184,7 +184,11 @@ eye = np.eye(2)
         (lambda: problems.LeastSquares(eye, [1, np.nan], n=1), ArgumentError, ["y[1] is nan"]),
         (lambda: problems.LeastSquares(eye, ["a", "b"], n=1), ArgumentTypeError, ["y has dtype"]),
         (lambda: problems.LeastSquares(eye, [1, 2], n=3), ArgumentError, ["n=3", "only 2 samples"]),
-        (lambda: problems.LeastSquares(eye, [1, 2], n=1, l2=-1), ArgumentError, ["l2=-1.0"]),
+        (
+            lambda: problems.LeastSquares(eye, [1, 2], n=1, l2=-1),
+            ArgumentError,
+            ["l2=-1 must be finite and at least 0"],
+        ),
         (lambda: problems.LeastSquares(eye, [1, 2], n=1, l2="x"), ArgumentTypeError, ["l2='x'"]),
         (
             lambda: problems.LeastSquares(eye, [1, 2], n=1, objective="weigted"),

@@ -115,7 +115,11 @@ def test_min_samples_is_a_rule_not_a_wish():
         (lambda: Contiguous()([[0]], 1), ArgumentError, ["labels", "(1, 1)"]),
         (lambda: Dirichlet(0.0), ArgumentError, ["alpha=0.0", "above 0"]),
         (lambda: Dirichlet(float("nan")), ArgumentError, ["alpha=nan"]),
-        (lambda: Dirichlet("big"), ArgumentTypeError, ["alpha='big'", "real number"]),
+        (
+            lambda: Dirichlet("big"),
+            ArgumentTypeError,
+            ["alpha='big' must be a number, finite and above 0"],
+        ),
         (lambda: Dirichlet(min_samples=-1), ArgumentError, ["min_samples=-1"]),
         (lambda: ByClass(0), ArgumentError, ["classes_per_rank=0"]),
         (lambda: ByClass()([0.5, 1.0], 1), ArgumentError, ["ByClass", "0.5", "Contiguous"]),

@@ -20,5 +20,5 @@ def test_each_rank_of_one_half_meets_each_of_the_other(n: int) -> None:
 
 @pytest.mark.parametrize("n", [0, 1, 5])
 def test_odd_numbers_are_refused(n: int) -> None:
-    with pytest.raises(ArgumentError, match=f"got {n}"):
+    with pytest.raises(ArgumentError, match=f"n={n} must be at least 2" if n < 2 else f"got {n}"):
         topology.shift_one(n)

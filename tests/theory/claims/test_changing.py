@@ -229,7 +229,11 @@ def test_another_descent_is_seen(monkeypatch):
 @pytest.mark.parametrize(
     ("call", "error", "message"),
     [
-        (lambda: claims.one_peer_exponential_averages_exactly(1), ArgumentError, "n must be at"),
+        (
+            lambda: claims.one_peer_exponential_averages_exactly(1),
+            ArgumentError,
+            "n=1 must be at least 2",
+        ),
         (
             lambda: claims.one_peer_exponential_averages_exactly(6, symmetric=True),
             ArgumentError,
