@@ -5,7 +5,7 @@ network namespaces with links of 100 Mbit/s, and on four simulated ranks. The si
 links and how long a step takes without communication, and nothing else. Times are those of training
 alone; the loss is that of the mean model on all digits. The manual has the figure:
 
-    python -m benchmarks.loss_after_seconds docs/_static/loss_after_seconds.svg
+    python -m benchmarks.loss_after_seconds loss.svg
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""CPU time of the strategies with expensive updates, beyond a local step, against version 0.1.0.
+"""CPU time of the strategies with expensive updates, beyond a local step, against version 0.2.0.
 
 Two simulated ranks train an MLP of 10 million parameters; SparseLoCo ends a round in every step.
 The baseline is the same program, run on a copy of that version from the Git history.
@@ -88,7 +88,7 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
     rows = []
     for name in runs[0][0]:
         new, before = (1e3 * median(run[k][name] for run in runs) for k in (0, 1))
-        rows.append(compare(f"{name}; version 0.1.0", new, before, ratio_at_most=1 / 3))
+        rows.append(compare(f"{name}; version 0.2.0", new, before, ratio_at_most=1 / 3))
     return rows, []
 
 

@@ -1,7 +1,9 @@
-"""dectool: decentralized optimization, written once and run everywhere.
+"""Communication-efficient data parallel training and decentralized optimization.
 
-An algorithm is a plain function or a small class written against :class:`Communicator`. It runs
-on simulated graphs (``backend="stacked"`` or ``"sim"``) and on processes (``"mpi"``) unchanged.
+:func:`run_script` runs an unchanged PyTorch script with a strategy of :mod:`dectool.optim`,
+:func:`run` a function of a :class:`Communicator`, and :func:`solve` an algorithm on a problem. Each
+runs on a simulated cluster or on MPI processes. :func:`compare` and :func:`plan` help to choose a
+strategy.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from dectool.integrations.script import run_script as run_script
 from dectool.planning._planner import plan as plan
 from dectool.planning.calibration._calibrate import calibrate as calibrate
 
-__version__ = "0.1.0"
+__version__ = "0.3.0"
 
 __all__ = [
     "Cluster",

@@ -12,8 +12,8 @@ version = release = dectool.__version__
 
 extensions = [
     "gpu_results",
-    "menu",
     "myst_nb",
+    "options",
     "pictures",
     "search_words",
     "sphinx.ext.autodoc",

@@ -153,6 +153,6 @@ def test_every_dependency_is_pinned():
 
 
 def test_every_dependency_has_a_reason():
-    text = (ROOT / "docs" / "dependencies.md").read_text(encoding="utf-8")
+    text = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8").split("## Dependencies")[1]
     reasoned = set(re.findall(r"[\w-]+", "".join(re.findall(r"^\|([^|]*)\|", text, re.MULTILINE))))
     assert dependencies() - reasoned == set()

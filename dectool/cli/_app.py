@@ -59,7 +59,7 @@ def _entry(
         bool, typer.Option("--debug", help="Show the full traceback on error.")
     ] = False,
 ) -> None:
-    """Decentralized optimization: write an algorithm once, simulate it, run it on processes."""
+    """Data parallel training and decentralized optimization, simulated or on real processes."""
     del version
     _errors.show_tracebacks(debug)
 

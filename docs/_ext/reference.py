@@ -31,6 +31,7 @@ MODULES = (
     "dectool.compression",
     "dectool.optim",
     "dectool.problems",
+    "dectool.problems.partition",
     "dectool.sim",
     "dectool.planning",
     "dectool.comparison",
@@ -42,6 +43,12 @@ MODULES = (
 
 ELSEWHERE = {("dectool.comparison", "Comparison")}
 """Exports that have their page under another module."""
+
+FIRST = (
+    *("ring", "complete", "torus", "grid", "exponential", "hypercube", "star", "path"),
+    *("one_peer_exponential", "DistributedOptimizer", "DistributedDataParallel", "loader"),
+)
+"""The most used exports, which lead their tables."""
 
 RANKS = 16
 """Number of ranks for which graphs are measured."""
@@ -90,7 +97,7 @@ def _row(cells: Iterable[str], widths: Iterable[int]) -> str:
 def exports(module: str) -> dict[str, Any]:
     """Return the classes and functions that a module exports, in the order of its imports."""
     found = importlib.import_module(module)
-    names = [*vars(found), *found.__all__]  # a lazily imported name is only in the second
+    names = [*FIRST, *vars(found), *found.__all__]  # a lazily imported name is only in the last
     listed = {name: getattr(found, name) for name in names if name in found.__all__}
     return {
         name: value
@@ -325,8 +332,10 @@ def _without(members: dict[str, Any], others: Iterable[str]) -> dict[str, Any]:
 
 def _strategies(members: dict[str, Any]) -> Iterator[tuple[str, Table]]:
     own = {name: value for name, value in _classes(members).items() if _is_equation(value)}
+    first = {name: value for name, value in members.items() if name in FIRST}
+    yield "Wrappers and data loading", _plain(first)
     yield "Strategies", _plain(own)
-    yield from _by_kind(_without(members, own))
+    yield from _by_kind(_without(members, own | first))
 
 
 _TABLES: dict[str, Callable[[dict[str, Any]], Iterator[tuple[str, Table]]]] = {

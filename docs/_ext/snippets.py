@@ -2,14 +2,20 @@
 
 Blocks marked ``python`` run in order, in one namespace for each page. A block marked ``output`` is
 what the block above it prints; ``...`` stands for text that differs between machines. A comment
-``<!-- not run: REASON -->`` above a block leaves it out. ``tests/docs/test_snippets.py`` runs all
-pages, and ``pictures.py`` draws the figures of the manual.
+above a block changes what happens to it:
+
+- ``<!-- not run: REASON -->`` leaves a Python block out;
+- ``<!-- file: NAME -->`` writes a Python block to that file instead of running it;
+- ``<!-- run -->`` runs a ``console`` block, which has one ``dectool`` command and what it prints.
+
+``tests/docs/test_snippets.py`` runs all pages, and ``pictures.py`` draws the figures of the manual.
 """
 
 from __future__ import annotations
 
 import io
 import re
+import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout
@@ -18,6 +24,12 @@ from pathlib import Path
 from types import ModuleType
 
 from markdown_it import MarkdownIt
+
+_FILE = "import pathlib; pathlib.Path({!r}).write_text({!r}, encoding='utf-8')"
+_COMMAND = (
+    "import subprocess, sys; "
+    "print(subprocess.check_output([sys.executable, '-m', *{!r}], text=True), end='')"
+)
 
 
 @dataclass(frozen=True)
@@ -44,25 +56,31 @@ def snippets(text: str) -> list[Snippet]:
         ValueError: An output has no block above it that runs, or a comment has none below it.
     """
     found: list[Snippet] = []
-    reason, above = "", False
+    mark, value, above = "", "", False
     for token in MarkdownIt("commonmark").parse(text):
         line = token.map[0] + 1 if token.map else 0
-        comment = re.match(r"<!-- not run: (.+?) -->", token.content, re.DOTALL)
+        kind = token.info if token.type == "fence" else ""
+        comment = re.match(r"<!-- (not run|file|run)(?:: (.+?))? -->", token.content, re.DOTALL)
         if token.type == "html_block" and comment:
-            reason = " ".join(comment[1].split())
-        elif token.type == "fence" and token.info == "python":
-            found.append(Snippet(token.content, line + 1, not_run=reason))
-            above, reason = not reason, ""
-        elif token.type == "fence" and token.info == "output":
+            mark, value = comment[1], " ".join((comment[2] or "").split())
+            continue
+        if mark and kind != ("console" if mark == "run" else "python"):
+            expected = "console" if mark == "run" else "Python"
+            raise ValueError(f'line {line}: a {expected} block must be right below "{mark}"')
+        if mark == "run":
+            command, _, output = token.content.removeprefix("$ ").partition("\n")
+            found.append(Snippet(_COMMAND.format(shlex.split(command)), line + 1, output))
+        elif mark == "file":
+            found.append(Snippet(_FILE.format(value, token.content), line + 1))
+        elif kind == "python":
+            found.append(Snippet(token.content, line + 1, not_run=value))
+        elif kind == "output":
             if not above:
                 raise ValueError(
                     f"line {line}: no Python block that runs is right above this output"
                 )
-            found[-1], above = replace(found[-1], output=token.content), False
-        else:
-            above = False
-        if reason and token.type != "html_block":
-            raise ValueError(f'line {line}: a Python block must be right below "not run"')
+            found[-1] = replace(found[-1], output=token.content)
+        mark, value, above = "", "", kind == "python" and not mark
     return found
 
 

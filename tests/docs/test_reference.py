@@ -48,6 +48,7 @@ def row(files, module, name):
         compression,
         optim,
         problems,
+        problems.partition,
         dectool.planning,
         dectool.sim,
         theory,

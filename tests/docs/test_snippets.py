@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import doctest
 import importlib.util
+import re
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -41,7 +42,8 @@ SNIPPETS = {page: reader.snippets(page.read_text(encoding="utf-8")) for page in 
 
 def marked(page: Path) -> Any:
     """Return a page as a parameter; one that starts processes runs alone."""
-    starts = any('backend="mpi"' in s.code for s in SNIPPETS[page] if not s.not_run)
+    mpi = re.compile("""backend="mpi"|'--backend', 'mpi'""")
+    starts = any(mpi.search(s.code) for s in SNIPPETS[page] if not s.not_run)
     return pytest.param(
         page, id=page.relative_to(ROOT).as_posix(), marks=[pytest.mark.processes] * starts
     )

@@ -1,0 +1,40 @@
+"""The manual's handwritten lists agree with the code, and with each other."""
+
+import re
+from pathlib import Path
+
+import dectool
+from dectool.theory import claims
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def read(path):
+    return (ROOT / path).read_text(encoding="utf-8")
+
+
+def test_every_claim_is_listed_once():
+    listed = re.findall(r"^\| `(\w+)` \|", read("docs/theory.md"), re.MULTILINE)
+    assert sorted(listed) == sorted(claims.__all__)
+
+
+def test_every_environment_variable_is_listed():
+    name = r"((?:DECTOOL|BLUEFOG|BAGUA)_[A-Z_]*[A-Z])"
+    files = [file for top in ("dectool", "sim", "backends") for file in (ROOT / top).rglob("*.py")]
+    used = {found for file in files for found in re.findall(f'"{name}"', read(file))}
+    listed = set(re.findall(f"`{name}`", read("docs/environment.md")))
+    assert listed == used, "add or remove a row in docs/environment.md"
+
+
+def test_the_readme_has_the_groups_and_pages_of_the_sidebar():
+    sidebar = re.findall(r":caption: (.+?)\n.*?\n\n(.*?)```", read("docs/index.md"), re.DOTALL)
+    for group, pages in sidebar:
+        (row,) = re.findall(rf"^\| {group} \|.*", read("README.md"), re.MULTILINE)
+        linked = [page.lower() for page in re.findall(r"\((?:docs/)?([\w/]+)\.md\)", row)]
+        assert linked == re.findall(r"^(?!gallery|notebooks)[\w/]+$", pages, re.MULTILINE)
+    assert len(sidebar) == read("README.md").partition("| topic |")[2].count("\n| ")
+
+
+def test_the_citation_and_the_changelog_have_the_version():
+    assert f"version = {{{dectool.__version__}}}" in read("docs/index.md")
+    assert re.findall(r"^## (\d\S+)", read("CHANGELOG.md"), re.MULTILINE)[0] == dectool.__version__
