@@ -6,6 +6,7 @@ own groups at any time, or have none.
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -139,7 +140,18 @@ class GroupConnection(Connection):
 
 
 def _meet(ranks: Ranks, members: Sequence[int]) -> Any:
-    """Return a ``TCPStore`` on a free port of the first member, which sends out its address."""
+    """Return a ``TCPStore`` on a free port of the first member, which sends out its address.
+
+    Ranks of one machine that have a private ``directory`` use a file there, and open no port.
+    """
+    if (directory := getattr(ranks, "directory", None)) is not None:
+        path = os.path.join(directory, os.urandom(8).hex())
+        if ranks.rank == members[0]:
+            for rank in members[1:]:
+                ranks.tell(path, rank, _TOPIC)
+        else:
+            (path,) = ranks.hear([ranks.listen(members[0], _TOPIC)])
+        return torch.distributed.FileStore(path, len(members))  # type: ignore[attr-defined]
     open_store: Any = torch.distributed.TCPStore  # type: ignore[attr-defined]
     if ranks.rank == members[0]:
         store = open_store("127.0.0.1", 0, is_master=True, wait_for_workers=False)

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, NoReturn, final
 from dectool.backends._jobs._failure import Failure, failure_of
 from dectool.backends._jobs._pack import dumps, load_with_names, pack_value
 from dectool.backends._jobs._trace import Recorder
-from dectool.backends.devices._choice import assign_gpu
+from dectool.backends.devices._choice import assign_gpu, has_device
 from dectool.backends.elastic._events import Event, logger
 from dectool.backends.elastic._options import Location, Options, read_token
 from dectool.backends.elastic._rendezvous import RunFinishedError
@@ -121,6 +121,8 @@ def run_child(connection: Connection) -> NoReturn:
     assignment: Assignment = connection.recv()
     launcher = _Launcher(connection, assignment)
     logger.handlers, logger.propagate = [launcher], False
+    for name in ("NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME") if has_device() else ():
+        os.environ.setdefault(name, "lo")  # these libraries connect only the GPUs of this machine
     os.chdir(assignment.cwd)
     sys.path[:] = assignment.path
     for name, lines in assignment.source.items():
@@ -135,15 +137,16 @@ def run_child(connection: Connection) -> NoReturn:
             rank, local_rank, options, settings, location, token, assignment.directory, launcher
         )
         with seeded_process(settings.seed, rank):
-            launcher.tell("returned", _run(worker, program, args))
+            launcher.tell("returned", run_program(worker, program, args))
     except BaseException as error:
         is_member = worker is not None and worker.mailbox.me.has_joined
         kind = _ENDINGS.get(type(error), "failed" if is_member else "refused")
-        launcher.tell(kind, _describe(error, worker))
+        launcher.tell(kind, describe_failure(error, worker))
     _exit()
 
 
-def _run(worker: Worker, program: Any, args: Sequence[Any]) -> Share:
+def run_program(worker: Worker, program: Any, args: Sequence[Any]) -> Share:
+    """Run the program, and end the run together with the other members."""
     mailbox, began = worker.mailbox, time.perf_counter()
     try:
         value = _ambient.call(program, worker.comm, args)
@@ -165,7 +168,7 @@ def _run(worker: Worker, program: Any, args: Sequence[Any]) -> Share:
     return Share(packed, *times, mailbox.messages, mailbox.bytes, unreceived, mailbox.recorder)
 
 
-def _describe(error: BaseException, worker: Worker | None) -> Failure:
+def describe_failure(error: BaseException, worker: Worker | None) -> Failure:
     """Return a failure; one that only follows from that of another rank has its line as text."""
     failure, line = failure_of(error), vars(error).get("line")
     if worker is None or line is None:

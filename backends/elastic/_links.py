@@ -17,6 +17,7 @@ import os
 import select
 import socket
 import threading
+import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -74,7 +75,10 @@ class Link:
     def close(self) -> None:
         """Close the socket, and drop what it has not sent."""
         with self._lock:
-            self._push.close()
+            if not self._push.closed:
+                # Or libzmq's thread could block for good on an event that nobody reads.
+                self._push.monitor(None, 0)
+                self._push.close()
 
 
 @final
@@ -105,7 +109,10 @@ class Links:
         self._context.set(zmq.MAX_SOCKETS, 1 << 13)
         self._context.setsockopt(zmq.LINGER, 0)
         self._monitors: dict[zmq.Socket[bytes], Callable[[bool], None]] = {}
+        self._links: weakref.WeakSet[Link] = weakref.WeakSet()
         self._wake_read, self._wake_write = socket.socketpair()
+        self._thread = threading.Thread(target=self._receive, name="dectool links", daemon=True)
+        self._is_closed = False
         self._secret = z85.encode(derive_key(token, "client"))
         self._has_token = token is not None
         self._pull = self._create_socket(zmq.PULL, options.collective_timeout)
@@ -120,7 +127,18 @@ class Links:
 
     def start(self) -> None:
         """Begin to receive."""
-        threading.Thread(target=self._receive, name="dectool links", daemon=True).start()
+        self._thread.start()
+
+    def close(self) -> None:
+        """Close all sockets, which peers notice at once."""
+        self._is_closed = True
+        self._wake_write.send(b"\0")
+        self._thread.join()
+        for link in self._links:
+            link.close()
+        self._context.destroy()
+        self._wake_read.close()
+        self._wake_write.close()
 
     def _listen(self, interface: str, host: str) -> tuple[str, str]:
         # These options apply to later calls of bind, so the Unix socket stays unencrypted.
@@ -173,7 +191,8 @@ class Links:
         push.connect(endpoint)
         self._monitors[monitor] = changed
         self._wake_write.send(b"\0")
-        return Link(push)
+        self._links.add(link := Link(push))
+        return link
 
     def _receive(self) -> None:
         # ZeroMQ's descriptors only signal that a socket may have changed; then it is drained.
@@ -182,7 +201,7 @@ class Links:
         for descriptor in (wake, gate, self._pull.fileno()):
             poller.register(descriptor, select.POLLIN)
         ready = {gate}
-        while True:
+        while not self._is_closed:
             if wake in ready:
                 self._wake_read.recv(4096)
                 for monitor in [*self._monitors]:

@@ -6,13 +6,17 @@ import contextvars
 import itertools
 import threading
 import time
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, cast, final
 
 from dectool.backends._jobs._report import deadlock
+from dectool.backends.devices._device import Collective
+from dectool.backends.elastic._devices import run_collective
 from dectool.backends.elastic._peers import PENDING, Receipt
 from dectool.backends.elastic._windows import MessageStore
 from dectool.communicator import ByMessages, Channel, Clock, Message, Pending
+from dectool.communicator.arrays._devices import all_of_host, are_on_device
+from dectool.communicator.arrays._packing import Buffer, Layout, pack
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import (
     STEP,
@@ -143,6 +147,55 @@ class ElasticOperations(ByMessages):
     def open_window(self, opening: Opening) -> Store:
         """Create this rank's part of a window."""
         return MessageStore(self, opening, self.worker.windows)
+
+    # -- GPUs of one machine ---------------------------------------------------------------------
+
+    def pack_collective(self, x: Any, dtypes: Collection[str]) -> tuple[tuple[Buffer, ...], Layout]:
+        """Leave arrays on their device, if the group is on one machine and cannot lose a rank."""
+        session, mailbox = self.worker.devices, self.mailbox
+        if not (session.direct and session.native) or self.size == 1 or self.rejoining:
+            return self.pack(x)
+        peers = [mailbox.peers.get(self.world(rank)) for rank in range(self.size)]
+        machines = {peer and peer.card and peer.card.machine for peer in peers}
+        is_fixed = not mailbox.survives or all(one and one.rank in mailbox.unit for one in peers)
+        return pack(x, 0, dtypes if is_fixed and len(machines) == 1 else ())
+
+    def start_collective(
+        self, work: Callable[[Self, Sequence[Buffer]], Any], buffers: Sequence[Buffer]
+    ) -> Pending:
+        """Start a collective; on devices from this thread, which keeps NCCL's calls in order."""
+        if not are_on_device(buffers):
+            return super().start_collective(work, buffers)
+        (receipt := Receipt(self.me, self.context)).content = work(self.twin()[0], buffers)
+        return receipt
+
+    def allreduce(
+        self, buffers: Sequence[Buffer], layout: Layout, op: str, algorithm: str
+    ) -> Sequence[Buffer]:
+        """Return the reduction over all ranks."""
+        call, name, done = Collective("all_reduce"), f"allreduce({op})", None
+        if are_on_device(buffers):
+            done = (
+                run_collective(self, call, name, buffers, layout) if algorithm == "auto" else None
+            )
+            buffers = done or all_of_host(buffers)
+        return done or super().allreduce(buffers, layout, op, algorithm)
+
+    def broadcast(self, buffers: Sequence[Buffer], layout: Layout, root: int) -> Sequence[Buffer]:
+        """Return the value of rank ``root``."""
+        call, name, done = Collective("broadcast", root=root), f"broadcast(root={root})", None
+        if are_on_device(buffers):
+            done = run_collective(self, call, name, buffers, layout)
+            buffers = done or all_of_host(buffers)
+        return done or super().broadcast(buffers, layout, root)
+
+    def synchronize_devices(self) -> None:
+        """Wait for the program's work on its device; raise if a transfer has failed."""
+        self.worker.devices.synchronize()
+
+    def check_devices(self) -> None:
+        """Raise if a transfer between devices has failed."""
+        self.worker.devices.watchdog.check()
 
 
 @final

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import itertools
 import os
+import sys
 import threading
 import time
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-import dectool
 from dectool._utils._text import listing
 from dectool.backends.elastic._events import logger
 from dectool.backends.elastic._links import Card
@@ -66,7 +66,7 @@ def agree_on_run(keys: Keys, settings: Settings) -> None:
     """
     graph = settings.schedule or settings.topology
     mine = {
-        "dectool": dectool.__version__,
+        "dectool": sys.modules["dectool"].__version__,
         "protocol": PROTOCOL,
         "n": settings.size,
         "seed": settings.seed,

@@ -10,7 +10,7 @@ from typing import Any, NoReturn, final
 
 from dectool.backends._jobs._records import draw_compute_times
 from dectool.backends._jobs._trace import Recorder
-from dectool.backends.devices import Session, own_device
+from dectool.backends.devices import Session, has_device, own_device
 from dectool.backends.elastic import _rendezvous
 from dectool.backends.elastic._admission import Admission
 from dectool.backends.elastic._events import Event
@@ -101,9 +101,13 @@ class Worker:
         address = None if token is None else find_own_address(location, options.address)
         mailbox.links = Links(options, token, directory, address, mailbox.deliver)
         mailbox.links.start()
-        _rendezvous.register(mailbox, keys)
-        host.note(mailbox.me.start, 0)
-        self.generation = generation = _rendezvous.enter_generation(mailbox, keys)
+        try:
+            _rendezvous.register(mailbox, keys)
+            host.note(mailbox.me.start, 0)
+            self.generation = generation = _rendezvous.enter_generation(mailbox, keys)
+        except BaseException:
+            mailbox.links.close()  # a script may catch the error, and must not look like a worker
+            raise
         self.arbiter = Arbiter(
             mailbox,
             keys,
@@ -114,8 +118,9 @@ class Worker:
         )
         mailbox.on_stall = host.report_stall
         self._follow_peers()
-        # Arrays of a GPU are staged through pinned memory.
-        self.devices = Session(own_device(local_rank), everywhere=False, timeout=settings.timeout)
+        device = own_device(local_rank)
+        self.devices = Session(device, everywhere=has_device(), timeout=settings.timeout)
+        self.devices.deterministic = settings.deterministic
         install(self.devices.arrays)
         self.comm = self._create_communicator(settings)
 

@@ -83,6 +83,7 @@ def init(
             settings = _create_settings(seed, timeout)._replace(
                 missing=checked_policy(missing or "self"),
                 min_workers=check_int("min_workers", min_workers, 1),
+                deterministic=deterministic,
             )
             _ambient.script = _ambient.Script(_join_elastic(backend, settings))
         if _ambient.script is None:

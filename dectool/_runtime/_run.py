@@ -126,7 +126,7 @@ def run(
             "mpi" (real processes, launched by this call unless the script already runs under
             ``mpiexec``), an open :class:`dectool.Cluster`, or "elastic" (real processes that may
             fail and rejoin; :class:`dectool.Elastic` has its options). What applies to "mpi" below
-            also applies to "elastic", except ``hosts``, ``launcher`` and ``deterministic``.
+            also applies to "elastic", except ``hosts`` and ``launcher``.
         topology: Topology of neighbor operations; default: a ring. A schedule starts at step 0;
             select another step with ``comm.topology = comm.schedule.at(k)``.
         network: Model of the interconnect; default: messages arrive instantly. Not supported by

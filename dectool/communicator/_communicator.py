@@ -971,13 +971,19 @@ class Communicator:
             layout,
         )
 
+    def _pack_collective(
+        self, x: Any, dtypes: Collection[str], compressor: Compressor | None
+    ) -> tuple[tuple[Buffer, ...], Layout]:
+        if compressor is None:
+            return self._operations.pack_collective(x, dtypes)
+        return self._operations.pack_resident(x, resident_with(compressor))
+
     def _allreduce_argument(
         self, x: Any, op: str, algorithm: str, compressor: Compressor | None
     ) -> tuple[tuple[Buffer, ...], Layout]:
         if algorithm != "auto":
             check_algorithm(algorithm)
-        resident = resident_in(op) if compressor is None else resident_with(compressor)
-        buffers, layout = self._operations.pack_resident(x, resident)
+        buffers, layout = self._pack_collective(x, resident_in(op), compressor)
         check_operator(op, layout)
         if compressor is None:
             return buffers, layout
@@ -1131,8 +1137,7 @@ class Communicator:
         if ops.survives:
             return self.ibroadcast(x, root, compressor=compressor).wait()
         root = check_peer(root, ops.size, "root")
-        resident = MOVED if compressor is None else resident_with(compressor)
-        buffers, layout = self._operations.pack_resident(x, resident)
+        buffers, layout = self._pack_collective(x, MOVED, compressor)
         if compressor is None:
             return unpack(ops.broadcast(buffers, layout, root), layout)
         buffers, layout = dense(buffers, layout)
@@ -1146,8 +1151,7 @@ class Communicator:
         if type(x) is Buckets:
             return x.start(self.ibroadcast, root, compressor=compressor)
         root = check_peer(root, self.size, "root")
-        resident = MOVED if compressor is None else resident_with(compressor)
-        buffers, layout = self._operations.pack_resident(x, resident)
+        buffers, layout = self._pack_collective(x, MOVED, compressor)
         number = 0
         if compressor is not None:
             buffers, layout = dense(buffers, layout)

@@ -7,6 +7,7 @@ from typing import Any, TypeVar, cast
 
 from dectool._utils._text import listing
 from dectool.communicator._request import Owner, Request
+from dectool.communicator.arrays._devices import are_on_device
 from dectool.communicator.arrays._packing import Buffer, Scratch, own
 from dectool.communicator.operations._survivors import Fallible
 from dectool.errors import PeerLostError
@@ -55,7 +56,7 @@ def start(
             )
         return finish(result)
 
-    if blocking:
+    if blocking or are_on_device(kept):  # all ranks must call NCCL in the same order
         outcome = ops.survivors.run(ops, "a collective", attempt)
         return Request(comm, (), lambda _: conclude(outcome))
     pending = ops.survivors.start(ops, "a collective", attempt)

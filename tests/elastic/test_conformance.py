@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 
 import numpy as np
@@ -11,18 +12,36 @@ import dectool
 from dectool import algorithms, problems, testing, topology
 from dectool.testing import strategies
 from tests.elastic import programs
+from tests.elastic.pool import Pool
 
 pytestmark = pytest.mark.slow
 
 
+@pytest.fixture(scope="module")
+def pool():
+    with contextlib.closing(Pool(8)) as pool:
+        yield pool
+
+
+@pytest.fixture(scope="module")
+def cases(pool):
+    return strategies.builtin_cases(testing.BackendRunner(pool))
+
+
 @pytest.mark.parametrize("check", testing.CHECKS, ids=lambda check: check.name)
-def test_the_conformance_suite_passes(elastic, small_suite, check):
-    check(testing.BackendRunner(elastic(), timeout=5.0))
+def test_the_conformance_suite_passes(pool, small_suite, check):
+    check(testing.BackendRunner(pool, timeout=5.0))
 
 
-def test_random_programs_equal_the_simulator(elastic):
-    runner = testing.BackendRunner(elastic(), missing="self")
-    assert testing.check_random_programs(runner, testing.SIM, 5, 0, most=4) == 5
+@pytest.mark.parametrize("name", strategies.builtin_cases())
+@pytest.mark.parametrize("check", strategies.CHECKS)
+def test_the_strategy_suite_passes(cases, name, check):
+    strategies.CHECKS[check](cases[name])
+
+
+def test_random_programs_with_votes_equal_the_simulator(pool):
+    runner = testing.BackendRunner(pool, missing="self")
+    assert testing.check_random_programs(runner, testing.SIM, 20, 0, most=4) == 20
 
 
 @pytest.mark.parametrize("missing", ["error", "self"])

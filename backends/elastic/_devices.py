@@ -1,0 +1,101 @@
+"""Collectives between the GPUs of one machine, on the transport of :mod:`dectool.backends.devices`.
+
+NCCL can neither lose a rank nor take one back. So it serves only groups that end together when one
+of them is lost: a node under ``PerNode``, or any group in a run that survives nothing. All else is
+staged through pinned host memory.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Hashable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, final
+
+import numpy as np
+
+from dectool._io._json import from_json, to_json
+from dectool.backends.devices import Links
+from dectool.backends.devices._device import Collective, Identity
+from dectool.communicator import Message
+from dectool.communicator.arrays._packing import Layout, same_layout
+
+if TYPE_CHECKING:
+    from dectool.backends.elastic._operations import ElasticOperations
+
+
+@final
+class _Ranks:
+    """The workers of a group, as :class:`dectool.backends.devices._device.Ranks`."""
+
+    node = 0
+
+    def __init__(self, ops: ElasticOperations) -> None:
+        self._ops, self.rank, self.size = ops, ops.rank, ops.size
+        self.members = tuple(map(ops.world, range(ops.size)))
+        self.is_world = ops.size == ops.mailbox.settings.size
+        self.directory = str(Path(ops.mailbox.links.card.path).parent)
+
+    def tell(self, content: Any, dest: int, topic: Hashable) -> None:
+        if isinstance(content, tuple):
+            content = tuple({"identity": x} if isinstance(x, Identity) else x for x in content)
+        data = np.frombuffer(json.dumps(to_json(content, repr)).encode(), np.uint8)
+        self._ops.post(Message((data,), None), dest, (*self._ops.context, "devices", topic))
+
+    def listen(self, source: int, topic: Hashable) -> Any:
+        return self._ops.expect(source, (*self._ops.context, "devices", topic))
+
+    def hear(self, receipts: Sequence[Any]) -> list[Any]:
+        texts = [message.buffers[0].tobytes() for message in self._ops.wait(receipts)]
+        return [_restore_identity(from_json(json.loads(text), str)) for text in texts]
+
+    def settled(self, receipts: Sequence[Any]) -> bool:
+        return self._ops.ready(receipts)
+
+    def idle(self, until: Callable[[], bool]) -> None:
+        while not until():
+            self._ops.ready(())  # which raises if a worker is lost
+            time.sleep(1e-4)
+
+    def look(self) -> None:
+        """Do nothing: a thread receives."""
+
+    def meanwhile(self, go_on: Callable[[], Sequence[Any]]) -> None:
+        """Do nothing: only mock devices need the host's help."""
+
+
+def _restore_identity(content: Any) -> Any:
+    if not isinstance(content, tuple):
+        return content
+    return tuple(Identity(*x["identity"]) if isinstance(x, dict) else x for x in content)
+
+
+def run_collective(
+    ops: ElasticOperations, call: Collective, name: str, buffers: Sequence[Any], layout: Layout
+) -> Sequence[Any] | None:
+    """Return the results of a collective on the devices; ``None`` if ranks share a GPU.
+
+    Raises:
+        ContractError: Ranks have passed different arrays, which NCCL would not notice.
+    """
+    session, ranks, n = ops.worker.devices, _Ranks(ops), ops.size
+    if ranks.members not in session.links:
+        session.links[ranks.members] = Links(session, ranks)
+    links = session.links[ranks.members]
+    if not links.by_themselves:
+        return None
+    channel, before = (*ops.context, name), (ops.rank - 1) % n
+    ops.post(Message((), layout), (ops.rank + 1) % n, channel)
+    (other,) = ops.wait([ops.expect(before, channel)])
+    same_layout(layout, other.layout, f"rank {ops.rank} and rank {before} in {name}")
+    # The terms of a mean are divided first, so that half precision does not overflow.
+    results = [x.scaled(1.0, n) if name == "allreduce(mean)" else x.copy() for x in buffers]
+    reduces = call.name == "all_reduce"
+    calls = [(call._replace(dtype=x.dtype) if reduces else call, x, x) for x in results]
+    links.collective(f"{name} of {n} ranks", calls).join()
+    # NCCL's traffic is not observable, so count that of a ring.
+    nbytes = sum(x.nbytes for x in buffers)
+    is_last = (ops.rank + 1) % n == call.root
+    ops.mailbox.count(0, 2 * (n - 1) * nbytes // n if reduces else 0 if is_last else nbytes)
+    return results
