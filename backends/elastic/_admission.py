@@ -195,6 +195,12 @@ class Admission:
     def ask(self, donors: Sequence[int], *, joins: bool) -> tuple[Ticket, Message]:
         """Block until a donor has sent its state, and has admitted this worker if it joins."""
         mailbox = self._mailbox
+        if not self._donors:
+            logger.warning(
+                "rank %d is catching up; until it has rejoined, the losses that it prints are not "
+                "those of the run, and it replaces no checkpoint",
+                self._me.rank,
+            )
         if joins:
             self._listen()
         self._donors = donors

@@ -337,7 +337,7 @@ class FallibleOperations(ElasticOperations, Fallible):
         """Return whether the others would wait too long for this rank's dry steps."""
         return self._admission.is_behind(position)
 
-    def ask(self, *, joins: bool = True) -> tuple[Ticket, Message | None]:
+    def ask(self, joins: bool) -> tuple[Ticket, Message | None]:
         """Block until a member sends its state; the worker ends if none is left."""
         self._arbiter.await_verdicts()
         return self._admission.ask([*map(self.world, range(self.size))], joins=joins)

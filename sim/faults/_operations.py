@@ -169,7 +169,7 @@ class FaultyOperations(SimOperations, Fallible):
         """Return ``False``: dry steps take no simulated time."""
         return False
 
-    def ask(self, *, joins: bool = True) -> tuple[Ticket, Message | None]:
+    def ask(self, joins: bool) -> tuple[Ticket, Message | None]:
         """Block until a member admits this rank; it ends for good if all have finished."""
         engine, life = self._world_engine, self._life
         engine.catch_up(self.task)

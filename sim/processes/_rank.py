@@ -224,6 +224,7 @@ class FaultyRemoteOperations(RemoteOperations, Fallible):
     leave = _forward_after_work("leave")
     fail_together = _forward_after_work("fail_together")
     advance = _forward_after_work("advance")
+    is_behind = _forward("is_behind")
     ask = _forward_after_work("ask")
     resume = _forward_after_work("resume")
     has_requests = _forward_after_work("has_requests")

@@ -144,7 +144,7 @@ class Membership(abc.ABC):
         """Tell whether members would wait long for a rank at this :attr:`Survivors.position`."""
 
     @abc.abstractmethod
-    def ask(self, *, joins: bool = True) -> tuple[Ticket, Message | None]:
+    def ask(self, joins: bool) -> tuple[Ticket, Message | None]:
         """Block until a member admits this rank; return its state, or ``None`` if none is left.
 
         A rank that :meth:`is_behind` passes ``joins=False``, and only gets the state.

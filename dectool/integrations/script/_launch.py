@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import importlib
 import os
 import sys
 import tempfile
@@ -168,6 +169,9 @@ def _launch_here(
         from dectool.backends.devices._choice import SHOW_ALL
 
         settings["env"] = {**SHOW_ALL, **(settings.get("env") or {})}
+        if backend != "mpi" and _source.imports(_source.parsed(file), "torch"):
+            # Elastic workers are forked with the libraries that this process has.
+            importlib.import_module("torch")
     with tempfile.TemporaryDirectory(prefix="dectool-script-") as directory:
         arguments = options, directory if simulated else None
         backend = "sim-processes" if simulated else backend

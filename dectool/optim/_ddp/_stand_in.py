@@ -45,7 +45,7 @@ class StandIn:
         """Return the output of the module, or one like it."""
         leaves, structure = pytree.tree_flatten((inputs, keywords))
         shapes = [x.shape if isinstance(x, torch.Tensor) else x for x in leaves]
-        key = repr((shapes, structure, self._module.training, torch.is_grad_enabled()))
+        key = repr((shapes, structure))
         if key not in self._outputs:
             output = self._module(*inputs, **keywords)
             leaves, structure = pytree.tree_flatten(output)

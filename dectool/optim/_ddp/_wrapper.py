@@ -169,7 +169,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
     def forward(self, *inputs: Any, **keywords: Any) -> Any:
         """Call the model."""
         inputs, keywords = self._before_forward(inputs, keywords)
-        if self._is_behind():
+        if self._skips_computing():
             assert self._wrapped is not None
             return self._wrapped.stand_in(inputs, keywords)
         if not self._splits_graph():
@@ -195,9 +195,10 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         return inputs, keywords
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _is_behind(self) -> bool:
-        if is_behind := any(stepper.is_behind for stepper in self._steppers):
-            return is_behind
+    def _skips_computing(self) -> bool:
+        if any(stepper.is_behind for stepper in self._steppers):
+            # A script may keep the result of an evaluation, as its best loss so far.
+            return self.module.training and torch.is_grad_enabled()
         if self._wrapped is not None:
             self._wrapped.stand_in.clear()
         return False
