@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import weakref
 
 import pytest
 
@@ -12,14 +13,25 @@ import dectool
 TIMEOUT = 60.0
 """Wait that counts as a deadlock where none is expected [s]; a peer may be importing PyTorch."""
 
+_shared: weakref.WeakSet[dectool.Cluster] = weakref.WeakSet()
+
 
 def shared_cluster(**env: str) -> dectool.Cluster:
-    """Return a cluster of eight processes with additional environment variables."""
+    """Return a cluster for many tests, with additional environment variables."""
     pytest.importorskip("mpi4py", reason="needs the extra mpi: pip install '.[mpi]'")
     if "PYTEST_XDIST_WORKER" in os.environ:
         # All cores are in use, so MPICH's busy waiting would take CPU time from other work.
         env["MPIR_CVAR_ENABLE_HEAVY_YIELD"] = "1"
-    return dectool.Cluster(n=8, backend="mpi", env={"PYTHONWARNINGS": "ignore", **env})
+    cluster = dectool.Cluster(n=8, backend="mpi", env={"PYTHONWARNINGS": "ignore", **env})
+    _shared.add(cluster)
+    return cluster
+
+
+def stop_shared_clusters() -> None:
+    """End the ranks, which poll for work; the next run on a cluster would start new ones."""
+    for cluster in _shared:
+        if cluster._processes is not None:
+            cluster._processes.close()
 
 
 def import_module(comm: dectool.Communicator, name: str) -> None:

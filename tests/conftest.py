@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import os
 import sys
 import tempfile
@@ -13,14 +14,17 @@ import pytest
 from hypothesis import settings
 
 import dectool
-from tests.clusters import import_module, shared_cluster
+from tests.clusters import import_module, shared_cluster, stop_shared_clusters
 from tests.profiles import PROFILES
 
 for name, percent in PROFILES.items():
     settings.register_profile(name, derandomize=True, deadline=None, max_examples=percent)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "repeatable"))
 
-_FOLDERS = tuple(Path(__file__).parent / name for name in ("mpi", "hosts", "devices"))
+collect_ignore = ["startup"]
+
+_FOLDERS = tuple(Path(__file__).parent / name for name in ("mpi", "hosts", "devices", "elastic"))
+"""Each has processes that its tests share."""
 
 
 @pytest.hookimpl(wrapper=True)
@@ -43,8 +47,23 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if item.get_closest_marker("timed"):
             item.add_marker(pytest.mark.slow)
     if path := getattr(config, "workerinput", {}).get("process_tests"):
-        ids = [item.nodeid for item in items if item.get_closest_marker("processes")]
-        Path(path).write_text("\n".join(ids), encoding="utf-8")
+        groups = {item.nodeid: group for item in items if (group := _process_group(item))}
+        Path(path).write_text(json.dumps(groups), encoding="utf-8")
+
+
+def _process_group(item: pytest.Item | None) -> str | None:
+    """Return the name of the tests that share this test's MPI processes, if it has any."""
+    if item is None or not item.get_closest_marker("processes"):
+        return None
+    return item.path.parent.name if item.path.parent in _FOLDERS else "mpi"
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    """Stop the ranks after a worker's last test of a group: idle, eight take 5% of a core."""
+    leaves_group = _process_group(item) not in (None, _process_group(nextitem))
+    if leaves_group and "PYTEST_XDIST_WORKER" in os.environ:
+        stop_shared_clusters()
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -91,6 +91,7 @@ def test_a_checkpoint_changes_nothing(backend, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.sample
 @pytest.mark.parametrize("second", BACKENDS)
 @pytest.mark.parametrize("first", BACKENDS)
 @pytest.mark.parametrize("name", ALL)

@@ -103,10 +103,10 @@ def test_a_notebook_is_kept_without_outputs(path: Path) -> None:
 
 
 def with_outputs(name: str, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Execute one of our notebooks, or read the copy that CI's documentation build executed."""
+    """Execute one of our notebooks, or read the copy that the manual's build executed."""
     (path,) = (path for path in NOTEBOOKS if path.stem == name)
-    if folder := os.environ.get("DECTOOL_EXECUTED_NOTEBOOKS"):
-        return nbformat.read(Path(folder, path.name), as_version=4)
+    if folder := os.environ.get("DECTOOL_BUILT_MANUAL"):
+        return nbformat.read(Path(folder, "jupyter_execute/notebooks", path.name), as_version=4)
     # The matrices are small, and other tests may be running.
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     notebook = nbformat.read(path, as_version=4)
@@ -114,6 +114,7 @@ def with_outputs(name: str, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 @pytest.mark.slow
+@pytest.mark.manual
 @pytest.mark.timeout(300)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_theory_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,6 +134,7 @@ def test_the_theory_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.manual
 @pytest.mark.timeout(200)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_first_steps(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,7 @@ from tests.solving import ALL, BACKENDS, TRACKING, logistic, same_bits, same_rec
 
 
 @pytest.mark.slow
+@pytest.mark.sample
 @pytest.mark.parametrize("second", BACKENDS)
 @pytest.mark.parametrize("first", BACKENDS)
 @pytest.mark.parametrize("name", ALL)

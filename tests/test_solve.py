@@ -458,6 +458,7 @@ STEPS_ALONE = {"OneBitAdam": 1000, "QuasiGlobalMomentum": 3000}
 
 
 @pytest.mark.slow
+@pytest.mark.sample
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("name", EXACT_ALONE)
 def test_one_rank(name, backend):

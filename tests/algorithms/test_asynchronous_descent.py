@@ -75,6 +75,7 @@ def after_own_events(events, z, each):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["AD-PSGD", "Swarm"])
 def test_means_are_those_of_the_exact_recursion(name):
     """Exponential times have no memory, so the expected state obeys a linear equation.

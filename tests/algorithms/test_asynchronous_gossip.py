@@ -97,6 +97,7 @@ CASES = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", CASES)
 def test_means_and_mean_squares_are_those_of_the_exact_operators(name):
     algorithm, graph, gamma = CASES[name]

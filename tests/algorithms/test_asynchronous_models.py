@@ -91,6 +91,7 @@ def test_model_averages_in_step_are_descent_on_the_complete_graph(kind):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("horizon", [float("inf"), 60.0])
 def test_newest_models_have_the_limit_of_the_complete_graph(horizon):
     h = solve(
@@ -159,6 +160,7 @@ def test_a_slow_rank_does_not_slow_the_others_down():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("algorithm", "leans"),
     [

@@ -44,6 +44,7 @@ def solve(algorithm, problem=QUADRATIC, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(16)
 @pytest.mark.parametrize("name", TAKE_A_FUNCTION)
 def test_a_function_leads_where_its_last_value_does(name):
     end = solve(made(name, changing)).x

@@ -19,6 +19,7 @@ LASSO = Composite(
 
 
 @pytest.mark.slow
+@pytest.mark.sample
 @pytest.mark.parametrize("kind", PROXIMAL)
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize(

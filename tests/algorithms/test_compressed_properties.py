@@ -117,6 +117,7 @@ def test_the_mean_with_feedback_loses_nothing(compressor, size, backend):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("compressor", ["topk:8", "topk:20", "randomk:0.5", "identity"])
 def test_choco_gossip_converges_as_proved(compressor):
     """e(k) <= (1 - gap**2 delta / 82)**k e(0) with the theoretical gamma."""
@@ -136,6 +137,7 @@ def test_choco_gossip_converges_as_proved(compressor):
 
 
 @pytest.mark.slow
+@pytest.mark.sample
 @pytest.mark.parametrize("compressor", ["identity", "topk:2", "topk:1"])
 @pytest.mark.parametrize("size", [8, 16, 32, 64])
 def test_the_rate_proved_for_choco_gossip_holds_on_the_slowest_mode(size, compressor):
@@ -232,6 +234,7 @@ SHRINKING = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", SHRINKING)
 def test_inexact_ones_come_nearer_with_a_smaller_step(name):
     length, parameters = SHRINKING[name]

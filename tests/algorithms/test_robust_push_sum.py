@@ -48,6 +48,7 @@ def test_without_losses_it_is_push_sum(backend: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_fifth_of_the_messages_lost_and_yet_the_average(seed: int) -> None:
     X = np.random.default_rng(seed).normal(size=(10, 3))

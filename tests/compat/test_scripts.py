@@ -70,6 +70,7 @@ def test_consensus_and_push_sum_on_processes():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", compat.LIBRARIES)
 def test_mnist_in_the_simulator(name):
     options = ("-n", 2, "--compat", name, "--ranks-per-node", 1, "--", "--epochs", 1)

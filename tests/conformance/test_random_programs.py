@@ -53,15 +53,17 @@ def draw_compute(draw: HypothesisDraw, n: int) -> sim.ComputeModel:
     )
 
 
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("batch", range(5))  # Hypothesis derives its seed from the test's id
 @settings(
-    max_examples=examples(1000),
+    max_examples=examples(200),
     derandomize=True,
     deadline=None,
     database=None,
     suppress_health_check=list(HealthCheck),
 )
 @given(st.data())
-def test_stacked_equals_sim_to_the_last_bit(data: st.DataObject) -> None:
+def test_stacked_equals_sim_to_the_last_bit(batch: int, data: st.DataObject) -> None:
     draw = HypothesisDraw(data)
     script = random_script(draw)
     options = {

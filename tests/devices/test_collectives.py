@@ -260,6 +260,7 @@ def is_on_gpus(strategy):
 
 
 @slow
+@pytest.mark.sample(9)
 @NATIVE
 @pytest.mark.parametrize(
     ("strategy", "kind"),

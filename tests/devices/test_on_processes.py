@@ -23,6 +23,7 @@ from tests.optim.networks import RING, N, flat, samples, wrapped
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sample(23)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.name)
 @pytest.mark.usefixtures("small_suite")
 def test_the_backend_conforms(check: Check, devices: dectool.Cluster) -> None:
@@ -55,6 +56,7 @@ def test_training(devices: dectool.Cluster, strategy: Any) -> None:
 EACH_WAY = pytest.mark.parametrize("devices", ["nccl", "ipc", "mixed", "staged"], indirect=True)
 
 
+@pytest.mark.sample
 @EACH_WAY
 @pytest.mark.parametrize("program", [programs.operations, programs.windows])
 def test_each_transport_has_the_bits_and_the_traffic_of_the_simulator(devices, program) -> None:

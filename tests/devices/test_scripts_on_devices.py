@@ -44,6 +44,7 @@ def wrapped_training(comm, where, strategy, precision):
     return torch.cat([p.detach().cpu().float().flatten() for p in model.parameters()]).numpy()
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize(
     ("where", "precision"),
     # PyTorch has no autocast for the strict device, so there the mock takes CPU tensors.
@@ -102,6 +103,7 @@ def test_a_compiled_model_overlaps(devices, strategy, wrapper):
         np.testing.assert_allclose(weights, eager, rtol=0, atol=1e-7)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("script", ["plain.py", "with_lightning.py"])
 def test_an_unchanged_script_has_the_bits_of_the_simulator(script, tmp_path, monkeypatch):
     from tests.integrations import launch  # not on the ranks, whose environment differs

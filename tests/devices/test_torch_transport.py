@@ -26,26 +26,29 @@ over_gloo = pytest.mark.parametrize("devices", ["gloo"], indirect=True)
 natively = pytest.mark.parametrize("devices", ["native gloo"], indirect=True)
 TWO_NODES = {"n": 4, "ranks_per_node": 2}
 
-EVERYTHING = os.environ.get("DECTOOL_TEST_GLOO") == "all"
-"""Whether to run both conformance suites in full, which takes several minutes."""
-
 
 @slow
 @over_gloo
-@pytest.mark.parametrize("check", CHECKS if EVERYTHING else CHECKS[::16], ids=lambda one: one.name)
+@pytest.mark.sample(6)
+@pytest.mark.parametrize("check", CHECKS, ids=lambda one: one.name)
 @pytest.mark.usefixtures("small_suite")
 def test_the_backend_conforms(devices, check):
     run_check(check, devices)
 
 
+@pytest.fixture(scope="module", params=builtin_cases())
+def case(request, processes):
+    runner, ring = ClusterRunner(processes, TIMEOUT), dectool.topology.ring(4)
+    strategy = builtin_cases()[request.param].strategy
+    return StrategyCase(strategy, runner, topology=ring, ranks_per_node=2)
+
+
 @slow
 @over_gloo
-@pytest.mark.parametrize("name", builtin_cases() if EVERYTHING else ["AllReduce"])
-def test_strategies_conform(devices, name):
-    runner, ring = ClusterRunner(devices, TIMEOUT), dectool.topology.ring(4)
-    case = StrategyCase(builtin_cases()[name].strategy, runner, topology=ring, ranks_per_node=2)
-    for check in list(STRATEGY_CHECKS.values())[: None if EVERYTHING else 1]:
-        check(case)
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("check", STRATEGY_CHECKS)
+def test_strategies_conform(devices, case, check):
+    STRATEGY_CHECKS[check](case)
 
 
 @slow

@@ -60,6 +60,7 @@ def resumed(comm, where, strategy, kind, folder):
         return own, values(model)
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("strategy", "kind"),
     [*((one, "SGD") for one in (*EVERY_STEP, *IN_ROUNDS, LEAD)), *OWN_STEPS],
@@ -69,6 +70,7 @@ def test_every_strategy_with_a_checkpoint(devices, strategy, kind, tmp_path):
     check_bits(devices, resumed, strategy, kind, str(tmp_path), n=4, ranks_per_node=2)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("strategy", "kind"),
     [

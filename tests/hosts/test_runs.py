@@ -36,6 +36,7 @@ def averages(comm: Any) -> list[str]:
     return found
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.usefixtures("rights")
 def test_the_bits_are_those_of_the_simulator(n: int) -> None:

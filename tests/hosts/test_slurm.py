@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import socket
 import subprocess
 import sys
@@ -23,13 +22,7 @@ from dectool.backends.mpi.job._command import _vendor
 from dectool.backends.mpi.job._variables import mpiexec
 
 ROOT = Path(__file__).parents[2]
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(
-        not (shutil.which("slurmctld") and shutil.which("munged") and os.geteuid() == 0),
-        reason="needs root, and: apt-get install slurm-wlm munge",
-    ),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.slurm]
 
 CONFIGURATION = """
 ClusterName=test

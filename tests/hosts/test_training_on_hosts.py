@@ -47,6 +47,7 @@ def train(comm: Any, strategy: Any, change: str, given: bool) -> Any:
     return optimizer._replica.vector.copy(), early
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("strategy", [optim.AWC(), optim.AWC("minmax8")], ids=["AWC", "8 bits"])
 @pytest.mark.parametrize(
     ("change", "given", "early"),
@@ -110,6 +111,7 @@ def test_gradients_leave_with_the_backward_pass(cluster: dectool.Cluster) -> Non
     assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("strategy", test_pipeline.COMBINED, ids=repr)
 def test_buckets_on_a_thread_match_the_simulator(cluster: dectool.Cluster, strategy: Any) -> None:
     how = {"topology": GRAPH, "ranks_per_node": 2, "args": (strategy,)}

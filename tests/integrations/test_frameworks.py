@@ -83,8 +83,10 @@ def test_simulated_programs_have_their_own_accumulation_state_and_a_warning(tmp_
     assert output.count("all 2 ranks trained on the same first batch") == 1
 
 
-def test_fsdp_workers_match_unsharded_ones():
-    assert call(*DECTOOL, SCRIPTS / "sharded.py", "-n", 4).count("matches") == 10
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("first", ["step", "backward"])
+def test_fsdp_workers_match_unsharded_ones(first):
+    assert call(*DECTOOL, SCRIPTS / "sharded.py", "-n", 4, "--", first).count("matches") == 5
 
 
 def test_lightning_checkpoints_hold_the_mean_and_only_their_own_ranks_count(tmp_path):

@@ -63,6 +63,7 @@ def survivors(script):
         time.sleep(0.1)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("how", ["raise", "exit"])
 @pytest.mark.parametrize("launcher", ["mpiexec", "sim", "mpi"])
 def test_a_failing_rank_ends_the_job(launcher, how, tmp_path):

@@ -99,6 +99,7 @@ def many(comm: Any, seed: int) -> list[Any]:
     return results
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("n", [1, 2, 3, 4])
 @pytest.mark.parametrize("seed", range(4))
 def test_random_collectives_have_the_bits_of_sim(

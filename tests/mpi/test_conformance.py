@@ -22,8 +22,10 @@ def test_backend_conforms(check: Check, cluster: dectool.Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_random_programs_have_the_bits_of_sim(cluster: dectool.Cluster) -> None:
-    check_random_programs(ClusterRunner(cluster, timeout=30.0), SIM, examples=60)
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("first", [0, 20, 40])
+def test_random_programs_have_the_bits_of_sim(first: int, cluster: dectool.Cluster) -> None:
+    check_random_programs(ClusterRunner(cluster, timeout=30.0), SIM, examples=20, first=first)
 
 
 @pytest.mark.timed

@@ -105,6 +105,7 @@ def same_as_sim(cluster: dectool.Cluster, program: Any, n: int, *args: Any) -> A
     return got
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("seed", range(12))
 def test_random_rounds(cluster: dectool.Cluster, seed: int) -> None:
     same_as_sim(cluster, rounds, 4, seed, 60, 70_000)
@@ -176,6 +177,7 @@ def test_a_sender_need_not_wait_for_a_slow_reader(cluster: dectool.Cluster) -> N
     same_as_sim(cluster, program, 2)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("late", [0, 1, 2, 3])
 def test_large_messages_with_a_rank_that_is_late(cluster: dectool.Cluster, late: int) -> None:
     """Its neighbors have written their messages whole by then; those of the others go on."""
@@ -334,6 +336,7 @@ def test_an_average_has_as_many_terms_as_there_are_neighbors(sources: int, size:
     assert_same_bits(out, weighted_sum(weights, list(values), "float64"))
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("dtype", ["float64", "float32", "float16", "bfloat16"])
 @pytest.mark.parametrize(
     ("terms", "place"), [(terms, place) for terms in (1, 2, 3, 5) for place in range(-1, terms)]

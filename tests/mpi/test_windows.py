@@ -131,6 +131,7 @@ def sequence(comm: Any, seed: int, kind: str, size: int, compressor: Any, steps:
     return kept
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("seed", range(6))
 def test_random_sequences(cluster: dectool.Cluster, seed: int, way: str) -> None:

@@ -107,6 +107,7 @@ def equal(whole, resumed):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(8)
 @pytest.mark.parametrize(
     ("strategy", "kind"),
     [*((one, "momentum") for one in (*EVERY_STEP, *IN_ROUNDS, *ALGORITHMS)), *OWN_STEPS],
@@ -117,6 +118,7 @@ def test_a_run_goes_on_bit_for_bit(tmp_path, strategy, kind):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("strategy", ASYNCHRONOUS, ids=lambda one: one.name)
 def test_an_asynchronous_run_goes_on_in_the_simulator(tmp_path, strategy):
     speeds = sim.PerRank({rank: 1.0 + 0.07 * rank for rank in range(N)})

@@ -133,6 +133,7 @@ def no_disk_flushes(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample
 @pytest.mark.parametrize("error", [Killed, OSError])
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_a_save_interrupted_at_any_file_operation_loads_whole(tmp_path, layout, error):

@@ -37,17 +37,24 @@ CASES = builtin_cases() | {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(5 * len(CASES))
+@pytest.mark.parametrize("check", CHECKS)
 @pytest.mark.parametrize("name", CASES)
-def test_strategy_conforms(name):
-    check_strategy(CASES[name])
+def test_strategy_conforms(name, check):
+    CHECKS[check](CASES[name])
+
+
+@pytest.fixture(scope="module", params=["AllReduce-buckets", "StreamingDiLoCo", "WindowAverage"])
+def case_on_processes(request, cluster):
+    runner = ClusterRunner(cluster, timeout=60)
+    return StrategyCase(CASES[request.param].strategy, runner, topology=topology.path(2))
 
 
 @pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("name", ["AllReduce-buckets", "StreamingDiLoCo", "WindowAverage"])
-def test_strategy_conforms_on_processes(name, cluster):
-    runner = ClusterRunner(cluster, timeout=60)
-    check_strategy(StrategyCase(CASES[name].strategy, runner, topology=topology.path(2)))
+@pytest.mark.sample
+@pytest.mark.parametrize("check", CHECKS)
+def test_strategy_conforms_on_processes(case_on_processes, check):
+    CHECKS[check](case_on_processes)
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
@@ -58,6 +65,7 @@ def test_random_events_with_all_reduce_equal_a_single_process(seed):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(11)
 @pytest.mark.parametrize("name", CASES)
 def test_random_events_with_sync_backward(name):
     check_random_events(CASES[name], seed=2 * list(CASES).index(name) + 5)

@@ -55,11 +55,13 @@ def accuracy_alone():
     return train.accuracy(model, test)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [optim.AllReduce(), optim.ATC(), optim.AWC()])
 def test_with_alike_data_strategies_end_where_one_process_does(strategy):
     assert abs(accuracy(strategy) - accuracy_alone()) < 0.015
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("strategy", "graph"),
     [

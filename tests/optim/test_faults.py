@@ -69,6 +69,7 @@ def test_the_table_lists_every_strategy():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(11)
 @pytest.mark.parametrize("call", TABLE)
 def test_the_table_is_true(call):
     strategy = build(call)

@@ -11,7 +11,7 @@ import dectool
 from dectool import algorithms, compression, optim, sim, topology
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 from dectool.optim._params import _spans
-from dectool.testing.strategies import StrategyCase, check_strategy
+from dectool.testing.strategies import CHECKS, StrategyCase
 from tests.optim.networks import flat, run, wrapped
 
 SCHEDULE = topology.one_peer_exponential(4)
@@ -333,6 +333,7 @@ def test_bad_options_name_the_fix():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("strategy", "algorithm"),
     [
@@ -369,6 +370,7 @@ COMBINED = [
 
 
 @pytest.mark.slow
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("strategy", COMBINED, ids=repr)
 def test_processes_match_the_simulator_with_several_buckets(cluster, strategy):
     how = {"topology": SCHEDULE, "ranks_per_node": 2, "args": (strategy,)}
@@ -377,10 +379,9 @@ def test_processes_match_the_simulator_with_several_buckets(cluster, strategy):
     assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "strategy",
-    [
+@pytest.fixture(
+    scope="module",
+    params=[
         optim.AllReduce(compressor="sign", bucket_bytes=64),
         optim.LocalSGD(4, compressor="minmax8"),
         optim.DiLoCo(4, compressor="minmax8"),
@@ -389,8 +390,15 @@ def test_processes_match_the_simulator_with_several_buckets(cluster, strategy):
     ],
     ids=repr,
 )
-def test_combinations_conform(strategy):
-    check_strategy(StrategyCase(strategy, topology=topology.path(4), ranks_per_node=2))
+def combination(request):
+    return StrategyCase(request.param, topology=topology.path(4), ranks_per_node=2)
+
+
+@pytest.mark.slow
+@pytest.mark.sample
+@pytest.mark.parametrize("check", CHECKS)
+def test_combinations_conform(combination, check):
+    CHECKS[check](combination)
 
 
 @pytest.mark.parametrize(

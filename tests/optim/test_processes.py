@@ -65,6 +65,7 @@ WEIGHTS = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample
 @pytest.mark.parametrize("graph", WEIGHTS)
 @pytest.mark.parametrize("how", [(optim.ATC(), False), (optim.AWC(), True)], ids=repr)
 def test_views_follow_a_large_model_whichever_rank_is_late(cluster, how, graph):

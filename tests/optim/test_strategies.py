@@ -65,6 +65,7 @@ def test_momentum_on_a_graph_ends_where_local_steps_alone_do():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "strategy",
     [

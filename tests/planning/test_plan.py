@@ -94,6 +94,7 @@ def trains(comm: Any, strategy: Any) -> float:
 
 
 @pytest.mark.slow
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     ("candidate", "network"),
     [

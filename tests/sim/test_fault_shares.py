@@ -96,6 +96,7 @@ def test_a_rank_that_all_others_have_left_keeps_what_it_has() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "algorithm",
     [algorithms.SGP(lr=0.1), algorithms.SubgradientPush(lr=0.1)],
@@ -141,6 +142,7 @@ def test_what_tracks_keeps_its_sum_among_the_living(algorithm: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sample
 @pytest.mark.parametrize("graph", [topology.ring(8), DIGRAPH], ids=["ring", "digraph"])
 @pytest.mark.parametrize(
     ("algorithm", "until"),

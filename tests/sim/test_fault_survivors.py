@@ -123,6 +123,7 @@ def test_a_crash_after_each_message_of_a_mean(algorithm):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_two_crashes_in_one_mean(algorithm):
     rng = np.random.default_rng(0)

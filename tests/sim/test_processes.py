@@ -34,6 +34,7 @@ def both():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.name)
 def test_conformance(check, monkeypatch):
     for name, module in list(sys.modules.items()):

@@ -173,6 +173,7 @@ def least_norm(cp, matrix, limits):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("seed", range(20))
 def test_semidefinite_solver(seed, monkeypatch):
     cp = pytest.importorskip("cvxpy", reason="the semidefinite solver is not installed")
@@ -234,6 +235,7 @@ def test_gradients_agree_with_barrier(weights, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("make", [topology.path, topology.star, topology.tree])
 def test_large_graphs_are_no_slower_than_by_a_rule(make):
     """Where the gap is far below what smoothing sees, one of the rules may be the best."""

@@ -48,6 +48,7 @@ def check(t, graph):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(5))
 def test_semidefinite_solver(seed, monkeypatch):
     cp = pytest.importorskip("cvxpy", reason="the semidefinite solver is not installed")

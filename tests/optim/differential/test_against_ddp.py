@@ -8,7 +8,7 @@ from tests.integrations.launch import call, torchrun
 from tests.optim.differential.optimizers import OPTIMIZERS
 from tests.optim.differential.programs import EVENTS, LOOPS, MODULES, PARTS, Program
 
-COUNT = 60
+COUNT, BATCH = 60, 20
 
 
 def test_the_programs_of_this_test_have_every_ingredient():
@@ -21,10 +21,12 @@ def test_the_programs_of_this_test_have_every_ingredient():
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_strategies_with_ddps_update_give_its_weights_or_refuse_by_name():
-    output = call(*torchrun(2), "-m", "tests.optim.differential.compare", 0, COUNT)
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("first", range(0, COUNT, BATCH))
+def test_strategies_with_ddps_update_give_its_weights_or_refuse_by_name(first):
+    output = call(*torchrun(2), "-m", "tests.optim.differential.compare", first, BATCH)
     verdicts = re.findall(r"^(\w+): (\d+) (.+)$", output, re.MULTILINE)
     counts = {(name, verdict): int(number) for name, number, verdict in verdicts}
-    assert counts["AllReduce", "equal"] == COUNT
+    assert counts["AllReduce", "equal"] == BATCH
     for name in ("ATC", "DiLoCo"):
-        assert counts[name, "equal"] + counts[name, "refused"] == COUNT
+        assert counts[name, "equal"] + counts[name, "refused"] == BATCH

@@ -1,0 +1,109 @@
+"""A pytest plugin that deselects what this machine cannot run, and samples large test matrices."""
+
+from __future__ import annotations
+
+import doctest
+import functools
+import os
+import random
+import shutil
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+
+import pytest
+
+
+def has_gpu() -> bool:
+    try:
+        import cupy
+        import torch
+
+        cupy.cuda.runtime.getDeviceCount()
+        return torch.cuda.is_available()
+    except Exception:  # of an import, or of a missing driver
+        return False
+
+
+REQUIREMENTS = {
+    "etcd": lambda: shutil.which("etcd"),
+    "gpu": has_gpu,
+    "slurm": lambda: shutil.which("slurmctld") and shutil.which("munged") and os.geteuid() == 0,
+}
+"""By marker, whether this machine can run its tests."""
+
+
+@functools.cache
+def unavailable() -> list[str]:
+    return [marker for marker, is_met in REQUIREMENTS.items() if not is_met()]
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--sample",
+        default="all",
+        metavar="SEED",
+        help="run only some cases of tests marked 'sample', chosen by this seed (default: all)",
+    )
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    if (seed := terminalreporter.config.getoption("sample")) != "all":
+        terminalreporter.line(f"sampled with --sample={seed}; make test-all runs every case")
+    if unavailable():
+        terminalreporter.line(f"not on this machine, so deselected: {', '.join(unavailable())}")
+
+
+@pytest.hookimpl(trylast=True)  # after -m and -k
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    seed = config.getoption("sample")
+    named = {arg.partition("::")[2] for arg in config.args}
+    dropped, matrices = set(), defaultdict(list)
+    for item in items:
+        function = item.name.partition("[")[0]
+        missing = [marker for marker in unavailable() if item.get_closest_marker(marker)]
+        if item.name in named or function in named:
+            if missing:
+                item.add_marker(pytest.mark.skip(reason=f"needs {missing[0]}"))
+        elif missing or is_display_only(item):
+            dropped.add(item)
+        elif seed != "all" and item.get_closest_marker("sample"):
+            matrices[item.path, function].append(item)
+    for (path, function), cases in matrices.items():
+        # One generator per function: a new test does not change the samples of the others.
+        rng = random.Random(f"{seed} {path.name} {function}")
+        values = [case.callspec.params for case in cases]
+        kept = choose_cases(values, rng, *cases[0].get_closest_marker("sample").args)
+        dropped.update(case for index, case in enumerate(cases) if index not in kept)
+    if dropped:
+        config.hook.pytest_deselected(items=[item for item in items if item in dropped])
+        items[:] = [item for item in items if item not in dropped]
+
+
+def is_display_only(item: pytest.Item) -> bool:
+    """Return whether the item is a doctest with +SKIP on every example."""
+    return isinstance(item, pytest.DoctestItem) and all(
+        example.options.get(doctest.SKIP) for example in item.dtest.examples
+    )
+
+
+def choose_cases(
+    cases: Sequence[dict[str, object]], rng: random.Random, count: int | None = None
+) -> set[int]:
+    """Return the indices of a sample that uses each parameter's values about equally often.
+
+    Args:
+        cases: The parameters of each case, by name.
+        rng: Breaks ties.
+        count: Size of the sample; default: until every value of every parameter has occurred.
+    """
+    # By identity, since values may be arrays; the cases of a product share their objects.
+    values = [[(name, id(value)) for name, value in case.items()] for case in cases]
+    uses = Counter({value: 0 for case in values for value in case})
+    left = rng.sample(range(len(cases)), len(cases))
+    kept: set[int] = set()
+    while left and (0 in uses.values() if count is None else len(kept) < count):
+        best = min(left, key=lambda index: sorted(uses[value] for value in values[index]))
+        left.remove(best)
+        kept.add(best)
+        uses.update(values[best])
+    return kept
