@@ -18,6 +18,10 @@ endif
 BIN := $(VENV)/bin
 # TESTS=tests/mpi selects a subset of the tests.
 TESTS ?=
+# ONLY="not processes" selects tests by a marker expression.
+ONLY ?=
+# SAMPLE=7 draws other cases of the largest test matrices, and SAMPLE=all runs every case.
+SAMPLE ?= 0
 # --no-compile: most installed modules are never imported.
 PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile -c constraints.txt
 INSTALL_NVRTC := $(PIP) --only-binary :all: nvidia-cuda-nvrtc-cu12 2> /dev/null \
@@ -25,11 +29,20 @@ INSTALL_NVRTC := $(PIP) --only-binary :all: nvidia-cuda-nvrtc-cu12 2> /dev/null 
 # Tests compare the calls of CuPy with its wheel, which is kept off the path.
 INSTALL_CUPY := $(PIP) --only-binary :all: --no-deps --upgrade --target $(VENV)/cupy-wheel cupy-cuda13x cuda-pathfinder \
   2> /dev/null || echo "no wheel of cupy-cuda13x installs here: the tests of its signatures are skipped"
+# Makes garbage collection rare, also in subprocesses. Benchmarks run without it.
+STARTUP := PYTHONPATH=$(CURDIR)/tests/startup
+# $(call tests,NAME,MARKERS) runs pytest and records durations in build/tests/NAME.xml.
 # Tests run on all cores, where BLAS threads would only compete with each other.
-PYTEST := OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest
+tests = $(STARTUP) OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest --sample=$(SAMPLE) \
+  --durations=15 --junitxml=build/tests/$(1).xml -m "$(2) and not large$(if $(ONLY), and ($(ONLY)))"
 PARALLEL := -n auto --maxprocesses 8 --dist loadfile
 # A subset may have no test in a tier, which pytest reports with exit status 5.
 SUBSET := $(if $(TESTS),$(TESTS) || [ $$? = 5 ])
+# The files that use a marker; collecting all files takes half a minute.
+marked = $$(grep -rlw --include='test_*.py' 'mark.$(1)' tests | sort)
+TIMED = $(call tests,timed,timed) $(or $(SUBSET),$(call marked,timed))
+# Where .ci/etcd installs it.
+export PATH := $(PATH):$(CURDIR)/.etcd/bin
 # These tests use most of the names that dectool imports from its dependencies. Deprecation warnings
 # are ignored because old releases trigger them in their own dependencies.
 OLDEST := .venv-oldest
@@ -46,7 +59,7 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo test test-slow test-all oldest lint docs bench gpu clean
+.PHONY: help demo test test-slow test-all test-parallel test-timed test-manual etcd oldest oldest-torch lint docs bench gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
@@ -59,16 +72,36 @@ demo: $(VENV)/.demo  ## logistic regression against theory, then four strategies
 	  -- --seed {seed} --steps 100 --eval-every 5 --non-iid
 
 test: $(VENV)/.dev  ## the fast tests of every package, and all doctests
-	$(PYTEST) $(PARALLEL) -m "not slow and not large" $(SUBSET)
+	$(call tests,fast,not slow) $(PARALLEL) $(SUBSET)
 
-test-slow: $(VENV)/.dev  ## the remaining tests
-	$(PYTEST) $(PARALLEL) -m "slow and not timed and not large" $(SUBSET)
-	$(PYTEST) -m "timed and not large" $(SUBSET)
+test-slow: $(VENV)/.dev  ## the remaining tests, with a sample of the largest matrices
+	$(call tests,slow,slow and not timed) $(PARALLEL) $(SUBSET)
+	$(TIMED)
 
-test-all: test test-slow  ## both tiers
+test-all: SAMPLE = all
+test-all: export DECTOOL_TEST_CRASHES = all
+test-all: test-parallel test-timed  ## both tiers, with every case
+
+# Both tiers in one session, which collects the tests and starts the MPI processes once.
+test-parallel: $(VENV)/.dev
+	$(call tests,parallel,not timed) $(PARALLEL) $(SUBSET)
+
+test-timed: $(VENV)/.dev
+	$(TIMED)
+
+# Checks the outputs of the manual's build, instead of running the same code again.
+test-manual: $(VENV)/.dev docs
+	DECTOOL_BUILT_MANUAL=$(CURDIR)/docs/_build $(call tests,manual,manual) $(call marked,manual)
+
+etcd:  ## install etcd into .etcd for the tests that need it, unless it is on the PATH
+	.ci/etcd
 
 oldest: $(OLDEST)/.tests  ## some tests with the oldest supported core, plotting and scikit-learn versions
 	$(OLDEST)/bin/python -m pytest -q -W ignore::DeprecationWarning $(OLDEST_TESTS)
+
+# Downgrades PyTorch in the environment, for the targets that follow; make clean undoes it.
+oldest-torch: $(VENV)/.dev
+	$(BIN)/python -m pip install --quiet "torch==$$(sed -n 's/^torch = .*"torch>=\([0-9.]*\)".*/\1/p' pyproject.toml).*"
 
 lint: $(VENV)/.dev  ## style, types, and import contracts
 	$(BIN)/ruff check .
@@ -77,7 +110,7 @@ lint: $(VENV)/.dev  ## style, types, and import contracts
 	$(BIN)/lint-imports
 
 docs: $(VENV)/.docs  ## the documentation, into docs/_build
-	$(BIN)/sphinx-build -W --keep-going --quiet -b html docs docs/_build/html
+	$(STARTUP) $(BIN)/sphinx-build -W --keep-going --quiet -b html docs docs/_build/html
 	@echo "docs/_build/html/index.html"
 
 bench: $(VENV)/.dev  ## benchmarks, against baselines on the same machine
@@ -117,14 +150,14 @@ bench: $(VENV)/.dev  ## benchmarks, against baselines on the same machine
 
 # Installs nothing: the packages must match the machine's GPU driver.
 gpu:  ## tests and measurements on a GPU, in the current Python environment
-	DECTOOL_REQUIRE_GPU=1 $(PYTHON) -m pytest -c tests/gpu/pytest.ini --rootdir . --confcutdir tests/gpu \
+	$(PYTHON) -m pytest -c tests/gpu/pytest.ini --rootdir . --confcutdir tests/gpu \
 	  --import-mode=importlib tests/gpu
 	mkdir -p benchmarks/results
 	$(PYTHON) -m benchmarks.gpu --json benchmarks/results/gpu.json
 
 clean:  ## remove .venv, .venv-openmpi and everything that a target writes
 	rm -rf .venv .venv-openmpi $(OLDEST) build dist *.egg-info docs/_build docs/api/generated docs/gallery \
-	  demo-output
+	  demo-output .etcd
 	rm -rf .coverage .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	rm -f backends/mpi/memory/*.so dectool/kernels/*.so
 	find backends benchmarks dectool docs examples sim tests -name __pycache__ -prune -exec rm -rf {} +

@@ -1,3 +1,4 @@
+# The checks of .ci/run, as parallel jobs.
 name: CI
 
 on:
@@ -14,14 +15,21 @@ concurrency:
 
 jobs:
   check:
+    name: ${{ matrix.name }}
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 40
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { name: lint, make: lint oldest }
+          - { name: manual, make: .venv/.ci test-manual }
+          - { name: fast, make: etcd test }
+          - { name: slow, make: etcd test-slow ONLY="not manual and not processes" }
+          - { name: processes, make: etcd test-slow ONLY="not manual and processes" }
     steps:
       - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: ./.github/make
         with:
-          python-version: "3.11"
-          cache: pip
-          cache-dependency-path: constraints.txt
-      - name: Lint, types, tests and docs
-        run: .ci/run
+          name: ${{ matrix.name }}
+          arguments: ${{ matrix.make }}

@@ -1,0 +1,32 @@
+name: make
+description: Run make as root, and upload the durations of the tests.
+
+inputs:
+  name:
+    description: Suffix of the artifact's name.
+    required: true
+  arguments:
+    description: Targets and variables.
+    required: true
+  python:
+    description: Python version.
+    default: "3.11"
+
+runs:
+  using: composite
+  steps:
+    - uses: actions/setup-python@v5
+      with:
+        python-version: ${{ inputs.python }}
+    # The multi-host tests create network namespaces, which needs root, and join them by a bridge,
+    # whose packets Docker's firewall policy would drop.
+    - shell: bash
+      run: |
+        sudo iptables --policy FORWARD ACCEPT
+        sudo --preserve-env env "PATH=$PATH" make ${{ inputs.arguments }}
+    - if: always()
+      uses: actions/upload-artifact@v4
+      with:
+        name: durations-${{ inputs.name }}
+        path: build/tests/*.xml
+        if-no-files-found: ignore

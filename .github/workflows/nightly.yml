@@ -1,0 +1,36 @@
+# Every case of the test matrices, and the other supported versions with a new sample each night.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { name: all-cases, make: test-all }
+          - { name: python-3.12, python: "3.12" }
+          - { name: python-3.13, python: "3.13" }
+          - { name: open-mpi, make: test test-slow MPI=openmpi }
+          # Only dectool's own training code: transformers requires a newer PyTorch.
+          - name: oldest-torch
+            make: oldest-torch test test-slow TESTS="tests/optim tests/problems tests/test_torch_compat.py"
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/make
+        with:
+          name: ${{ matrix.name }}
+          python: ${{ matrix.python || '3.11' }}
+          arguments: etcd ${{ matrix.make || 'test test-slow' }}
+        env:
+          SAMPLE: ${{ github.run_number }}
