@@ -37,7 +37,7 @@ class ForkServer:
         self._socket, theirs = socket.socketpair()
         self._connection = Connection(os.dup(self._socket.fileno()))
         self._exits: dict[int, Callable[[int], None]] = {}
-        self._count = 0
+        self._count, self._sending = 0, threading.Lock()  # runs in several threads may share it
         path = [os.path.abspath(entry) for entry in sys.path]
         code = f"import sys; sys.path[:] = {path!r}; from {__name__} import serve; serve()"
         with theirs:
@@ -68,15 +68,16 @@ class ForkServer:
             descriptors: The worker's connection to the launcher, its stdout and its stderr.
             exited: Called by another thread with its exit code, or the negated signal.
         """
-        self._count += 1
-        self._exits[self._count] = exited
-        self._connection.send(("fork", self._count, modules))
-        socket.send_fds(self._socket, [b"\0"], descriptors)
-        return self._count
+        with self._sending:
+            self._count += 1
+            self._exits[self._count] = exited
+            self._connection.send(("fork", self._count, modules))
+            socket.send_fds(self._socket, [b"\0"], descriptors)
+            return self._count
 
     def send_signal(self, handle: int, number: int) -> None:
         """Send a signal to a worker, unless it has ended."""
-        with suppress(OSError):
+        with self._sending, suppress(OSError):
             self._connection.send(("signal", handle, int(number)))
 
     def _read_exits(self) -> None:
