@@ -1,9 +1,9 @@
 """What follows when a link breaks or a worker hangs: who is left out, and who must stop.
 
-Both ends of a broken link may be alive, and each would go on without the other. So a member writes
-its verdict on the other to the store, and then reads whether there is one on itself; at most one
-of them stays. A minority waits before it writes, so that the majority is first. Steps do not wait
-for verdicts, except on the minority's side.
+Both ends of a broken link may be alive, and each would go on without the other. So the first that
+writes a key of the pair stays, and writes its verdict on the other to the store. A minority waits
+before it writes, so that the majority is first. Steps do not wait for verdicts, except on the
+minority's side.
 """
 
 from __future__ import annotations
@@ -93,17 +93,20 @@ class Arbiter:
             threading.Thread(target=self._judge, args=(peer, verdict), daemon=True).start()
 
     def _judge(self, peer: Peer, verdict: Event) -> None:
-        mailbox, began = self._mailbox, time.monotonic()
+        mailbox, began, waited = self._mailbox, time.monotonic(), 0.0
         try:
             while self.stranded is None:
-                waited = time.monotonic() - began
+                asked = time.monotonic()
                 try:
                     if self._settle(peer, verdict, waited):
                         break
                 except StoreUnreachableError as error:
-                    if waited > mailbox.options.store_timeout and self._weigh() > 0:
+                    if asked - began > mailbox.options.store_timeout and self._weigh() > 0:
                         self._strand(error)
-                time.sleep(min(0.005 + waited / 4, self._timeout / 10))
+                    waited = 0.0
+                time.sleep(min(0.005 + (asked - began) / 4, self._timeout / 10))
+                # The majority keeps its head start only if a pause of the store does not count.
+                waited += min(time.monotonic() - asked, self._timeout / 5)
         except BackendError as error:
             mailbox.fail(error)
         with mailbox.lock:
@@ -120,6 +123,9 @@ class Arbiter:
         key = name_ending(peer.rank, peer.start)
         self._check_own_verdict()
         if is_due and (me.ticket is not None or peer.ticket is None):
+            pair = sorted([(me.rank, me.start), (peer.rank, peer.start)])
+            if keys.setdefault(f"dispute {pair}", me.rank, 0.0) != me.rank and not me.has_finished:
+                self.leave(f"has lost its link to rank {peer.rank}")
             found = keys.setdefault(key, verdict, 0.0)
         elif (found := keys.get(key, 0.0)) is None:
             if waited > 2 * self._timeout:  # the members have not lost it
@@ -160,8 +166,9 @@ class Arbiter:
         Raises:
             MembershipError: The worker is stranded.
         """
-        if minority:
-            self.await_verdicts()
+        # A vote may be a peer's last word. Without its verdict, that peer could leave because of
+        # this proposal, and this worker because of the peer's verdict.
+        self.await_verdicts(only_in_minority=not minority)
         if self.stranded is None:
             try:
                 (lives,) = self._keys.setdefault(f"{self._generation} {key}", [proposal])

@@ -4,7 +4,8 @@ A worker writes its card to the store, then connects to all that are listed ther
 least one sees the other. If no member answers, the waiting workers found a new *generation*, whose
 programs start from the beginning. The first proposal for it counts.
 
-Keys: "run"; "generation G"; "worker RANK START"; "ended RANK START", which says why it has ended.
+Keys: "run"; "generation G"; "worker RANK START"; "ended RANK START", which says why it has ended;
+"dispute PAIR", with the rank that stays.
 """
 
 from __future__ import annotations

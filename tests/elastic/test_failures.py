@@ -109,6 +109,23 @@ def test_a_short_freeze_costs_gossip_a_term_but_no_worker(elastic):
     assert not real.faults.outages
 
 
+def test_of_the_last_two_workers_one_stays_when_they_lose_each_other(elastic):
+    def freeze():
+        time.sleep(1.0)  # the vote of rank 2 arrives
+        programs.freeze_for(3.4)()  # which has then given up on this rank, but not judged it yet
+        time.sleep(0.2)
+
+    def program(comm):
+        for step in comm.steps(5):
+            plan = {(0, 3): freeze, (1, 3): KILL, (2, 3): lambda: time.sleep(0.5)}
+            programs.strike(comm, step, plan)
+            comm.allreduce(1.0)
+        return True
+
+    backend = elastic(collective_timeout=2.0, max_restarts=0)
+    assert any(run(backend, program, n=3).values)
+
+
 def test_a_worker_that_hangs_ends_itself(elastic, capsys):
     plan = {(1, 3): lambda: time.sleep(600)}
     real = run(elastic(progress_timeout=1.0, max_restarts=0), programs.count, 6, plan, n=3)
