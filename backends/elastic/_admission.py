@@ -177,10 +177,10 @@ class Admission:
         if not samples or now < samples[0].time + 2.0 or position == samples[0].own:
             return True
         first = samples[0]
-        if theirs - first.theirs < 0.8 * (position - first.own) and theirs > first.theirs:
+        if theirs - first.theirs < 0.8 * (position - first.own):
             return True  # it is gaining on them
         needed = (theirs - position) * (now - first.time) / (position - first.own)
-        if needed <= _LONGEST_CATCH_UP or theirs == first.theirs:
+        if needed <= _LONGEST_CATCH_UP:
             return False
         if not self._has_warned:
             self._has_warned = True

@@ -61,6 +61,7 @@ class Assignment(NamedTuple):
     directory: str
     cwd: str
     path: list[str]
+    env: dict[str, str]
 
 
 class Share(NamedTuple):
@@ -121,6 +122,8 @@ def run_child(connection: Connection) -> NoReturn:
     assignment: Assignment = connection.recv()
     launcher = _Launcher(connection, assignment)
     logger.handlers, logger.propagate = [launcher], False
+    os.environ.clear()
+    os.environ.update(assignment.env)
     for name in ("NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME") if has_device() else ():
         os.environ.setdefault(name, "lo")  # these libraries connect only the GPUs of this machine
     os.chdir(assignment.cwd)
@@ -155,8 +158,12 @@ def run_program(worker: Worker, program: Any, args: Sequence[Any]) -> Share:
     if not mailbox.me.has_joined:
         logger.warning(
             "rank %d stays out: its program has returned before it reached the step of the others; "
-            "write the loop as `for step in comm.steps(...)`, or give a script a --strategy",
+            "%s",
             mailbox.me.rank,
+            "a script that resumes from its own checkpoint must also load the optimizer's "
+            "state_dict, which holds the step count"
+            if worker.admission.trained >= 0
+            else "write the loop as `for step in comm.steps(...)`, or give a script a --strategy",
         )
         worker.host.end(restarts=False)
     times = worker.comm.now(), time.time()

@@ -57,6 +57,11 @@ class Journal:
             level = logging.INFO if event.kind in ("join", "restart") else logging.WARNING
             logger.log(level, "%s", _describe(event))
 
+    @property
+    def has_losses(self) -> bool:
+        """Whether a worker was lost."""
+        return any(event.kind in LOSSES for event in self._events.values())
+
     def add_stall(self, start: float, end: float) -> None:
         """Record a time in which a member waited because of a failure."""
         self._stalls = _merge([*self._stalls, (start, end)])

@@ -24,16 +24,21 @@ from typing import final
 _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
 
+def build_environment(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of a worker; the default is one BLAS thread for each."""
+    return {**dict.fromkeys(_THREADS, "1"), **os.environ, **env}
+
+
 @final
 class ForkServer:
     """The launcher's handle of the server.
 
     Args:
-        env: Additional environment variables. The default is one BLAS thread per worker.
+        env: Additional environment variables.
     """
 
     def __init__(self, env: Mapping[str, str]) -> None:
-        self._env = {**dict.fromkeys(_THREADS, "1"), **os.environ, **env}
+        self._env = dict(env)
         self._socket, theirs = socket.socketpair()
         self._connection = Connection(os.dup(self._socket.fileno()))
         self._exits: dict[int, Callable[[int], None]] = {}
@@ -45,7 +50,7 @@ class ForkServer:
             self._process = subprocess.Popen(
                 [sys.executable, "-c", code, str(theirs.fileno())],
                 stdin=subprocess.DEVNULL,
-                env=self._env,
+                env=build_environment(env),
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )
@@ -53,10 +58,8 @@ class ForkServer:
         self._reader.start()
 
     def fits(self, env: Mapping[str, str]) -> bool:
-        """Return whether it is alive, and a new server would have the same environment."""
-        now = {**dict.fromkeys(_THREADS, "1"), **os.environ, **env}
-        names = (now.keys() | self._env.keys()) - {"PYTEST_CURRENT_TEST"}
-        return self._reader.is_alive() and all(now.get(n) == self._env.get(n) for n in names)
+        """Return whether it is alive, and has imported the libraries under these variables."""
+        return self._reader.is_alive() and env == self._env
 
     def fork(
         self, modules: Sequence[str], descriptors: Sequence[int], exited: Callable[[int], None]

@@ -6,13 +6,18 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 import traceback
 from typing import NoReturn, final
 
 from dectool.backends.elastic._events import Event, Journal, logger
-from dectool.backends.elastic._options import Location, Options, parse_join, read_token
+from dectool.backends.elastic._options import (
+    Location,
+    Options,
+    create_private_directory,
+    parse_join,
+    read_token,
+)
 from dectool.backends.elastic._rendezvous import await_endings
 from dectool.backends.elastic._store import host_store
 from dectool.backends.elastic._worker import Host, Worker
@@ -46,8 +51,8 @@ class LaunchedWorker(Host):
         self._env = dict(env)
         _translate_slurm()
         rank, size = _read_rank()
-        parent = None if len(tempfile.gettempdir()) < 70 else "/tmp"
-        self._directory = tempfile.mkdtemp(None, "dectool-", parent)
+        self._temporary = create_private_directory()
+        self._directory = self._temporary.name
         self._journal, self._worker = Journal(size), None
         try:
             one_host = (
@@ -135,7 +140,7 @@ class LaunchedWorker(Host):
 
     def close(self) -> None:
         """Remove the worker's directory."""
-        shutil.rmtree(self._directory, ignore_errors=True)
+        self._temporary.cleanup()
 
 
 def _read_rank() -> tuple[int, int]:

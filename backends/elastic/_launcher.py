@@ -11,10 +11,10 @@ import functools
 import os
 import pickle
 import queue
+import re
 import signal
 import socket
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -33,16 +33,25 @@ from dectool.backends._jobs._trace import Recorder, merged_trace
 from dectool.backends.devices import has_device
 from dectool.backends.elastic._child import PROGRESS, Assignment, Share
 from dectool.backends.elastic._events import LOSSES, Event, Journal, logger
-from dectool.backends.elastic._forkserver import ForkServer
-from dectool.backends.elastic._options import Location, Options, parse_join, read_token
+from dectool.backends.elastic._forkserver import ForkServer, build_environment
+from dectool.backends.elastic._options import (
+    Location,
+    Options,
+    create_private_directory,
+    parse_join,
+    read_token,
+)
 from dectool.backends.elastic._rendezvous import agree_on_run, await_endings, name_ending
-from dectool.backends.elastic._store import Keys, host_store
+from dectool.backends.elastic._store import RUN, Keys, StoreUnreachableError, host_store
 from dectool.communicator import Outcome, Settings
 from dectool.communicator.operations._membership import MembershipError
 from dectool.errors import ArgumentError, BackendError
 
 _OF_EVERY_WORKER = ("elastic._child", "devices._cuda", "devices._torch_device")
-_PRELOADED = ("dectool", "networkx", "numpy", "scipy")
+_PRELOADED = re.compile(
+    r"(numpy|scipy|networkx|dectool\.(algorithms|compression|optim|problems|sim|topology"
+    r"|integrations\.script))"
+)
 
 _FIRST_DELAY, _LONGEST_DELAY = 0.25, 30.0
 """Back-off before a restart, which doubles until the slot's worker has rejoined [s]."""
@@ -64,20 +73,17 @@ def run_site(
     """
     slots = options.slots or tuple(range(settings.size))
     _check_slots(slots, settings, options)
+    job = pack_job(program, args, settings._replace(observer=None))
     with ExitStack() as stack:
-        # A Unix socket's path has at most 103 bytes.
-        parent = None if len(tempfile.gettempdir()) < 70 else "/tmp"
-        directory = stack.enter_context(tempfile.TemporaryDirectory(None, "dectool-", parent))
-        location = (
-            parse_join(options.join) if options.join else Location("directory", (), directory)
-        )
-        token = read_token(location)
-        job = pack_job(program, args, settings._replace(observer=None))
+        if options.join:
+            location = parse_join(options.join)
+            keys, hosted = _open_store(location, settings, options)
+        directory = stack.enter_context(create_private_directory())
+        if not options.join:
+            location = Location("directory", (), directory)
+            keys, hosted = _open_store(location, settings, options)
         if server is None:
             stack.callback((server := ForkServer(settings.env)).close)
-        hosted = host_store(location) if location.kind == "tcp" else None
-        keys = Keys(location, token, options.collective_timeout, options.store_timeout)
-        agree_on_run(keys, settings)
         observes = None if settings.observer is None else settings.observer.live
         template = Assignment(
             0,
@@ -90,6 +96,7 @@ def run_site(
             directory,
             os.getcwd(),
             sys.path,
+            build_environment(settings.env),
         )
         output = [stack.enter_context(_Forwarder(name)) for name in ("stdout", "stderr")]
         launcher = _Launcher(slots, settings, template, server, keys, output)
@@ -98,6 +105,23 @@ def run_site(
         if hosted is not None and len(slots) < settings.size:
             await_endings(keys, settings.size, options.collective_timeout)
         return outcome
+
+
+def _open_store(location: Location, settings: Settings, options: Options) -> tuple[Keys, Any]:
+    """Return the keys of a run that this site fits, and the server if this process hosts it."""
+    token = read_token(location)
+    hosted = host_store(location) if location.kind == "tcp" else None
+    keys = Keys(location, token, options.collective_timeout, options.store_timeout)
+    try:
+        keys.get(RUN, 2.0)
+    except StoreUnreachableError as error:
+        logger.warning("%s; trying for %g s", error, options.store_timeout)
+    try:
+        agree_on_run(keys, settings)
+    except StoreUnreachableError as error:
+        first = "etcd" if location.kind == "etcd" else "the command on that host"
+        raise BackendError(f"{error}; check the address, and start {first} first") from None
+    return keys, hosted
 
 
 def _check_slots(slots: Sequence[int], settings: Settings, options: Options) -> None:
@@ -170,6 +194,8 @@ class _Launcher:
                 self._step()
         finally:
             self._has_ended.set()
+            if self._journal.has_losses and (self._failures or not self._shares):
+                logger.warning("%s", self._journal.summarize(time.time(), 0, 0))  # no result has it
             for process in self._processes.values():
                 self._server.send_signal(process.handle, signal.SIGKILL)
         return self._conclude()
@@ -381,9 +407,8 @@ def _explain(code: int) -> str:
 
 def _list_modules() -> list[str]:
     """Return the libraries that workers will probably need, as this process has."""
-    loaded = [name for name in [*sys.modules] if name.partition(".")[0] in _PRELOADED]
     names = [f"dectool.backends.{name}" for name in _OF_EVERY_WORKER] + ["scipy.sparse.csgraph"]
-    names += [name for name in loaded if "__" not in name and not name.startswith("dectool.cli")]
+    names += filter(_PRELOADED.match, [*sys.modules])
     if "torch" in sys.modules:
         # Every optimizer imports the compiler, which may touch a GPU; after that, no fork works.
         names += ["torch"] if has_device() else ["torch", "torch._dynamo"]

@@ -6,6 +6,7 @@ import hashlib
 import ipaddress
 import os
 import socket
+import tempfile
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
@@ -44,7 +45,8 @@ class Location(NamedTuple):
     name: str
 
     def __str__(self) -> str:
-        return ",".join(f"{host}:{port}" for host, port in self.servers) or self.name
+        servers = ",".join(f"{host}:{port}" for host, port in self.servers)
+        return f"etcd://{servers}/{self.name}" if self.kind == "etcd" else servers or self.name
 
 
 def parse_join(text: str) -> Location:
@@ -69,6 +71,12 @@ def parse_join(text: str) -> Location:
             "etcd://HOST:PORT/NAME with a new name for each run"
         )
     return Location(kind, servers, name or "run")
+
+
+def create_private_directory() -> tempfile.TemporaryDirectory[str]:
+    """Return a directory for Unix sockets, whose paths have at most 103 bytes."""
+    parent = None if len(tempfile.gettempdir()) < 70 else "/tmp"
+    return tempfile.TemporaryDirectory(None, "dectool-", parent, ignore_cleanup_errors=True)
 
 
 def is_loopback(host: str) -> bool:

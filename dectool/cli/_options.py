@@ -73,7 +73,7 @@ ManyWeights = Annotated[
     ),
 ]
 Backend = Annotated[
-    str, typer.Option(metavar="NAME", help="Backend: stacked, sim or mpi.", parser=plain)
+    str, typer.Option(metavar="NAME", help="Backend: stacked, sim, mpi or elastic.", parser=plain)
 ]
 Network = Annotated[
     str | None,

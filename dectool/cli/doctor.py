@@ -61,6 +61,7 @@ PACKAGES = (
     Package("torch", "torch", "torch", "training; PyTorch arrays"),
     Package("jupyterlab", "jupyterlab", "notebooks", "notebooks"),
     Package("ipywidgets", "ipywidgets", "notebooks", "notebooks"),
+    Package("pyzmq", "zmq", "elastic", 'backend="elastic"'),
     Package("mpi4py", "mpi4py.MPI", "mpi", 'backend="mpi"'),
 )
 

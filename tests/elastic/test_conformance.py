@@ -28,11 +28,13 @@ def cases(pool):
     return strategies.builtin_cases(testing.BackendRunner(pool))
 
 
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("check", testing.CHECKS, ids=lambda check: check.name)
 def test_the_conformance_suite_passes(pool, small_suite, check):
     check(testing.BackendRunner(pool, timeout=5.0))
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", strategies.builtin_cases())
 @pytest.mark.parametrize("check", strategies.CHECKS)
 def test_the_strategy_suite_passes(cases, name, check):

@@ -233,6 +233,8 @@ FAULTY = """
             torch.save(step, f"{sys.argv[1]}/new")
             os.replace(f"{sys.argv[1]}/new", last := f"{sys.argv[1]}/last")
             assert torch.load(last) == (step if alive > 1 else 1)
+            if alive == 1:  # a dry step deletes no checkpoint
+                os.remove(f"{sys.argv[1]}/0.pt")
         if rank == 1:
             print(f"[{alive:.0f} {mean}]", end="")
     dist.barrier()

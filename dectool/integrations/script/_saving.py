@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import functools
 import os
+import shutil
 import warnings
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -26,6 +28,9 @@ _TENSORS, _ELEMENTS = 4, 32
 """Size of the sample of the weights."""
 
 replicas = Replicas({}, {})
+_SUFFIXES = (".bin", ".ckpt", ".distcp", ".pt", ".pth", ".safetensors", ".tar")
+"""The files of checkpoints."""
+
 _saved_while_dry: set[str] = set()
 
 
@@ -70,6 +75,7 @@ def _skips_save(target: Any) -> bool:
     rank = _state.rank
     if rank is None or not isinstance(target, (str, os.PathLike)) or not rank.comm.rejoining:
         return False
+    _protect_checkpoints()
     if os.path.exists(target):
         return True
     if not _saved_while_dry:
@@ -80,10 +86,30 @@ def _skips_save(target: Any) -> bool:
             RuntimeWarning,
             stacklevel=3,
         )
-        # Atomic saves write a temporary file, and rename it over the last checkpoint.
-        vars(os).update(replace=_keep_existing(os.replace), rename=_keep_existing(os.rename))
     _saved_while_dry.add(os.path.abspath(target))
     return False
+
+
+@functools.cache
+def _protect_checkpoints() -> None:
+    # Atomic saves write a temporary file, and rename it over the last checkpoint.
+    vars(os).update(replace=_keep_existing(os.replace), rename=_keep_existing(os.rename))
+    # After a save, frameworks delete all but the last few checkpoints.
+    vars(os).update(remove=_spare_checkpoints(os.remove), unlink=_spare_checkpoints(os.unlink))
+    vars(shutil).update(rmtree=_spare_checkpoints(shutil.rmtree))
+
+
+def _spare_checkpoints(remove: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(remove)
+    def guarded(path: Any, *args: Any, **named: Any) -> None:
+        if _state.rank is not None and _state.rank.comm.rejoining and "dir_fd" not in named:
+            top = Path(os.path.abspath(os.fsdecode(path)))
+            files = (one for one in (top, *top.glob("**/*")) if one.suffix in _SUFFIXES)
+            if any(one.is_file() and str(one) not in _saved_while_dry for one in files):
+                return
+        remove(path, *args, **named)
+
+    return guarded
 
 
 def _keep_existing(rename: Callable[..., None]) -> Callable[..., None]:

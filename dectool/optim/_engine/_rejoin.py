@@ -160,7 +160,10 @@ class Recovery:
         self._positions[number] += 1
         ops.advance(1)
         position = sum(self._positions.values())
-        ops.survivors.position = None if self._marks else position
+        # A joiner skips to the start of an iteration of comm.steps, which may be a whole epoch.
+        starts = [sum(mark.positions.values()) for mark in self._marks]
+        is_short = len(starts) == 2 and starts[1] - starts[0] <= len(self._steppers)
+        ops.survivors.position = None if is_short else position
         if self.is_behind:
             if ops.is_behind(position):
                 return
