@@ -455,8 +455,23 @@ def show_public_base(app: Any, name: str, value: Any, options: Any, bases: list[
         bases[:] = [f":class:`{base}`"]
 
 
+def keep_colons(app: Any, what: str, name: str, value: Any, options: Any, lines: list[str]) -> None:
+    """Give an attribute an empty type; Napoleon takes the text before the first colon for one."""
+    del app, name, value, options
+    if what in ("attribute", "data", "property") and lines and lines[0]:
+        lines[0] = f": {lines[0]}"
+
+
+def skip_field(app: Any, what: str, name: str, value: Any, skip: bool, options: Any) -> bool | None:
+    """Leave out the fields of named tuples, which their class describes."""
+    del app, what, name, skip, options
+    return str(getattr(value, "__doc__", "")).startswith("Alias for field number") or None
+
+
 def setup(app: Any) -> dict[str, bool]:
     """Register the extension with Sphinx."""
     app.connect("builder-inited", lambda app: write(Path(app.srcdir) / "api/generated"))
     app.connect("autodoc-process-bases", show_public_base)
+    app.connect("autodoc-process-docstring", keep_colons, priority=400)  # before Napoleon
+    app.connect("autodoc-skip-member", skip_field)
     return {"parallel_read_safe": True, "parallel_write_safe": True}
