@@ -145,6 +145,8 @@ def run_child(connection: Connection) -> NoReturn:
         is_member = worker is not None and worker.mailbox.me.has_joined
         kind = _ENDINGS.get(type(error), "failed" if is_member else "refused")
         launcher.tell(kind, describe_failure(error, worker))
+        if worker is not None and worker.mailbox.survives and not worker.arbiter.stranded:
+            worker.arbiter.record_ending(f"has raised {error!r}"[:200])
     _exit()
 
 

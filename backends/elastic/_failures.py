@@ -66,12 +66,16 @@ class Arbiter:
 
     def leave(self, cause: str) -> NoReturn:
         """End this worker as if it had crashed: no handler of the program runs."""
+        self._report(self.record_ending(cause))
+        self._end()
+
+    def record_ending(self, cause: str) -> Event:
+        """Tell the store why this worker ends, unless that has a verdict; return the verdict."""
         me = self._mailbox.me
         verdict = self._describe(me, cause)
         with suppress(BackendError):
             verdict = Event(*self._keys.setdefault(name_ending(me.rank, me.start), verdict, 0.0))
-        self._report(verdict)
-        self._end()
+        return verdict
 
     def _describe(self, peer: Peer, cause: str) -> Event:
         return Event(peer.rank, peer.start, "left out", time.time(), self._count_steps(), cause)

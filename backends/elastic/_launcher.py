@@ -45,7 +45,7 @@ from dectool.backends.elastic._rendezvous import agree_on_run, await_endings, na
 from dectool.backends.elastic._store import RUN, Keys, StoreUnreachableError, host_store
 from dectool.communicator import Outcome, Settings
 from dectool.communicator.operations._membership import MembershipError
-from dectool.errors import ArgumentError, BackendError
+from dectool.errors import ArgumentError, BackendError, DectoolError
 
 _OF_EVERY_WORKER = ("elastic._child", "devices._cuda", "devices._torch_device")
 _PRELOADED = re.compile(
@@ -280,7 +280,7 @@ class _Launcher:
         if event.rank in self._processes and event.start == self._read_progress(event.rank)[0]:
             if event.kind == "rejoin":
                 self._attempts[event.rank] = 0
-            elif event.kind in LOSSES:  # it may be frozen
+            elif event.kind in LOSSES and not self._processes[event.rank].ending:  # it is frozen
                 self._server.send_signal(self._processes[event.rank].handle, signal.SIGKILL)
 
     def _read_progress(self, rank: int) -> tuple[int, int]:
@@ -339,7 +339,9 @@ class _Launcher:
             return
         if kind == "refused":
             logger.error("rank %d cannot rejoin: %s", rank, failure.text.strip())
-        elif code == -signal.SIGTERM:
+            if isinstance(failure.error, DectoolError):
+                return  # unlike, say, a checkpoint that is incomplete, this would happen again
+        if code == -signal.SIGTERM:
             logger.warning("rank %d is not started again after SIGTERM", rank)
         elif attempts >= most:
             logger.error("rank %d is not started again, since max_restarts=%d", rank, most)

@@ -85,7 +85,7 @@ class Mesh:
             peer.data = self.links.connect(
                 card,
                 options.collective_timeout,
-                lambda is_up: None if is_up else self.lose(peer, _describe_loss(peer)),
+                lambda is_up: None if is_up else self.lose(peer, _describe_loss(peer, options)),
                 reconnects=False,
             )
             if self.survives:
@@ -132,7 +132,7 @@ class Mesh:
     def _suspect(self, peer: Peer, is_suspect: bool) -> None:
         with self.lock:
             if peer.is_suspect != is_suspect and peer.lost is None:
-                peer.is_suspect = is_suspect
+                peer.is_suspect, peer.suspected_at = is_suspect, time.monotonic()
                 self.update(peer)
 
     def publish(self, **changes: Any) -> None:
@@ -292,5 +292,10 @@ class Mesh:
         return error
 
 
-def _describe_loss(peer: Peer) -> str:
-    return "has fallen silent" if peer.is_suspect else "has closed its connection"
+def _describe_loss(peer: Peer, options: Options) -> str:
+    """Tell silence, which the watch link has noticed earlier, from both links closing at once."""
+    lead = (options.collective_timeout - options.gossip_timeout) / 2
+    if not lead and peer.watch is not None:
+        return "has fallen silent or closed its connection"
+    is_silent = peer.is_suspect and time.monotonic() - peer.suspected_at > lead
+    return "has fallen silent" if is_silent else "has closed its connection"

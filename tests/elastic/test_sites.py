@@ -173,6 +173,43 @@ def test_two_sites_train_an_unchanged_script(port):
         assert "goodput 100.0%; no stalls" in output
 
 
+LOSES_RANK_0 = """
+import os, time, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+rank, model = dist.get_rank(), torch.nn.Linear(1, 1, bias=False)
+dist.broadcast_object_list(name := [os.getpid()], 1)
+assert (name == [os.getpid()]) == (rank == 1)
+if rank == 0 and os.path.exists("died"):
+    raise ValueError("no valid checkpoint")
+torch.nn.init.zeros_(model.weight)
+net = torch.nn.parallel.DistributedDataParallel(model)
+optimizer = torch.optim.SGD(model.parameters(), 1.0)
+for step in range(8):
+    net(torch.ones(1)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if (rank, step) == (0, 2):
+        open("died", "w").close()
+        os.kill(os.getpid(), 9)
+while rank == 1 and not os.path.exists("seen"):
+    time.sleep(0.05)
+"""
+
+
+def test_the_model_is_saved_if_rank_0_never_returns(elastic, tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    Path("script.py").write_text(LOSES_RANK_0)
+    options = {"strategy": "allreduce", "backend": elastic(max_restarts=1), "missing": "self"}
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(dectool.run_script, "script.py", 2, **options)
+        wait_until(lambda: running.done() or "since max_restarts=1" in caplog.text)
+        Path("seen").touch()
+        assert running.result().result.faults.crashed == (0,)
+    assert "ValueError: no valid checkpoint" in caplog.text  # after the broadcast was repeated
+    saved = torch.load("dectool-checkpoint/rank-1.pt")
+    assert (saved["model"]["weight"].item(), saved["step"]) == (-8, 8)
+
+
 SCRIPT = """
 import os, signal, time, dectool
 comm = dectool.init(backend=dectool.Elastic(collective_timeout=30, progress_timeout=1))

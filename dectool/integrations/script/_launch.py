@@ -9,6 +9,7 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -172,8 +173,9 @@ def _launch_here(
         if backend != "mpi" and _source.imports(_source.parsed(file), "torch"):
             # Elastic workers are forked with the libraries that this process has.
             importlib.import_module("torch")
-    with tempfile.TemporaryDirectory(prefix="dectool-script-") as directory:
-        arguments = options, directory if simulated else None
+    shared = tempfile.TemporaryDirectory(prefix="dectool-script-") if simulated else nullcontext()
+    with shared as directory:
+        arguments = options, directory
         backend = "sim-processes" if simulated else backend
         result = run(run_rank, size, backend=backend, args=arguments, **settings)
     report = ScriptReport(

@@ -176,6 +176,7 @@ def _observed(rank: Rank) -> Observed:
 
     _training.check_strategy(rank, "ended without")
     _saving.note_replica(rank)
+    _saving.save_without_rank_0(rank)
     waits = all(averages_gradients(one._strategy) for one in rank.optimizers)
     observed = Observed(_training.with_steps(report, rank), _saving.replicas, waits)
     return observed._replace(sync_batch_norm=_training.has_sync_batch_norm(rank))

@@ -7,6 +7,7 @@ step, and the checksums are compared when the run has ended.
 from __future__ import annotations
 
 import functools
+import logging
 import os
 import shutil
 import warnings
@@ -143,6 +144,25 @@ def _watch(module: Any, name: str) -> None:
         return save(*args, **named)
 
     setattr(module, name, watched)
+
+
+def save_without_rank_0(rank: _state.Rank) -> None:
+    """Save the final model of a real run that has lost rank 0, on which scripts save theirs."""
+    comm = rank.comm
+    if comm.backend != "elastic" or not rank.optimizers or comm.rejoining or not comm.rank:
+        return
+    if set(range(comm.rank)) <= set(comm.gone):
+        from dectool.optim._engine import _snapshot
+
+        ops: Any = comm._operations
+        path = Path(ops.mailbox.options.checkpoint_dir, f"rank-{comm.rank}.pt")
+        _snapshot.save(rank.optimizers[-1]._stepper, path)
+        logging.getLogger("dectool.elastic").warning(
+            "the script has ended without rank 0, so it may have saved nothing since that was "
+            "lost; the final model and optimizer of rank %d are in %s",
+            comm.rank,
+            path,
+        )
 
 
 def install() -> None:
