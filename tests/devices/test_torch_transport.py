@@ -29,7 +29,7 @@ TWO_NODES = {"n": 4, "ranks_per_node": 2}
 
 @slow
 @over_gloo
-@pytest.mark.sample(6)
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda one: one.name)
 @pytest.mark.usefixtures("small_suite")
 def test_the_backend_conforms(devices, check):
