@@ -327,6 +327,8 @@ class _Launcher:
         elif kind != "dismissed":
             self._excuses[rank] = failure
             self._restart(rank, kind, code, failure)
+        if kind in ("dismissed", "late") and self._attempts[rank] and not self._failures:
+            logger.warning("rank %d has not rejoined", rank)
         self._hand_over()
 
     def _has_members(self, rank: int) -> bool:

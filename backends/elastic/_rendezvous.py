@@ -174,9 +174,9 @@ def enter_generation(mailbox: Mailbox, keys: Keys) -> Generation:
                 f"{text} to {keys.location}, or cannot be reached; start the other sites with "
                 "these slots, and let all hosts connect to each other on any TCP port"
             )
-        if is_late and not has_reported and mailbox.me.rank == ranks[0]:
+        if waited > 10.0 and not has_reported and mailbox.me.rank == ranks[0]:
             has_reported = True
-            logger.warning("%s; min_workers lets a run begin without it", text)
+            logger.warning("%s to %s; still waiting", text, keys.location)
         with mailbox.lock:
             if mailbox.version == version:
                 mailbox.sleep(min(1.0, mailbox.options.collective_timeout))
