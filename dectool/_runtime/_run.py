@@ -122,7 +122,8 @@ def run(
             (once for all ranks with ``"stacked"``).
         n: Number of ranks (world size); default: the size of ``topology``, otherwise the total
             number of ranks in ``hosts`` or in a :class:`dectool.sim.Fabric`.
-        backend: "sim" (discrete-event simulation), "stacked" (all ranks as rows of one array),
+        backend: "sim" (discrete-event simulation), "sim-processes" (the same with a process for
+            each rank), "stacked" (all ranks as rows of one array),
             "mpi" (real processes, launched by this call unless the script already runs under
             ``mpiexec``), an open :class:`dectool.Cluster`, or "elastic" (real processes that may
             fail and rejoin; :class:`dectool.Elastic` has its options). What applies to "mpi" below

@@ -105,12 +105,13 @@ def print_log() -> Iterator[None]:
 
 
 def format_replay(report: FaultReport) -> str:
-    """Return the options that repeat a run's outages in the simulator."""
-    options = ["--missing self"]
-    faults: list[Any] = replay_outages(report)
+    """Return the options that repeat a run's outages in the simulator, after the same steps."""
+    # At their real times, they might come after the end of a simulation without start-up costs.
+    options = ["--missing self --compute constant:1"]
+    faults: list[Any] = replay_outages(report.in_steps())
     for fault in faults:
         name = "crash" if hasattr(fault, "restart_after") else "late_join"
         after = getattr(fault, "restart_after", None)
-        restart = "" if after is None else f",restart_after={after:.3f}"
-        options.append(f"--fault {name}:{fault.rank},at={fault.at:.3f}{restart}")
+        restart = "" if after is None else f",restart_after={after}"
+        options.append(f"--fault {name}:{fault.rank},at={fault.at}{restart}")
     return " ".join(options)

@@ -107,4 +107,6 @@ def test_goodput_counts_absent_and_stalled_time_once():
     assert FaultReport.from_dict(report.to_dict()) == report
     faults = [sim.Crash(2, 10.0, restart_after=20.0), sim.Crash(3, 90.0)]
     assert replay_outages(report) == faults
-    assert parse_faults(format_replay(report).split(" --fault ")[1:]) == faults
+    # Rank 2 asks in step 20, and its dry step delays all later steps by one.
+    by_steps = [sim.Crash(2, 7.5, restart_after=12.0), sim.Crash(3, 61.5)]
+    assert parse_faults(format_replay(report).split(" --fault ")[1:]) == by_steps
