@@ -113,7 +113,7 @@ docs: $(VENV)/.docs  ## the documentation, into docs/_build
 	$(STARTUP) $(BIN)/sphinx-build -W --keep-going --quiet -b html docs docs/_build/html
 	@echo "docs/_build/html/index.html"
 
-bench: $(VENV)/.dev  ## benchmarks, against baselines on the same machine
+bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.simulation
 	$(BIN)/python -m benchmarks.fabric
 	$(BIN)/python -m benchmarks.stacked
@@ -129,6 +129,9 @@ bench: $(VENV)/.dev  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.hosts
 	$(BIN)/python -m benchmarks.training
 	$(BIN)/python -m benchmarks.training_hosts
+	$(BIN)/python -m benchmarks.elastic
+	$(BIN)/python -m benchmarks.failures
+	$(BIN)/python -m benchmarks.chaos
 	$(BIN)/python -m benchmarks.ablation
 	$(BIN)/python -m benchmarks.scripts
 	$(BIN)/python -m benchmarks.script_clock

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import Self, final
 
-from benchmarks import _agent
+from benchmarks import _agent, _relay
 
 _numbers = itertools.count()
 _BURST = 1e-3
@@ -42,6 +45,8 @@ class Lab:
         rate: Rate of each link in either direction, headers included [byte/s]; ``None`` for no
             limit.
         mtu: Largest packet [byte].
+        delay: Added to the first host's link in each direction [s], by a process that relays its
+            packets; ``None`` for no relay.
 
     Attributes:
         addresses: Addresses of the hosts, which serve as names, since no resolver knows others.
@@ -64,12 +69,15 @@ class Lab:
         "OMPI_MCA_btl_tcp_if_include": "eth0",
     }
 
-    def __init__(self, n: int, *, rate: float | None = None, mtu: int = 1500) -> None:
+    def __init__(
+        self, n: int, *, rate: float | None = None, mtu: int = 1500, delay: float | None = None
+    ) -> None:
         tag = f"dt{os.getpid()}{chr(ord('a') + next(_numbers) % 26)}"
         self._network = ""
         self._bridge = f"{tag}b"
         self._links = [f"{tag}{k}" for k in range(n)]
-        self._rate = rate
+        self._rate, self._delay = rate, delay
+        self._relay: subprocess.Popen[bytes] | None = None
         self._mtu = str(mtu)
         self._folder = Path()
         self._prefix = f"{tag}-"
@@ -111,7 +119,10 @@ class Lab:
         _ip("link", "set", self._bridge, "mtu", self._mtu, "up")
         for name, link, address in zip(self.names, self._links, self.addresses, strict=True):
             _ip("netns", "add", name)
-            _ip("link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", name)
+            if self._delay is not None and self._relay is None:
+                self._start_relay(name, link)
+            else:
+                _ip("link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", name)
             _ip("link", "set", link, "master", self._bridge, "mtu", self._mtu, "up")
             _ip("-n", name, "address", "add", f"{address}/24", "dev", "eth0")
             _ip("-n", name, "link", "set", "eth0", "mtu", self._mtu, "up")
@@ -125,6 +136,14 @@ class Lab:
                 _call("tc", "-n", name, "qdisc", "add", "dev", "eth0", *limit)
             self._control_congestion(name)
 
+    def _start_relay(self, name: str, link: str) -> None:
+        taps = [_relay.open_tap(one) for one in (link, f"{link}h")]
+        command = [sys.executable, "-IS", _relay.__file__, *map(str, (*taps, self._delay))]
+        self._relay = subprocess.Popen(command, pass_fds=taps)
+        for tap in taps:
+            os.close(tap)
+        _ip("link", "set", f"{link}h", "netns", name, "name", "eth0")
+
     def _control_congestion(self, name: str) -> None:
         """Set a host's congestion control, which it would else inherit from the machine."""
         setting = "/proc/sys/net/ipv4/tcp_congestion_control"
@@ -134,7 +153,11 @@ class Lab:
 
     def _remove(self) -> None:
         for pid in self.processes():
-            os.kill(pid, signal.SIGKILL)
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        if self._relay is not None:
+            self._relay.kill()
+            self._relay.wait()
         for name in self.names:
             _ip("netns", "delete", name, check=False)
         for link in (*self._links, self._bridge):
@@ -153,6 +176,25 @@ class Lab:
     def launcher_hiding(self, folder: Path, host: int) -> str:
         """Return a launcher for which a folder is empty on one host."""
         return str(self._script("hiding", f"{self.addresses[host]}={folder}"))
+
+    def move_to(self, host: int) -> None:
+        """Move this process, which must have one thread, to a host whose name is its address."""
+        libc, new_uts = ctypes.CDLL(None, use_errno=True), 0x04000000
+        with Path("/run/netns", self.names[host]).open() as namespace:
+            if libc.setns(namespace.fileno(), 0) or libc.unshare(new_uts):
+                raise LabError(f"setns {self.names[host]}: {os.strerror(ctypes.get_errno())}")
+        socket.sethostname(self.addresses[host])
+
+    def cut(self, host: int, is_cut: bool) -> None:
+        """Drop all packets of a host, or stop doing so; no sender gets an error."""
+        where = ["nomaster"] if is_cut else ["master", self._bridge]
+        _ip("link", "set", self._links[host], *where)
+
+    def isolate(self, host: int, is_isolated: bool) -> None:
+        """Drop the packets between a host and other isolated ones, or stop doing so."""
+        state = ["isolated", "on" if is_isolated else "off"]
+        # A host that is cut off has no port.
+        _ip("link", "set", self._links[host], "type", "bridge_slave", *state, check=False)
 
     def sent(self, host: int) -> int:
         """Return the number of bytes that a host has sent over its link, headers included."""

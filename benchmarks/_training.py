@@ -175,6 +175,18 @@ def timed(
     return {name: tuple(np.median(one[warm_up:], axis=0).tolist()) for name, one in found.items()}
 
 
+def with_gloo(comm: Any, store: str, program: Callable[..., Any], *args: Any) -> Any:
+    """Call a program whose ranks form a Gloo process group, through the file ``store``."""
+    torch.set_num_threads(1)
+    torch.distributed.init_process_group(
+        "gloo", init_method=f"file://{store}", rank=comm.rank, world_size=comm.size
+    )
+    try:
+        return program(comm, *args)
+    finally:
+        torch.distributed.destroy_process_group()
+
+
 def on_hosts(
     program: Callable[..., Any], hosts: int, ranks: int, rate: float | None, *args: Any, **how: Any
 ) -> Any:
@@ -188,24 +200,13 @@ def on_hosts(
         *args: Arguments of the program.
         **how: Arguments of :func:`dectool.run`.
     """
-
-    def joined(comm: Any, store: str) -> Any:
-        torch.set_num_threads(1)
-        torch.distributed.init_process_group(
-            "gloo", init_method=f"file://{store}", rank=comm.rank, world_size=comm.size
-        )
-        try:
-            return program(comm, *args)
-        finally:
-            torch.distributed.destroy_process_group()
-
     env = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     with ExitStack() as stack:
-        store = f"{stack.enter_context(tempfile.TemporaryDirectory())}/store"
+        job = f"{stack.enter_context(tempfile.TemporaryDirectory())}/store", program, *args
         if rate is None:
             how |= {"n": ranks}
         else:
             lab = stack.enter_context(Lab(hosts, rate=rate, mtu=9000))
             how |= {"hosts": [f"{one}:{ranks}" for one in lab.addresses], "launcher": lab.launcher}
             env |= {**lab.variables, "GLOO_SOCKET_IFNAME": "eth0"}
-        return dectool.run(joined, backend="mpi", args=(store,), env=env, **how).values[0]
+        return dectool.run(with_gloo, backend="mpi", args=job, env=env, **how).values[0]
