@@ -38,7 +38,7 @@ WRONG: list[tuple[type[DectoolError], dict[str, Any], list[str]]] = [
     (
         ArgumentError,
         {"n": 2, "backend": "zzz"},
-        ["backend='zzz'", "known: mpi, sim, sim-processes, stacked"],
+        ["backend='zzz'", "known: elastic, mpi, sim, sim-processes, stacked"],
     ),
     (UnsupportedOperation, {"n": 2, "backend": "nccl"}, ["'nccl'", "'stacked', 'sim', 'mpi'"]),
     (ArgumentTypeError, {"n": 2, "network": 5}, ["network is 5", "AlphaBeta(latency"]),

@@ -236,7 +236,16 @@ class Admission:
         with self._mailbox.lock:
             status = self._me.status
             is_open = self._list_applicants(self._me) and status["donor"] is None
-            if is_open and status["request"][0] == number and peer.rank in self._donors:
+            # Members' local states differ, so a replay needs the same donor: the lowest rank.
+            able = [
+                one.rank
+                for one in self._mailbox.others
+                if one.rank in self._donors
+                and one.ticket is not None
+                and one.has_joined
+                and not (one.has_finished or one.is_suspect)
+            ]
+            if is_open and status["request"][0] == number and peer.rank == min(able, default=-1):
                 self._mailbox.publish(donor=peer.rank)
 
     def _on_admitted(self, donor: Peer, message: None, workers: Any, *admitted: Any) -> None:

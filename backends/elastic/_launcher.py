@@ -414,8 +414,10 @@ def _list_modules() -> list[str]:
     names = [f"dectool.backends.{name}" for name in _OF_EVERY_WORKER] + ["scipy.sparse.csgraph"]
     names += filter(_PRELOADED.match, [*sys.modules])
     if "torch" in sys.modules:
+        from dectool._utils._torch_compat import COMPILER
+
         # Every optimizer imports the compiler, which may touch a GPU; after that, no fork works.
-        names += ["torch"] if has_device() else ["torch", "torch._dynamo"]
+        names += ["torch"] if has_device() else ["torch", COMPILER]
     return names
 
 

@@ -166,7 +166,8 @@ class ElasticOperations(ByMessages):
         """Start a collective; on devices from this thread, which keeps NCCL's calls in order."""
         if not are_on_device(buffers):
             return super().start_collective(work, buffers)
-        (receipt := Receipt(self.me, self.context)).content = work(self.twin()[0], buffers)
+        receipt = Receipt(self.me, self.context)
+        receipt.content = work(self.twin()[0], cast("Sequence[Buffer]", buffers))
         return receipt
 
     def allreduce(

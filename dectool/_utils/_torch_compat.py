@@ -21,6 +21,9 @@ from torch.utils import _device, _python_dispatch, _pytree
 
 from dectool.errors import UnsupportedOperation
 
+COMPILER = "torch._dynamo"
+"""The module that the first optimizer imports."""
+
 pytree: Any = _pytree
 _torch: Any = torch
 _autograd: Any = torch._C._autograd
