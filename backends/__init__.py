@@ -5,13 +5,6 @@ if __name__ == "backends":
         "import dectool.backends, not backends: otherwise every class is defined twice"
     )
 
-from dectool.backends._table import (
-    ABILITIES as ABILITIES,
-    Backend as Backend,
-    backend_of as backend_of,
-    names as names,
-    register as register,
-    unregister as unregister,
-)
+from dectool.backends._table import ABILITIES, Backend, backend_of, names, register, unregister
 
 __all__ = ["ABILITIES", "Backend", "backend_of", "names", "register", "unregister"]

@@ -19,7 +19,7 @@ def program(comm: dectool.Communicator) -> list[float]:
     """Return the median time per call through the layer, and directly [s]; they take turns."""
     import dectool.compat.bluefog.torch as bf
 
-    _ambient.script = _ambient.Script(comm)
+    _ambient.script = _ambient.ScriptRank(comm)
     bf.init()
     x = torch.rand(1 << 18)
     seconds: dict[Callable[..., object], list[float]] = {}

@@ -12,25 +12,21 @@ import importlib as _importlib
 import sys as _sys
 from types import ModuleType as _ModuleType
 
-from dectool import topology as topology
-from dectool._experiments._compare import compare as compare
-from dectool._experiments.solving._solve import solve as solve
-from dectool._runtime._cluster import Cluster as Cluster
-from dectool._runtime._elastic import Elastic as Elastic
-from dectool._runtime._init import init as init
-from dectool._runtime._run import Result as Result, run as run
-from dectool.communicator import (
-    Communicator as Communicator,
-    Request as Request,
-    Window as Window,
-)
-from dectool.comparison import Comparison as Comparison
-from dectool.errors import DeadlockError as DeadlockError, DectoolError as DectoolError
-from dectool.fault_report import FaultReport as FaultReport
-from dectool.history import History as History
-from dectool.integrations.script import run_script as run_script
-from dectool.planning._planner import plan as plan
-from dectool.planning.calibration._calibrate import calibrate as calibrate
+from dectool import topology
+from dectool._experiments._compare import compare
+from dectool._experiments.solving._solve import solve
+from dectool._runtime._cluster import Cluster
+from dectool._runtime._elastic import Elastic
+from dectool._runtime._init import init
+from dectool._runtime._run import Result, run
+from dectool.communicator import Communicator, Request, Window
+from dectool.comparison import Comparison
+from dectool.errors import DeadlockError, DectoolError
+from dectool.fault_report import FaultReport
+from dectool.history import History
+from dectool.integrations.script import run_script
+from dectool.planning._planner import plan
+from dectool.planning.calibration._calibrate import calibrate
 
 __version__ = "0.3.0"
 

@@ -7,9 +7,9 @@ nothing is copied, and one bucket is sent while the next is computed.
 
 from __future__ import annotations
 
-from dectool.communicator.arrays._bucket import Bucket as Bucket
-from dectool.communicator.arrays._bucket_size import best_bucket_bytes as best_bucket_bytes
-from dectool.communicator.arrays._buckets import Buckets as Buckets
-from dectool.communicator.arrays._spec import Spec as Spec
+from dectool.communicator.arrays._bucket import Bucket
+from dectool.communicator.arrays._bucket_size import best_bucket_bytes
+from dectool.communicator.arrays._buckets import Buckets
+from dectool.communicator.arrays._spec import Spec
 
 __all__ = ["Bucket", "Buckets", "Spec", "best_bucket_bytes"]

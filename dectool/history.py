@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, final
 import numpy as np
 
 from dectool._display._column_table import ColumnTable
-from dectool._display._html import display, panel, picture_of, varied
+from dectool._display._html import display, find_varying, panel, picture_of
 from dectool._io._archive import read_archive, write_archive
 from dectool.fault_report import FaultReport
 from dectool.metrics import COLUMNS, OF_CLASSIFIERS, main_column
@@ -96,7 +96,7 @@ class History(ColumnTable):
             notes.append(str(self.faults).partition("\n")[0])
         shown = _SHOWN if main_column(self.records) == "distance" else _SHOWN_OF_NETWORKS
         shown = {name: title for name, title in shown.items() if name in self.records}
-        names = varied({name: self.records[name].tolist() for name in shown})[0]
+        names = find_varying({name: self.records[name].tolist() for name in shown})[0]
         names = names if count > 1 else list(shown)
         table = self._to_html_table(names, [shown[name] for name in names])
         picture = picture_of(lambda ax: self._finite().plot(ax=ax), title) if count > 1 else ""

@@ -4,42 +4,32 @@ if __name__ == "sim":
     raise ImportError("import dectool.sim, not sim: otherwise every class is defined twice")
 
 from dectool.sim.compute import (
-    ComputeModel as ComputeModel,
-    Constant as Constant,
-    Exponential as Exponential,
-    FlopRate as FlopRate,
-    LogNormal as LogNormal,
-    Pareto as Pareto,
-    PerRank as PerRank,
-    ShiftedExponential as ShiftedExponential,
+    ComputeModel,
+    Constant,
+    Exponential,
+    FlopRate,
+    LogNormal,
+    Pareto,
+    PerRank,
+    ShiftedExponential,
 )
-from dectool.sim.fabric import (
-    CollectiveTimes as CollectiveTimes,
-    Fabric as Fabric,
-    Link as Link,
-    LinkUsage as LinkUsage,
-)
+from dectool.sim.fabric import CollectiveTimes, Fabric, Link, LinkUsage
 from dectool.sim.faults import (
-    Crash as Crash,
-    Fault as Fault,
-    LateJoin as LateJoin,
-    LinkDown as LinkDown,
-    MessageLoss as MessageLoss,
-    Partition as Partition,
-    RandomCrashes as RandomCrashes,
-    RandomLinkDown as RandomLinkDown,
-    RandomSlowPeriods as RandomSlowPeriods,
-    SlowLink as SlowLink,
-    SlowPeriod as SlowPeriod,
+    Crash,
+    Fault,
+    LateJoin,
+    LinkDown,
+    MessageLoss,
+    Partition,
+    RandomCrashes,
+    RandomLinkDown,
+    RandomSlowPeriods,
+    SlowLink,
+    SlowPeriod,
 )
-from dectool.sim.gpu import GPU as GPU
-from dectool.sim.network import (
-    AlphaBeta as AlphaBeta,
-    Codec as Codec,
-    LogGP as LogGP,
-    NetworkModel as NetworkModel,
-)
-from dectool.sim.trace import Trace as Trace
+from dectool.sim.gpu import GPU
+from dectool.sim.network import AlphaBeta, Codec, LogGP, NetworkModel
+from dectool.sim.trace import Trace
 
 __all__ = [
     "GPU",

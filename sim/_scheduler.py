@@ -31,7 +31,7 @@ from dectool.sim._deadlock import describe
 from dectool.sim._global_rng import RNGState
 from dectool.sim._mailbox import MISSING, Receipt
 from dectool.sim._process_state import ProcessState
-from dectool.sim._task import Call, RankState, Task
+from dectool.sim._task import CallbackEvent, RankState, Task
 from dectool.sim.trace import Trace
 
 _MOST_POLLS = 10_000
@@ -63,7 +63,7 @@ class Scheduler:
         self._finished = self.env.event()
         self._failure: tuple[Task, BaseException] | None = None
         self._closed = False
-        self._latest: Call | None = None
+        self._latest: CallbackEvent | None = None
         self._latest_at = 0.0
         self._hub, self._thread = greenlet.getcurrent(), get_ident()
 
@@ -121,7 +121,7 @@ class Scheduler:
             state.rng_state = RNGState(self.seed, state.rank)
         task.greenlet.rng_state = state.rng_state
         task.go_on_with(task.greenlet)
-        task.wake = Call(self.env, [])
+        task.wake = CallbackEvent(self.env, [])
         state.tasks += 1
         self._tasks.add(task)
         self._schedule(task, task.clock)
@@ -291,7 +291,7 @@ class Scheduler:
         """Schedule a call after all events before ``time`` [s]."""
         self._latest = None  # tasks scheduled later must wake after this call
         delay = time - self.env.now
-        wake = Call(self.env, [lambda event: call()])
+        wake = CallbackEvent(self.env, [lambda event: call()])
         self.env.schedule(wake, delay=delay if delay > 0.0 else 0.0)
 
     def complete(self, receipt: Receipt, content: Any, arrival: float) -> None:

@@ -47,7 +47,7 @@ class RankState:
         self.finished_at = 0.0
 
 
-class Call(simpy.Event):
+class CallbackEvent(simpy.Event):
     """An event that runs its callbacks when due; each task reuses one to be resumed."""
 
     def __init__(self, env: simpy.Environment, callbacks: list[Callable[[Any], Any]]) -> None:
@@ -80,7 +80,7 @@ class Task:
         self.clock = clock
         self.name = name
         self.greenlet: greenlet.greenlet
-        self.wake: Call
+        self.wake: CallbackEvent
         self.line: greenlet.greenlet
         self.resume: Callable[[Any], Any]
         self.missing = 0

@@ -18,7 +18,7 @@ MAX_RANKS = 16_384
 
 
 @contextmanager
-def located(where: str) -> Iterator[None]:
+def prefix_errors(where: str) -> Iterator[None]:
     """Prefix the message of an argument error with the file or key in which it occurred."""
     try:
         yield
@@ -88,7 +88,7 @@ def text(key: str, value: Any) -> str:
 
 def _quantity(key: str, value: Any, parse: Callable[[str], float], example: str) -> float:
     if isinstance(value, str):
-        with located(key):
+        with prefix_errors(key):
             return parse(value)
     return check_real(
         key, value, finite=False, expected=f"a number or a string such as {example!r}"

@@ -332,7 +332,7 @@ class SimStore(Store):
         self._reading += 1
         return [self._read_one(self._peers[source]) for source in sources]
 
-    def answered(self) -> None:
+    def on_answer(self) -> None:
         """Allow incoming writes to be applied early again.
 
         While a get is unanswered, writes that arrived after this rank last accessed the window must
@@ -514,18 +514,18 @@ class SimStore(Store):
 
     # -- accounts ------------------------------------------------------------------------------
 
-    def injected(self, old: Sequence[Buffer], new: Sequence[Buffer]) -> None:
+    def on_inject(self, old: Sequence[Buffer], new: Sequence[Buffer]) -> None:
         """Account for a new value that the program has set."""
         if self._window.mass is not None:
             self._window.mass.inject(old, new)
 
-    def moved(self) -> None:
+    def on_collect(self) -> None:
         """Account for the rounding operations of a ``collect``."""
         if self._window.mass is not None:
             self._window.mass.move(len(self.slots) + 1)
         self._window.count()
 
-    def used(self, ages: dict[int, float]) -> None:
+    def record_ages(self, ages: dict[int, float]) -> None:
         """Record the age [s] of each neighbor value used."""
         trace = self._engine.trace
         if trace is not None:

@@ -93,8 +93,8 @@ def error_of(
                 where = f"rank {rank} of {size}"
                 where += f" on host {places[rank]}" if several and rank in places else ""
                 if kind == "ended":
-                    return _died(where, failures[rank])
-                return _raised(where, _alike(failures, rank), failures[rank])
+                    return _describe_death(where, failures[rank])
+                return _rebuild_error(where, _alike(failures, rank), failures[rank])
     return None
 
 
@@ -123,7 +123,7 @@ def _distance(failure: Failure) -> int:
     return 2 if code >= 0 else 0 if -code in _FROM_OUTSIDE else 1
 
 
-def _raised(where: str, alike: str, failure: Failure) -> BaseException:
+def _rebuild_error(where: str, alike: str, failure: Failure) -> BaseException:
     error = failure.error
     if isinstance(error, SystemExit):
         error = left_by_exit(where, error)
@@ -133,7 +133,7 @@ def _raised(where: str, alike: str, failure: Failure) -> BaseException:
     return error
 
 
-def _died(where: str, failure: Failure) -> BackendError:
+def _describe_death(where: str, failure: Failure) -> BackendError:
     code = int(failure.text)
     if code >= 0:
         return BackendError(

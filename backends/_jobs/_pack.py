@@ -82,11 +82,11 @@ def unpack_values(packed: Sequence[bytes]) -> list[Any]:
     left = packed if isinstance(packed, list) else list(packed)
     left.reverse()
     while left:
-        values.append(_unpacked(left.pop(), len(values)))
+        values.append(_unpack(left.pop(), len(values)))
     return values
 
 
-def _unpacked(packed: bytes, rank: int) -> Any:
+def _unpack(packed: bytes, rank: int) -> Any:
     try:
         return pickle.loads(packed)
     except Exception as error:
@@ -106,7 +106,7 @@ def values_on_demand(packed: Sequence[bytes]) -> Sequence[Any]:
 class _OnDemand(Sequence[Any]):
     def __init__(self, packed: Sequence[bytes]) -> None:
         self._size = len(packed)
-        self._value = cache(lambda rank: _unpacked(packed[rank], rank))
+        self._value = cache(lambda rank: _unpack(packed[rank], rank))
 
     def __len__(self) -> int:
         return self._size
@@ -167,7 +167,7 @@ def pickler_class() -> Any:
             if isinstance(value, CodeType):
                 return marshal.loads, (marshal.dumps(value),)
             if isinstance(value, _lru_cache_wrapper) and _goes_by_value(value):
-                return _cached, (value.__wrapped__, value.cache_parameters())
+                return _wrap_in_cache, (value.__wrapped__, value.cache_parameters())
             if self.by_value is not None and isinstance(value, (type, FunctionType)):
                 module, name = value.__module__, value.__qualname__
                 here = vars(sys.modules.get(module, sys)).get(name)
@@ -191,7 +191,7 @@ def _goes_by_value(function: Any) -> bool:
     return function.__module__ in shipped or "<locals>" in function.__qualname__
 
 
-def _cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
+def _wrap_in_cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
     """Return a function with an empty cache, as ``functools.cache`` would."""
     return lru_cache(**parameters)(function)
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from dectool.communicator import Observation, Settings
 
 
-class Record(NamedTuple):
+class StepRecord(NamedTuple):
     """The value of one rank at a step, with the time [s], messages and payload bytes up to then."""
 
     step: int
@@ -19,7 +19,7 @@ class Record(NamedTuple):
     bytes: int
 
 
-def observation(records: Sequence[Record]) -> Observation:
+def observation(records: Sequence[StepRecord]) -> Observation:
     """Combine the records of all ranks at one step."""
     return Observation(
         records[0].step,

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @final
-class Recorder:
+class TraceRecorder:
     """Records when a rank is blocked, and when its messages are sent and received.
 
     Messages between two ranks on one channel arrive in order, so the k-th send of one process
@@ -42,7 +42,7 @@ class Recorder:
         self.transfers: list[tuple[int, int, int, float, float, Channel]] = []
         self.uses: list[tuple[int, float, float, str]] = []
 
-    def waited(self, start: float, sources: Iterable[int]) -> None:
+    def record_wait(self, start: float, sources: Iterable[int]) -> None:
         """Record that the program was blocked on some ranks from ``start`` until now."""
         ranks = ", ".join(map(str, sorted(set(sources))))
         label = f"wait for {ranks}" if ranks else "wait"
@@ -62,7 +62,7 @@ class Recorder:
                     sources = [receipt.source for receipt in missing()]
                 return False
             if sources is not None:
-                self.waited(start, sources)
+                self.record_wait(start, sources)
             return True
 
         return timed
@@ -86,14 +86,14 @@ class Recorder:
         """Record that one message from each source is complete now."""
         self.arrivals.append((sources, channel, perf_counter()))
 
-    def transferred(
+    def record_transfer(
         self, source: int, dest: int, nbytes: int, start: float, channel: Channel
     ) -> None:
         """Record a transfer from ``start`` until now."""
         self.transfers.append((source, dest, nbytes, start, perf_counter(), channel))
 
 
-def merged_trace(recorders: Sequence[Recorder]) -> Trace:
+def merged_trace(recorders: Sequence[TraceRecorder]) -> Trace:
     """Return the trace of all ranks; time 0 is the start of the first program."""
     from dectool.sim.trace import Trace
 
@@ -122,7 +122,7 @@ def merged_trace(recorders: Sequence[Recorder]) -> Trace:
     return trace
 
 
-def _spans(recorder: Recorder) -> list[tuple[str, float, float, str]]:
+def _spans(recorder: TraceRecorder) -> list[tuple[str, float, float, str]]:
     """Return the spans of a program: nested waits as one, and "compute" between the waits."""
     spans, now = [], recorder.start
     for kind, start, end, label in sorted(recorder.spans, key=lambda span: span[1]):

@@ -58,7 +58,7 @@ class Arrays(DeviceArrays):
 
     def empty(self, shape: tuple[int, ...], dtype: str, library: str) -> OnDevice:
         flat = self.device.empty(shape, dtype, library)
-        self.streams.allocated()
+        self.streams.record_allocation()
         return OnDevice(flat, dtype, library)
 
     def address(self, x: OnDevice) -> int:

@@ -140,7 +140,7 @@ def own_device(local_rank: int = 0) -> Device:
     return mock(None if os.environ.get("CUDA_VISIBLE_DEVICES") else local_rank)
 
 
-def offered() -> int:
+def count_candidates() -> int:
     """Return the number of GPUs among which this rank's was chosen."""
     return _offered
 

@@ -17,12 +17,12 @@ from dectool.backends.devices._device import (
     Bytes,
     Connection,
     Device,
-    Identity,
+    DeviceInfo,
     Kernel,
     Memory,
     Ranks,
 )
-from dectool.backends.devices._nvrtc import compiled
+from dectool.backends.devices._nvrtc import compile_cubin
 from dectool.communicator.arrays._layout import itemsize
 from dectool.errors import ArgumentError, BackendError
 
@@ -91,7 +91,7 @@ class CudaDevice(Device):
     @cached_property
     def _function(self) -> Any:
         module = self._cupy.cuda.Module()
-        module.load(compiled(self._cupy))
+        module.load(compile_cubin(self._cupy))
         return cache(module.get_function)
 
     # -- memory ------------------------------------------------------------------------------------
@@ -238,14 +238,16 @@ class CudaDevice(Device):
 
     # -- other ranks -------------------------------------------------------------------------------
 
-    def identity(self) -> Identity:
+    def identity(self) -> DeviceInfo:
         """Return the GPU's PCI address and model, and the driver and NCCL versions."""
         runtime = self._cupy.cuda.runtime
         number = runtime.getDevice()
         model = runtime.getDeviceProperties(number)["name"].decode()
         bus = str(runtime.deviceGetPCIBusId(number))
         driver = runtime.driverGetVersion()
-        return Identity(bus, model, driver, _nccl.version(), _choice.mig(), _choice.offered())
+        return DeviceInfo(
+            bus, model, driver, _nccl.version(), _choice.mig(), _choice.count_candidates()
+        )
 
     def connect(self, ranks: Ranks, members: Sequence[int]) -> Connection:
         """Create an NCCL communicator."""

@@ -44,7 +44,7 @@ class Memory(NamedTuple):
         return Memory(self.address + start, nbytes, self.allocation)
 
 
-class Identity(NamedTuple):
+class DeviceInfo(NamedTuple):
     """Description of a device, which the ranks exchange.
 
     Attributes:
@@ -313,7 +313,7 @@ class Device(abc.ABC):
     # -- other ranks -------------------------------------------------------------------------------
 
     @abc.abstractmethod
-    def identity(self) -> Identity:
+    def identity(self) -> DeviceInfo:
         """Return the PCI address, model, and driver and NCCL versions."""
 
     @abc.abstractmethod

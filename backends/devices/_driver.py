@@ -10,7 +10,7 @@ LIBRARY = "libcuda.so.1"
 _RELAXED = 2
 
 
-def _loaded() -> Any:
+def _load() -> Any:
     try:
         return ctypes.CDLL(LIBRARY, os.RTLD_NOLOAD)
     except OSError:
@@ -19,7 +19,7 @@ def _loaded() -> Any:
 
 def device_count() -> int | None:
     """Return the number of visible GPUs; ``None`` if CUDA is not initialized."""
-    driver, count = _loaded(), ctypes.c_int()
+    driver, count = _load(), ctypes.c_int()
     if driver is None or driver.cuDeviceGetCount(ctypes.byref(count)):
         return None
     return count.value
@@ -27,5 +27,5 @@ def device_count() -> int | None:
 
 def ignore_captures() -> None:
     """Let this thread query events without invalidating another thread's graph capture."""
-    if (driver := _loaded()) is not None:
+    if (driver := _load()) is not None:
         driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED)))

@@ -19,7 +19,14 @@ import numpy as np
 import torch
 
 from dectool._utils import _torch_compat
-from dectool.backends.devices._device import Bytes, Collective, Connection, Identity, Memory, Ranks
+from dectool.backends.devices._device import (
+    Bytes,
+    Collective,
+    Connection,
+    DeviceInfo,
+    Memory,
+    Ranks,
+)
 from dectool.backends.devices._torch_connection import GroupConnection, Transfers
 from dectool.backends.devices._torch_device import TorchDevice
 from dectool.communicator.arrays._packing import _FAST
@@ -176,9 +183,9 @@ class GlooDevice(TorchDevice):
         """Return ``False``."""
         return False
 
-    def identity(self) -> Identity:
+    def identity(self) -> DeviceInfo:
         """Return an identity based on the process ID: each process is a separate device."""
-        return Identity(f"process {os.getpid()}", "CPU with Gloo", 0, 0, by_torch=True)
+        return DeviceInfo(f"process {os.getpid()}", "CPU with Gloo", 0, 0, by_torch=True)
 
     def connect(self, ranks: Ranks, members: Sequence[int]) -> Connection:
         """Create a Gloo process group."""

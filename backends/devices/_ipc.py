@@ -113,7 +113,7 @@ class _Loan:
 
 
 @final
-class Mailbox:
+class IpcMailbox:
     """Messages between the ranks of a communicator that share a device.
 
     Args:

@@ -8,8 +8,8 @@ from contextlib import contextmanager, nullcontext
 from typing import Any, final
 
 from dectool._utils._text import listing
-from dectool.backends.devices._device import Collective, Connection, Identity, Ranks
-from dectool.backends.devices._ipc import Mailbox
+from dectool.backends.devices._device import Collective, Connection, DeviceInfo, Ranks
+from dectool.backends.devices._ipc import IpcMailbox
 from dectool.backends.devices._session import Session
 from dectool.backends.devices._streams import Branch
 from dectool.communicator.arrays._devices import OnDevice
@@ -23,7 +23,7 @@ Ends = Sequence[tuple[int, Sequence[OnDevice]]]
 _FIRST = "the first operation on GPU arrays, which all ranks must call,"
 
 
-def transports(rank: int, everyone: Sequence[tuple[int, Identity]]) -> dict[int, str]:
+def transports(rank: int, everyone: Sequence[tuple[int, DeviceInfo]]) -> dict[int, str]:
     """Return the transport from ``rank`` to each other rank, given every rank's node and device.
 
     NCCL allows one rank per GPU, so it connects the first ranks of all GPUs, the second, and so on.
@@ -32,7 +32,7 @@ def transports(rank: int, everyone: Sequence[tuple[int, Identity]]) -> dict[int,
         BackendError: Ranks on different GPUs have incompatible versions.
 
     Example:
-        >>> transports(0, [(0, Identity(bus, "H100", 12040, 22707)) for bus in "abab"])
+        >>> transports(0, [(0, DeviceInfo(bus, "H100", 12040, 22707)) for bus in "abab"])
         {1: 'nccl', 2: 'ipc', 3: 'staged'}
     """
     gpus = [(node, one.bus) for node, one in everyone]
@@ -54,9 +54,9 @@ def transports(rank: int, everyone: Sequence[tuple[int, Identity]]) -> dict[int,
     return {other: transport(other) for other in range(len(gpus)) if other != rank}
 
 
-def check_spread(everyone: Sequence[tuple[int, Identity]]) -> None:
+def check_spread(everyone: Sequence[tuple[int, DeviceInfo]]) -> None:
     """Raise if ranks share a GPU while another GPU of their node is idle."""
-    nodes: dict[int, dict[int, Identity]] = {}
+    nodes: dict[int, dict[int, DeviceInfo]] = {}
     for rank, (node, one) in enumerate(everyone):
         nodes.setdefault(node, {})[rank] = one
     for ranks in nodes.values():
@@ -73,7 +73,7 @@ def check_spread(everyone: Sequence[tuple[int, Identity]]) -> None:
             )
 
 
-def _check_versions(everyone: Sequence[Identity]) -> None:
+def _check_versions(everyone: Sequence[DeviceInfo]) -> None:
     first: dict[Any, str] = {}
     for rank, one in enumerate(everyone):
         first.setdefault((one.driver // 1000, one.nccl, one.by_torch), f"rank {rank} has {one}")
@@ -128,7 +128,7 @@ class Links:
         if len(members) > 1:
             self._connection = session.watchdog.connect(lambda: device.connect(ranks, members))
         self.connected: set[tuple[int, bool]] = set()
-        self.mailbox = Mailbox(session.arrays, session.sharing, ranks)
+        self.mailbox = IpcMailbox(session.arrays, session.sharing, ranks)
 
     def transfer(self, sends: Ends, receives: Ends, what: str = "a transfer") -> Branch:
         """Start the sends and receives of an operation, as one NCCL group; return the work."""

@@ -39,18 +39,18 @@ class NcclConnection(Connection):
         self._nccl = nccl = _module()
         self._places = {rank: place for place, rank in enumerate(members)}
         if ranks.rank == members[0]:
-            with self._explained():
+            with self._explain_errors():
                 unique = nccl.get_unique_id()
             for rank in members[1:]:
                 ranks.tell(unique, rank, "NCCL initialization")
         else:
             (unique,) = ranks.hear([ranks.listen(members[0], "NCCL initialization")])
-        with self._explained():
+        with self._explain_errors():
             place = self._places[ranks.rank]
             self._communicator = nccl.NcclCommunicator(len(members), unique, place)
 
     @contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _explain_errors(self) -> Iterator[None]:
         try:
             yield
         except self._nccl.NcclError as error:
@@ -59,7 +59,7 @@ class NcclConnection(Connection):
     @contextmanager
     def group(self) -> Iterator[None]:
         """Return a context that batches calls; NCCL connects new peers when it exits."""
-        with self._explained():
+        with self._explain_errors():
             self._nccl.groupStart()
             try:
                 yield
@@ -83,7 +83,7 @@ class NcclConnection(Connection):
         dtype = _PARTS.get(call.dtype, call.dtype)
         count = min(x.nbytes, out.nbytes) // itemsize(dtype)
         data = x.address, out.address, count, getattr(nccl, f"NCCL_{dtype.upper()}")
-        with self._explained():
+        with self._explain_errors():
             match call.name:
                 case "all_reduce":
                     communicator.allReduce(*data, nccl.NCCL_SUM, stream.ptr)

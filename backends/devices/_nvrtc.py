@@ -20,7 +20,7 @@ SOURCE = '#include "compression.h"\n'
 OPTIONS = ("--fmad=false", "--std=c++17", f"--include-path={HEADERS}")
 
 
-def compiled(cupy: Any) -> bytes:
+def compile_cubin(cupy: Any) -> bytes:
     """Return the cubin for the current GPU, from ``~/.cache/dectool`` if it is cached."""
     texts = [header.read_bytes() for header in sorted(HEADERS.glob("*.h"))]
     target = cupy.cuda.Device().compute_capability, cupy.cuda.nvrtc.getVersion()

@@ -98,7 +98,7 @@ class Streams:
         branch.kept += used
         return branch.stream
 
-    def allocated(self) -> None:
+    def record_allocation(self) -> None:
         """Note an allocation from a pool; the program's stream may still be using that memory."""
         branch = _branch.get()
         if branch is not None:

@@ -27,7 +27,7 @@ from dectool.backends.devices._device import (
     Bytes,
     Connection,
     Device,
-    Identity,
+    DeviceInfo,
     Kernel,
     Memory,
     Ranks,
@@ -242,7 +242,7 @@ class TorchGpu(TorchDevice):
         with self.torch.cuda.stream(stream):
             return bool(self.torch.cuda.is_current_stream_capturing())
 
-    def identity(self) -> Identity:
+    def identity(self) -> DeviceInfo:
         """Return the GPU's PCI address and model, and the NCCL version."""
         torch = self.torch
         gpu = torch.cuda.get_device_properties(self.place)
@@ -253,7 +253,9 @@ class TorchGpu(TorchDevice):
         if torch.distributed.is_available() and torch.distributed.is_nccl_available():
             major, minor, patch = torch.cuda.nccl.version()[:3]
             nccl = 10000 * major + 100 * minor + patch
-        return Identity(bus, gpu.name, 0, nccl, _choice.mig(), _choice.offered(), by_torch=True)
+        return DeviceInfo(
+            bus, gpu.name, 0, nccl, _choice.mig(), _choice.count_candidates(), by_torch=True
+        )
 
     def connect(self, ranks: Ranks, members: Sequence[int]) -> Connection:
         """Create a process group on NCCL (RCCL on ROCm)."""

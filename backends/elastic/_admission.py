@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, NoReturn, final
 
 from dectool.backends.elastic import _wire
 from dectool.backends.elastic._events import logger
-from dectool.backends.elastic._mailbox import Mailbox
+from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._peers import Peer
 from dectool.communicator import Message
 from dectool.communicator.operations import Missing
@@ -65,7 +65,7 @@ class Admission:
     leave: Callable[[str], NoReturn]
     dismiss: Callable[[], NoReturn]
 
-    def __init__(self, mailbox: Mailbox) -> None:
+    def __init__(self, mailbox: WorkerMailbox) -> None:
         self._mailbox, self._me = mailbox, mailbox.me
         self.step = self.trained = self.highest = -1
         self.tickets: defaultdict[int, deque[tuple[int, Ticket]]]

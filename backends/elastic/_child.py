@@ -25,13 +25,13 @@ from typing import Any, NamedTuple, NoReturn, final
 
 from dectool.backends._jobs._failure import Failure, failure_of
 from dectool.backends._jobs._pack import dumps, load_with_names, pack_value
-from dectool.backends._jobs._trace import Recorder
+from dectool.backends._jobs._trace import TraceRecorder
 from dectool.backends.devices._choice import assign_gpu, has_device
-from dectool.backends.elastic._events import Event, logger
-from dectool.backends.elastic._options import Location, Options, read_token
+from dectool.backends.elastic._events import LogEntry, logger
+from dectool.backends.elastic._options import ElasticOptions, Location, read_token
 from dectool.backends.elastic._rendezvous import RunFinishedError
 from dectool.backends.elastic._store import StoreUnreachableError
-from dectool.backends.elastic._worker import Host, Worker
+from dectool.backends.elastic._worker import Worker, WorkerProcess
 from dectool.communicator import StopRun, _ambient, seeded_process
 from dectool.errors import DeadlockError
 
@@ -53,7 +53,7 @@ class Assignment(NamedTuple):
 
     rank: int
     local_rank: int
-    options: Options
+    options: ElasticOptions
     location: Location
     job: bytes
     source: dict[str, list[str]]
@@ -73,11 +73,11 @@ class Share(NamedTuple):
     messages: int
     bytes: int
     unreceived: Sequence[tuple[int, int, Any]]
-    recorder: Recorder | None
+    recorder: TraceRecorder | None
 
 
 @final
-class _Launcher(Host, logging.Handler):
+class _Launcher(WorkerProcess, logging.Handler):
     """The worker's side of the connection; it forwards the log too."""
 
     def __init__(self, connection: Connection, assignment: Assignment) -> None:
@@ -95,7 +95,7 @@ class _Launcher(Host, logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         self.tell("log", record.levelno, record.getMessage())
 
-    def report(self, event: Event) -> None:
+    def report(self, event: LogEntry) -> None:
         self.tell("event", event)
 
     def report_stall(self, start: float, end: float) -> None:

@@ -17,7 +17,7 @@ import numpy as np
 
 from dectool._io._json import from_json, to_json
 from dectool.backends.devices import Links
-from dectool.backends.devices._device import Collective, Identity
+from dectool.backends.devices._device import Collective, DeviceInfo
 from dectool.communicator import Message
 from dectool.communicator.arrays._packing import Layout, same_layout
 
@@ -39,7 +39,7 @@ class _Ranks:
 
     def tell(self, content: Any, dest: int, topic: Hashable) -> None:
         if isinstance(content, tuple):
-            content = tuple({"identity": x} if isinstance(x, Identity) else x for x in content)
+            content = tuple({"identity": x} if isinstance(x, DeviceInfo) else x for x in content)
         data = np.frombuffer(json.dumps(to_json(content, repr)).encode(), np.uint8)
         self._ops.post(Message((data,), None), dest, (*self._ops.context, "devices", topic))
 
@@ -68,7 +68,7 @@ class _Ranks:
 def _restore_identity(content: Any) -> Any:
     if not isinstance(content, tuple):
         return content
-    return tuple(Identity(*x["identity"]) if isinstance(x, dict) else x for x in content)
+    return tuple(DeviceInfo(*x["identity"]) if isinstance(x, dict) else x for x in content)
 
 
 def run_collective(

@@ -13,7 +13,7 @@ logger = logging.getLogger("dectool.elastic")
 LOSSES = ("crash", "left out")
 
 
-class Event(NamedTuple):
+class LogEntry(NamedTuple):
     """What happened to a worker.
 
     Attributes:
@@ -44,10 +44,10 @@ class Journal:
 
     def __init__(self, size: int) -> None:
         self._size = size
-        self._events: dict[tuple[int, int, str], Event] = {}
+        self._events: dict[tuple[int, int, str], LogEntry] = {}
         self._stalls: list[tuple[float, float]] = []
 
-    def add(self, event: Event, *, logs: bool = True) -> None:
+    def add(self, event: LogEntry, *, logs: bool = True) -> None:
         """Record an event, unless it is known."""
         key = event.rank, event.start, "loss" if event.kind in LOSSES else event.kind
         if key in self._events or event.kind == "finish":
@@ -98,7 +98,7 @@ class Journal:
         )
 
 
-def _describe(event: Event) -> str:
+def _describe(event: LogEntry) -> str:
     rank, step = f"rank {event.rank}", f"after step {event.step}"
     return {
         "join": f"{rank} has joined: {event.cause}",

@@ -15,9 +15,9 @@ from collections.abc import Callable, Hashable
 from contextlib import suppress
 from typing import Any, NoReturn, final
 
-from dectool.backends.elastic._events import Event
-from dectool.backends.elastic._mailbox import Mailbox
-from dectool.backends.elastic._peers import PENDING, Peer, Receipt
+from dectool.backends.elastic._events import LogEntry
+from dectool.backends.elastic._mailbox import WorkerMailbox
+from dectool.backends.elastic._peers import PENDING, Peer, WorkerReceipt
 from dectool.backends.elastic._rendezvous import name_ending
 from dectool.backends.elastic._store import Keys, StoreUnreachableError
 from dectool.communicator.operations._membership import Lives, MembershipError
@@ -42,11 +42,11 @@ class Arbiter:
 
     def __init__(
         self,
-        mailbox: Mailbox,
+        mailbox: WorkerMailbox,
         keys: Keys,
         generation: int,
         count_steps: Callable[[], int],
-        report: Callable[[Event], None],
+        report: Callable[[LogEntry], None],
         end: Callable[[], NoReturn],
     ) -> None:
         self._mailbox, self._keys, self._generation = mailbox, keys, generation
@@ -54,7 +54,7 @@ class Arbiter:
         self._timeout = mailbox.options.collective_timeout
         self._patience = mailbox.options.progress_timeout or mailbox.settings.timeout / 2
         self._cases: set[Peer] = set()
-        self._probes: dict[Peer, tuple[Receipt, float]] = {}
+        self._probes: dict[Peer, tuple[WorkerReceipt, float]] = {}
         self.stranded: MembershipError | None = None
         with mailbox.lock:
             mailbox.observers.append(self._observe)
@@ -69,16 +69,16 @@ class Arbiter:
         self._report(self.record_ending(cause))
         self._end()
 
-    def record_ending(self, cause: str) -> Event:
+    def record_ending(self, cause: str) -> LogEntry:
         """Tell the store why this worker ends, unless that has a verdict; return the verdict."""
         me = self._mailbox.me
         verdict = self._describe(me, cause)
         with suppress(BackendError):
-            verdict = Event(*self._keys.setdefault(name_ending(me.rank, me.start), verdict, 0.0))
+            verdict = LogEntry(*self._keys.setdefault(name_ending(me.rank, me.start), verdict, 0.0))
         return verdict
 
-    def _describe(self, peer: Peer, cause: str) -> Event:
-        return Event(peer.rank, peer.start, "left out", time.time(), self._count_steps(), cause)
+    def _describe(self, peer: Peer, cause: str) -> LogEntry:
+        return LogEntry(peer.rank, peer.start, "left out", time.time(), self._count_steps(), cause)
 
     # -- broken links ----------------------------------------------------------------------------
 
@@ -96,7 +96,7 @@ class Arbiter:
             verdict = self._describe(peer, f"{peer.lost}, as seen by rank {mailbox.me.rank}")
             threading.Thread(target=self._judge, args=(peer, verdict), daemon=True).start()
 
-    def _judge(self, peer: Peer, verdict: Event) -> None:
+    def _judge(self, peer: Peer, verdict: LogEntry) -> None:
         mailbox, began, waited = self._mailbox, time.monotonic(), 0.0
         try:
             while self.stranded is None:
@@ -118,7 +118,7 @@ class Arbiter:
             self._cases.discard(peer)
             mailbox.update(peer)
 
-    def _settle(self, peer: Peer, verdict: Event, waited: float) -> bool:
+    def _settle(self, peer: Peer, verdict: LogEntry, waited: float) -> bool:
         """Read or write the verdict on a peer, if it is time; return whether there is one."""
         mailbox, keys, me = self._mailbox, self._keys, self._mailbox.me
         # Links of one partition break within a heartbeat of each other, a fifth of the timeout.
@@ -138,7 +138,7 @@ class Arbiter:
         self._check_own_verdict()
         mailbox.broadcast("exclude", peer.rank, peer.start)
         if found[3] >= mailbox.origin or peer.status:
-            self._report(Event(*found))
+            self._report(LogEntry(*found))
         return True
 
     def _check_own_verdict(self) -> None:

@@ -10,17 +10,17 @@ import time
 import traceback
 from typing import NoReturn, final
 
-from dectool.backends.elastic._events import Event, Journal, logger
+from dectool.backends.elastic._events import Journal, LogEntry, logger
 from dectool.backends.elastic._options import (
+    ElasticOptions,
     Location,
-    Options,
     create_private_directory,
     parse_join,
     read_token,
 )
 from dectool.backends.elastic._rendezvous import await_endings
 from dectool.backends.elastic._store import host_store
-from dectool.backends.elastic._worker import Host, Worker
+from dectool.backends.elastic._worker import Worker, WorkerProcess
 from dectool.communicator import Communicator, Settings
 from dectool.errors import ArgumentError, BackendError
 
@@ -37,14 +37,14 @@ _SLURM = {
 
 
 @final
-class LaunchedWorker(Host):
+class LaunchedWorker(WorkerProcess):
     """Makes this process a worker of the job that its environment describes.
 
     Raises:
         BackendError: The environment is incomplete, or the worker is refused.
     """
 
-    def __init__(self, options: Options, settings: Settings) -> None:
+    def __init__(self, options: ElasticOptions, settings: Settings) -> None:
         if options.slots is not None:
             raise ArgumentError("slots has no effect in init(), where the launcher sets the rank")
         env, self._options, self._cwd = os.environ, options, os.getcwd()
@@ -99,7 +99,7 @@ class LaunchedWorker(Host):
             return self._rank == 0
         return not any(one.ticket and one.rank < self._rank for one in self._worker.mailbox.others)
 
-    def report(self, event: Event) -> None:
+    def report(self, event: LogEntry) -> None:
         """Log an event."""
         if event.rank == self._rank and event.kind == "rejoin":
             self._env.pop(_RESTARTS, None)

@@ -27,16 +27,16 @@ from typing import Any, final
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends._jobs._failure import Failure, error_of
 from dectool.backends._jobs._pack import pack_job, source_of, unpack_values
-from dectool.backends._jobs._records import Record, observation
+from dectool.backends._jobs._records import StepRecord, observation
 from dectool.backends._jobs._sigterm import SAVE_TIMEOUT, deferred_sigterm
-from dectool.backends._jobs._trace import Recorder, merged_trace
+from dectool.backends._jobs._trace import TraceRecorder, merged_trace
 from dectool.backends.devices import has_device
 from dectool.backends.elastic._child import PROGRESS, Assignment, Share
-from dectool.backends.elastic._events import LOSSES, Event, Journal, logger
+from dectool.backends.elastic._events import LOSSES, Journal, LogEntry, logger
 from dectool.backends.elastic._forkserver import ForkServer, build_environment
 from dectool.backends.elastic._options import (
+    ElasticOptions,
     Location,
-    Options,
     create_private_directory,
     parse_join,
     read_token,
@@ -61,7 +61,7 @@ def run_site(
     program: Callable[..., Any],
     args: Sequence[Any],
     settings: Settings,
-    options: Options,
+    options: ElasticOptions,
     server: ForkServer | None = None,
 ) -> Outcome:
     """Run a program on the slots of this site; the values of other ranks are ``None``.
@@ -107,7 +107,9 @@ def run_site(
         return outcome
 
 
-def _open_store(location: Location, settings: Settings, options: Options) -> tuple[Keys, Any]:
+def _open_store(
+    location: Location, settings: Settings, options: ElasticOptions
+) -> tuple[Keys, Any]:
     """Return the keys of a run that this site fits, and the server if this process hosts it."""
     token = read_token(location)
     hosted = host_store(location) if location.kind == "tcp" else None
@@ -124,7 +126,7 @@ def _open_store(location: Location, settings: Settings, options: Options) -> tup
     return keys, hosted
 
 
-def _check_slots(slots: Sequence[int], settings: Settings, options: Options) -> None:
+def _check_slots(slots: Sequence[int], settings: Settings, options: ElasticOptions) -> None:
     if max(slots) >= settings.size:
         raise ArgumentError(
             f"slots has {max(slots)}, but n={settings.size}; pass as n the number of ranks at all "
@@ -151,7 +153,7 @@ class _Process:
 
     rank: int
     connection: Connection
-    records: dict[int, Record]
+    records: dict[int, StepRecord]
     is_observed: bool
     handle: int = 0
     ending: tuple[Any, ...] = ()
@@ -266,7 +268,7 @@ class _Launcher:
             case "stall", start, end:
                 self._journal.add_stall(start, end)
             case "record", *fields:
-                process.is_observed, process.records[fields[0]] = True, Record(*fields)
+                process.is_observed, process.records[fields[0]] = True, StepRecord(*fields)
                 self._hand_over()
             case ending:
                 process.ending = ending
@@ -275,7 +277,7 @@ class _Launcher:
                     saves = isinstance(ending[1].error, MembershipError)
                     self._stop(self._options.store_timeout + SAVE_TIMEOUT if saves else GRACE)
 
-    def _note(self, event: Event) -> None:
+    def _note(self, event: LogEntry) -> None:
         self._journal.add(event)
         if event.rank in self._processes and event.start == self._read_progress(event.rank)[0]:
             if event.kind == "rejoin":
@@ -294,7 +296,7 @@ class _Launcher:
                 for rank in [*self._processes]:
                     found = self._keys.get(name_ending(rank, self._read_progress(rank)[0]), 0.0)
                     if found is not None:
-                        self._actions.put(functools.partial(self._note, Event(*found)))
+                        self._actions.put(functools.partial(self._note, LogEntry(*found)))
 
     def _bury(self, process: _Process, reader: threading.Thread, code: int) -> None:
         """Tell the other sites why a worker has died; the store may be slow, so in a thread."""
@@ -302,12 +304,14 @@ class _Launcher:
         with suppress(BackendError, OSError):
             start, steps = self._read_progress(process.rank)
             if code and start >= 0 and self._survives:
-                event = Event(process.rank, start, "crash", time.time(), steps, _explain(code))
-                event = Event(*self._keys.setdefault(name_ending(process.rank, start), event, 0.0))
+                event = LogEntry(process.rank, start, "crash", time.time(), steps, _explain(code))
+                event = LogEntry(
+                    *self._keys.setdefault(name_ending(process.rank, start), event, 0.0)
+                )
         reader.join(GRACE)  # a child of the worker may keep the connection open
         self._actions.put(functools.partial(self._conclude_worker, process, code, event))
 
-    def _conclude_worker(self, process: _Process, code: int, event: Event | None) -> None:
+    def _conclude_worker(self, process: _Process, code: int, event: LogEntry | None) -> None:
         rank = process.rank
         self._dead.append(self._processes.pop(rank))
         process.connection.close()
@@ -364,7 +368,7 @@ class _Launcher:
                 break
             found = {one: one.records.pop(step) for one in everyone if step in one.records}
             if is_new:
-                records = [Record(step, None, 0.0, 0, 0)] * self._settings.size
+                records = [StepRecord(step, None, 0.0, 0, 0)] * self._settings.size
                 for process, record in found.items():
                     records[process.rank] = record
                 self._observed, self._stops = step, observer.collect(observation(records))
@@ -393,7 +397,7 @@ class _Launcher:
             times=[shares[rank].seconds if rank in shares else end for rank in ranks],
             messages=messages,
             bytes=nbytes,
-            trace=merged_trace([recorders.get(rank) or Recorder() for rank in ranks])
+            trace=merged_trace([recorders.get(rank) or TraceRecorder() for rank in ranks])
             if recorders
             else None,
             unreceived=[lost for one in shares.values() for lost in one.unreceived],

@@ -27,7 +27,7 @@ import zmq
 from zmq.utils import z85
 from zmq.utils.monitor import parse_monitor_message
 
-from dectool.backends.elastic._options import TOKEN, Options, derive_key
+from dectool.backends.elastic._options import TOKEN, ElasticOptions, derive_key
 from dectool.backends.elastic._wire import FRAME
 from dectool.errors import BackendError
 
@@ -58,7 +58,7 @@ class Card(NamedTuple):
 
 
 @final
-class Link:
+class PeerSocket:
     """A socket to one peer, on which any thread may send."""
 
     def __init__(self, push: zmq.Socket[bytes]) -> None:
@@ -82,7 +82,7 @@ class Link:
 
 
 @final
-class Links:
+class Sockets:
     """The sockets of a worker, and the thread that receives.
 
     Args:
@@ -98,7 +98,7 @@ class Links:
 
     def __init__(
         self,
-        options: Options,
+        options: ElasticOptions,
         token: str | None,
         directory: str,
         address: tuple[str, str] | None,
@@ -109,7 +109,7 @@ class Links:
         self._context.set(zmq.MAX_SOCKETS, 1 << 13)
         self._context.setsockopt(zmq.LINGER, 0)
         self._monitors: dict[zmq.Socket[bytes], Callable[[bool], None]] = {}
-        self._links: weakref.WeakSet[Link] = weakref.WeakSet()
+        self._links: weakref.WeakSet[PeerSocket] = weakref.WeakSet()
         self._wake_read, self._wake_write = socket.socketpair()
         self._thread = threading.Thread(target=self._receive, name="dectool links", daemon=True)
         self._is_closed = False
@@ -165,7 +165,7 @@ class Links:
 
     def connect(
         self, card: Card, timeout: float, changed: Callable[[bool], None], *, reconnects: bool
-    ) -> Link:
+    ) -> PeerSocket:
         """Return a link to a worker; the thread calls ``changed`` with whether it is up.
 
         Raises:
@@ -191,7 +191,7 @@ class Links:
         push.connect(endpoint)
         self._monitors[monitor] = changed
         self._wake_write.send(b"\0")
-        self._links.add(link := Link(push))
+        self._links.add(link := PeerSocket(push))
         return link
 
     def _receive(self) -> None:

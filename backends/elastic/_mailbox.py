@@ -13,8 +13,8 @@ from typing import Any, final
 from dectool._utils._text import format_size
 from dectool.backends.elastic import _wire
 from dectool.backends.elastic._mesh import Mesh
-from dectool.backends.elastic._options import Options
-from dectool.backends.elastic._peers import PENDING, Label, Peer, Receipt
+from dectool.backends.elastic._options import ElasticOptions
+from dectool.backends.elastic._peers import PENDING, Label, Peer, WorkerReceipt
 from dectool.communicator import Channel, Message, Settings
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Reliable
@@ -22,7 +22,7 @@ from dectool.errors import BackendError
 
 
 @final
-class Mailbox(Mesh):
+class WorkerMailbox(Mesh):
     """The messages of one worker.
 
     Attributes:
@@ -31,7 +31,7 @@ class Mailbox(Mesh):
         bytes: Their payload.
     """
 
-    def __init__(self, rank: int, options: Options, settings: Settings) -> None:
+    def __init__(self, rank: int, options: ElasticOptions, settings: Settings) -> None:
         super().__init__(rank, options, settings)
         self.on_stall: Callable[[float, float], None] = lambda start, end: None
         self.messages = self.bytes = self._unclaimed = 0
@@ -116,9 +116,9 @@ class Mailbox(Mesh):
         for key in [key for key, queue in peer.early.items() if chosen(queue[0][0])]:
             self._unclaimed -= sum(_measure(message) for _, message in peer.early.pop(key))
 
-    def expect(self, source: int, channel: Channel) -> Receipt:
+    def expect(self, source: int, channel: Channel) -> WorkerReceipt:
         """Return the receipt of the next message from a rank on a channel."""
-        receipt = Receipt(source, channel, Label.of(channel))
+        receipt = WorkerReceipt(source, channel, Label.of(channel))
         with self.lock:
             peer = self.find(source, channel)
             if receipt.label.key in peer.early:
@@ -128,7 +128,7 @@ class Mailbox(Mesh):
                 self._await(peer, receipt)
         return receipt
 
-    def _await(self, peer: Peer, receipt: Receipt) -> None:
+    def _await(self, peer: Peer, receipt: WorkerReceipt) -> None:
         if not self._give_up(peer, receipt):
             peer.awaited.setdefault(receipt.label.key, deque()).append(receipt)
             receipt.was_late = not peer.has_joined
@@ -142,9 +142,9 @@ class Mailbox(Mesh):
         channel: Channel = ("the start of the run",),
         convert: Callable[[Any, Any], Any] = lambda values, message: values,
         is_urgent: bool = False,
-    ) -> Receipt:
+    ) -> WorkerReceipt:
         """Send a request; its handler gets a name for :meth:`answer` before the arguments."""
-        receipt = Receipt(peer.rank, channel, Label(str(next(self._calls))))
+        receipt = WorkerReceipt(peer.rank, channel, Label(str(next(self._calls))))
         receipt.convert, receipt.is_urgent = convert, is_urgent
         with self.lock:
             self._await(peer, receipt)
@@ -181,7 +181,7 @@ class Mailbox(Mesh):
             while key in peer.awaited and self._give_up(peer, peer.awaited[key][0]):
                 _pop(peer.awaited, key).was_late = not peer.has_finished
 
-    def _give_up(self, peer: Peer, receipt: Receipt) -> bool:
+    def _give_up(self, peer: Peer, receipt: WorkerReceipt) -> bool:
         """Complete a receipt with :class:`Missing` if its message will not come in time."""
         if (reason := self._explain_absence(peer, receipt)) is None:
             return False
@@ -192,7 +192,7 @@ class Mailbox(Mesh):
         receipt.complete(Missing(key, reason, time.time() - self.origin, peer=True))
         return True
 
-    def _explain_absence(self, peer: Peer, receipt: Receipt) -> str | None:
+    def _explain_absence(self, peer: Peer, receipt: WorkerReceipt) -> str | None:
         label, is_answer = receipt.label, receipt.convert is not None
         if label.view in self._revoked:
             return "whose group has lost a member"
@@ -215,7 +215,7 @@ class Mailbox(Mesh):
 
     # -- waiting ---------------------------------------------------------------------------------
 
-    def wait(self, receipts: Sequence[Receipt], timeout: float | None = None) -> list[Any]:
+    def wait(self, receipts: Sequence[WorkerReceipt], timeout: float | None = None) -> list[Any]:
         """Block until all receipts are complete; return their contents, or raise one of them."""
         left = [one for one in reversed(receipts) if one.content is PENDING]
         if left:
@@ -228,7 +228,7 @@ class Mailbox(Mesh):
                     receipt.waiter = waiter
                 return not left
 
-            def missing() -> list[Receipt]:
+            def missing() -> list[WorkerReceipt]:
                 return [one for one in reversed(left) if one.content is PENDING]
 
             self.block(done, missing, timeout, waiter)

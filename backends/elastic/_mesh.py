@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from dectool.backends._jobs._report import deadlock, waiting
-from dectool.backends._jobs._trace import Recorder
+from dectool.backends._jobs._trace import TraceRecorder
 from dectool.backends.elastic import _wire
 from dectool.backends.elastic._events import logger
-from dectool.backends.elastic._links import Card, Links
-from dectool.backends.elastic._options import Options
-from dectool.backends.elastic._peers import Peer, Receipt
+from dectool.backends.elastic._links import Card, Sockets
+from dectool.backends.elastic._options import ElasticOptions
+from dectool.backends.elastic._peers import Peer, WorkerReceipt
 from dectool.communicator import Channel, Message, Settings
 from dectool.errors import DeadlockError
 
@@ -42,9 +42,9 @@ class Mesh:
         active_at: When the program last communicated; ``inf`` while it waits [s].
     """
 
-    links: Links
+    links: Sockets
 
-    def __init__(self, rank: int, options: Options, settings: Settings) -> None:
+    def __init__(self, rank: int, options: ElasticOptions, settings: Settings) -> None:
         self.options, self.settings = options, settings
         self.survives = settings.missing != "error"
         self.lock = threading.RLock()
@@ -59,7 +59,7 @@ class Mesh:
         }
         self.observers: list[Callable[[Peer], None]] = []
         self.on_delay: Callable[[list[Peer], float], None] = lambda peers, seconds: None
-        self.recorder: Recorder | None = None
+        self.recorder: TraceRecorder | None = None
         self.error: BaseException | None = None
         self.version = 0
         self.active_at = time.monotonic()
@@ -185,7 +185,7 @@ class Mesh:
         """Block while too many bytes are on their way to a peer."""
         limit = self.options.queue_bytes
         if peer.unconfirmed > limit:
-            receipt = Receipt(peer.rank, channel)
+            receipt = WorkerReceipt(peer.rank, channel)
             self.block(lambda: peer.unconfirmed <= limit or peer.lost, lambda: [receipt])
 
     def _on_confirm(self, peer: Peer, message: None, nbytes: int) -> None:
@@ -224,7 +224,7 @@ class Mesh:
     def block(
         self,
         done: Callable[[], object],
-        missing: Callable[[], Sequence[Receipt]] = tuple,
+        missing: Callable[[], Sequence[WorkerReceipt]] = tuple,
         timeout: float | None = None,
         waiter: threading.Condition | None = None,
     ) -> None:
@@ -278,7 +278,7 @@ class Mesh:
         self._waiters.discard(waiter)
         self.active_at = time.monotonic()
 
-    def describe_wait(self, missing: Sequence[Receipt]) -> str:
+    def describe_wait(self, missing: Sequence[WorkerReceipt]) -> str:
         """Return this rank's line in the report of a deadlock."""
         sources = {one.source for one in missing}
         ended = [
@@ -286,13 +286,13 @@ class Mesh:
         ]
         return waiting(self.me.rank, missing, ended)
 
-    def attach_line(self, error: BaseException, missing: Sequence[Receipt]) -> BaseException:
+    def attach_line(self, error: BaseException, missing: Sequence[WorkerReceipt]) -> BaseException:
         """Return an error with a ``line``, which the launcher combines with other ranks' lines."""
         vars(error)["line"] = self.describe_wait(missing)
         return error
 
 
-def _describe_loss(peer: Peer, options: Options) -> str:
+def _describe_loss(peer: Peer, options: ElasticOptions) -> str:
     """Tell silence, which the watch link has noticed earlier, from both links closing at once."""
     lead = (options.collective_timeout - options.gossip_timeout) / 2
     if not lead and peer.watch is not None:

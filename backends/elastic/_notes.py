@@ -7,7 +7,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool.backends.elastic._mailbox import Mailbox
+from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._peers import Peer
 from dectool.backends.elastic._store import Keys
 from dectool.communicator import Message
@@ -18,7 +18,7 @@ from dectool.errors import UnsupportedOperation
 class Notes:
     """Small values that every member keeps, so that they outlive any one of them."""
 
-    def __init__(self, mailbox: Mailbox) -> None:
+    def __init__(self, mailbox: WorkerMailbox) -> None:
         self._mailbox = mailbox
         self._kept: dict[str, bytes] = {}
         self._room = min(mailbox.options.queue_bytes, 1 << 26)

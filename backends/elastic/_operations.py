@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextvars
-import itertools
 import threading
 import time
 from collections.abc import Callable, Collection, Hashable, Sequence
@@ -12,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, cast, final
 from dectool.backends._jobs._report import deadlock
 from dectool.backends.devices._device import Collective
 from dectool.backends.elastic._devices import run_collective
-from dectool.backends.elastic._peers import PENDING, Receipt
+from dectool.backends.elastic._peers import PENDING, WorkerReceipt
 from dectool.backends.elastic._windows import MessageStore
 from dectool.communicator import ByMessages, Channel, Clock, Message, Pending
 from dectool.communicator.arrays._devices import all_of_host, are_on_device
@@ -102,7 +101,7 @@ class ElasticOperations(ByMessages):
 
     def wait(self, pending: Sequence[Pending]) -> list[Any]:
         """Block until all are complete; return the results."""
-        mailbox, receipts = self.mailbox, cast("Sequence[Receipt]", pending)
+        mailbox, receipts = self.mailbox, cast("Sequence[WorkerReceipt]", pending)
         contents = mailbox.wait(receipts)
         if not self.loses and (absent := [r for r in receipts if type(r.content) is Missing]):
             text = deadlock([mailbox.describe_wait(absent)], mailbox.settings.size)
@@ -120,7 +119,7 @@ class ElasticOperations(ByMessages):
 
     def arrived(self, pending: Pending) -> bool:
         """Return whether a receipt is complete."""
-        return cast(Receipt, pending).content is not PENDING
+        return cast(WorkerReceipt, pending).content is not PENDING
 
     def background(self, work: Callable[[Self], Any]) -> Pending:
         """Run a blocking operation in a thread."""
@@ -128,7 +127,7 @@ class ElasticOperations(ByMessages):
         twin.in_background = True
         if mailbox.recorder is not None:
             work = mailbox.recorder.timed_work(work, f"operation {number}")
-        receipt = Receipt(self.me, ("a non-blocking operation",))
+        receipt = WorkerReceipt(self.me, ("a non-blocking operation",))
 
         def run() -> None:
             try:
@@ -166,7 +165,7 @@ class ElasticOperations(ByMessages):
         """Start a collective; on devices from this thread, which keeps NCCL's calls in order."""
         if not are_on_device(buffers):
             return super().start_collective(work, buffers)
-        receipt = Receipt(self.me, self.context)
+        receipt = WorkerReceipt(self.me, self.context)
         receipt.content = work(self.twin()[0], cast("Sequence[Buffer]", buffers))
         return receipt
 
@@ -261,14 +260,9 @@ class FallibleOperations(ElasticOperations, Fallible):
         if self._base != base and not (self.rejoining or self.in_background):
             self._base = base
             self.counters.clear()
-        pair = () if peer is None else (min(self.rank, peer), max(self.rank, peer))
-        name = f"{operation} {pair}" if pair else operation
-        if name not in self.counters:
-            # Before its first step, a restarted rank uses numbers that match nobody's.
-            start = -STEP if self.rejoining else max(self.first, self._base, self.mailbox.me.floor)
-            self.counters[name] = (*self.context, operation, *pair), itertools.count(int(start))
-        channel, numbers = self.counters[name]
-        number = next(numbers)
+        # Before its first step, a restarted rank uses numbers that match nobody's.
+        start = -STEP if self.rejoining else max(self.first, self._base, self.mailbox.me.floor)
+        channel, number = self.count_call(operation, peer, lambda _: int(start))
         if operation != "background":
             with self.mailbox.lock:
                 admission.highest = max(admission.highest, number)

@@ -16,7 +16,7 @@ TOKEN = "DECTOOL_TOKEN"
 _SHORTEST_TOKEN = 16
 
 
-class Options(NamedTuple):
+class ElasticOptions(NamedTuple):
     """The validated arguments of :class:`dectool.Elastic`."""
 
     join: str | None

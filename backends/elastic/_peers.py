@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, final
 
 from dectool.backends.elastic import _wire
-from dectool.backends.elastic._links import Card, Link
+from dectool.backends.elastic._links import Card, PeerSocket
 from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.operations._membership import Numbered, Reliable, Ticket
 
@@ -40,7 +40,7 @@ class Label(NamedTuple):
 
 
 @final
-class Receipt(Pending):
+class WorkerReceipt(Pending):
     """A message, an answer or the result of a background operation that is awaited.
 
     Attributes:
@@ -102,8 +102,8 @@ class Peer:
     start: int
     card: Card | None
     life: int = -1
-    data: Link | None = None
-    watch: Link | None = None
+    data: PeerSocket | None = None
+    watch: PeerSocket | None = None
     status: dict[str, Any] = field(default_factory=dict)
     ticket: Ticket | None = None
     floor: float = math.inf
@@ -113,7 +113,7 @@ class Peer:
     suspected_at: float = 0.0
     is_judged: bool = False
     early: dict[str, deque[tuple[Label, Message]]] = field(default_factory=dict)
-    awaited: dict[str, deque[Receipt]] = field(default_factory=dict)
+    awaited: dict[str, deque[WorkerReceipt]] = field(default_factory=dict)
     abandoned: dict[str, deque[Label]] = field(default_factory=dict)
     unconfirmed: int = 0
     unreported: int = 0

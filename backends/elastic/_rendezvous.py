@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from dectool._utils._text import listing
 from dectool.backends.elastic._events import logger
 from dectool.backends.elastic._links import Card
-from dectool.backends.elastic._mailbox import Mailbox
+from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._store import RUN, Keys
 from dectool.backends.elastic._wire import PROTOCOL
 from dectool.communicator import Settings
@@ -104,7 +104,7 @@ def await_endings(keys: Keys, size: int, seconds: float) -> None:
                 time.sleep(0.05)
 
 
-def register(mailbox: Mailbox, keys: Keys) -> None:
+def register(mailbox: WorkerMailbox, keys: Keys) -> None:
     """Take this worker's slot.
 
     Raises:
@@ -122,7 +122,7 @@ def register(mailbox: Mailbox, keys: Keys) -> None:
         )
 
 
-def _answers(mailbox: Mailbox, card: Card) -> bool:
+def _answers(mailbox: WorkerMailbox, card: Card) -> bool:
     events, changed = list[bool](), threading.Event()
 
     def note(is_up: bool) -> None:
@@ -136,7 +136,7 @@ def _answers(mailbox: Mailbox, card: Card) -> bool:
     return events[:1] == [True]
 
 
-def enter_generation(mailbox: Mailbox, keys: Keys) -> Generation:
+def enter_generation(mailbox: WorkerMailbox, keys: Keys) -> Generation:
     """Block until this worker is a founder, or knows members that it can join.
 
     Raises:
@@ -182,7 +182,7 @@ def enter_generation(mailbox: Mailbox, keys: Keys) -> Generation:
                 mailbox.sleep(min(1.0, mailbox.options.collective_timeout))
 
 
-def _meet_all(mailbox: Mailbox, keys: Keys) -> None:
+def _meet_all(mailbox: WorkerMailbox, keys: Keys) -> None:
     for rank in range(mailbox.settings.size):
         known = mailbox.peers[rank].start if rank in mailbox.peers else -1
         start, card = read_latest(keys, rank, known)
@@ -192,7 +192,7 @@ def _meet_all(mailbox: Mailbox, keys: Keys) -> None:
             mailbox.meet(rank, start, card)
 
 
-def _has_members(mailbox: Mailbox, generation: Generation) -> bool:
+def _has_members(mailbox: WorkerMailbox, generation: Generation) -> bool:
     """Return whether a founder or a later member is alive and has not finished."""
     return any(
         (peer.rank in generation.founders and peer.start == generation.bases[peer.rank])
@@ -202,7 +202,7 @@ def _has_members(mailbox: Mailbox, generation: Generation) -> bool:
     )
 
 
-def _check_not_finished(mailbox: Mailbox, keys: Keys) -> None:
+def _check_not_finished(mailbox: WorkerMailbox, keys: Keys) -> None:
     if any(peer.has_finished for peer in mailbox.others) or keys.get("finished"):
         raise RunFinishedError(
             f"the run at {keys.location} has already finished; join under a new name"
@@ -218,7 +218,7 @@ def _count_needed(settings: Settings, generation: int) -> int:
     return settings.size // 2 + 1 if generation else settings.size
 
 
-def _propose(mailbox: Mailbox, number: int, founders: list[int]) -> Generation:
+def _propose(mailbox: WorkerMailbox, number: int, founders: list[int]) -> Generation:
     bases, machines = [], list[Any]()
     for rank in range(mailbox.settings.size):
         peer = mailbox.peers.get(rank)
@@ -229,7 +229,7 @@ def _propose(mailbox: Mailbox, number: int, founders: list[int]) -> Generation:
     return Generation(number, bases, founders, sizes, time.time())
 
 
-def _adopt(mailbox: Mailbox, keys: Keys, generation: Generation) -> None:
+def _adopt(mailbox: WorkerMailbox, keys: Keys, generation: Generation) -> None:
     if len(mailbox.peers) < mailbox.settings.size or any(
         generation.bases[rank] > peer.start for rank, peer in [*mailbox.peers.items()]
     ):

@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, final
 
-from dectool.backends.elastic._mailbox import Mailbox
-from dectool.backends.elastic._peers import Peer, Receipt
+from dectool.backends.elastic._mailbox import WorkerMailbox
+from dectool.backends.elastic._peers import Peer, WorkerReceipt
 from dectool.backends.elastic._wire import encode_channel
 from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.arrays._packing import own
@@ -36,14 +36,14 @@ class _LockedCell(Cell):
 
 
 @final
-class WindowService:
+class WindowServer:
     """Handles the requests to a worker's windows.
 
     A request names a window by its channel and, unless one of the two workers has restarted since
     it was opened, by a number that tells it from a later window of the same name.
     """
 
-    def __init__(self, mailbox: Mailbox) -> None:
+    def __init__(self, mailbox: WorkerMailbox) -> None:
         self._mailbox = mailbox
         self.numbers = itertools.count()
         self.open: dict[str, MessageStore] = {}
@@ -97,7 +97,7 @@ class MessageStore(Store):
         queue: The holder of the mutex and the workers that wait for it, each with its call.
     """
 
-    def __init__(self, ops: ElasticOperations, opening: Opening, service: WindowService) -> None:
+    def __init__(self, ops: ElasticOperations, opening: Opening, service: WindowServer) -> None:
         self._ops, self._mailbox, self._service = ops, ops.mailbox, service
         self._channel: Channel = (*ops.context, "window", opening.name)
         self._key = encode_channel(self._channel)
@@ -144,11 +144,13 @@ class MessageStore(Store):
             (peer.rank, me.rank, self._channel), reason, self._ops.clock.now(), peer=True
         )
 
-    def _ask(self, rank: int, kind: str, *args: Any, message: Message | None = None) -> Receipt:
+    def _ask(
+        self, rank: int, kind: str, *args: Any, message: Message | None = None
+    ) -> WorkerReceipt:
         mailbox, peer, start = self._mailbox, self._find(rank), time.perf_counter()
         channel = (*self._channel, kind) if kind == "lock" else self._channel
         if (absent := self._explain_absence(rank)) is not None:
-            (receipt := Receipt(peer.rank, channel)).content = absent
+            (receipt := WorkerReceipt(peer.rank, channel)).content = absent
             return receipt
         sent = None if message is None else message.nbytes
 
@@ -157,10 +159,10 @@ class MessageStore(Store):
                 text = f"window {self._channel[-1]!r} was freed by rank {peer.rank}"
                 return WindowError(text) if kind in ("read", "lock") else None
             if mailbox.recorder is not None and sent is not None:
-                mailbox.recorder.transferred(mailbox.me.rank, peer.rank, sent, start, channel)
+                mailbox.recorder.record_transfer(mailbox.me.rank, peer.rank, sent, start, channel)
             if mailbox.recorder is not None and answer is not None:
                 ends = peer.rank, mailbox.me.rank
-                mailbox.recorder.transferred(*ends, answer.nbytes, start, channel)
+                mailbox.recorder.record_transfer(*ends, answer.nbytes, start, channel)
             return None if answer is None else Snapshot(answer.buffers, values[0])
 
         mailbox.throttle(peer, channel)
@@ -194,7 +196,7 @@ class MessageStore(Store):
 
     def wait(self, done: Callable[[], bool], sources: Sequence[int]) -> Missing | None:
         """Block until ``done()``, or until one of the sources is gone or has finished."""
-        receipts = [Receipt(self._ops.world(source), self._channel) for source in sources]
+        receipts = [WorkerReceipt(self._ops.world(source), self._channel) for source in sources]
 
         def is_over() -> bool:
             for source, receipt in zip(sources, receipts, strict=True):
@@ -223,7 +225,7 @@ class MessageStore(Store):
             return {}
         return {rank: one for rank in self._neighbors if (one := self._explain_absence(rank))}
 
-    def used(self, ages: dict[int, float]) -> None:
+    def record_ages(self, ages: dict[int, float]) -> None:
         """Record the age [s] of each neighbor value used."""
         if (recorder := self._mailbox.recorder) is not None:
             now, name, world = time.perf_counter(), self._channel[-1], self._ops.world

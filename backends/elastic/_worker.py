@@ -9,34 +9,34 @@ from contextlib import suppress
 from typing import Any, NoReturn, final
 
 from dectool.backends._jobs._records import draw_compute_times
-from dectool.backends._jobs._trace import Recorder
+from dectool.backends._jobs._trace import TraceRecorder
 from dectool.backends.devices import Session, has_device, own_device
 from dectool.backends.elastic import _rendezvous
 from dectool.backends.elastic._admission import Admission
-from dectool.backends.elastic._events import Event
+from dectool.backends.elastic._events import LogEntry
 from dectool.backends.elastic._failures import Arbiter
-from dectool.backends.elastic._links import Links
-from dectool.backends.elastic._mailbox import Mailbox
+from dectool.backends.elastic._links import Sockets
+from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._notes import Notes, VersionedStore
 from dectool.backends.elastic._operations import (
     ElasticClock,
     ElasticOperations,
     FallibleOperations,
 )
-from dectool.backends.elastic._options import Location, Options, find_own_address
-from dectool.backends.elastic._peers import Peer, Receipt
+from dectool.backends.elastic._options import ElasticOptions, Location, find_own_address
+from dectool.backends.elastic._peers import Peer, WorkerReceipt
 from dectool.backends.elastic._store import Keys
-from dectool.backends.elastic._windows import WindowService
+from dectool.backends.elastic._windows import WindowServer
 from dectool.communicator import Communicator, Settings
 from dectool.communicator.arrays._devices import install
 from dectool.errors import BackendError
 
 
-class Host(abc.ABC):
+class WorkerProcess(abc.ABC):
     """What a worker needs from the process that it runs in; any thread may call it."""
 
     @abc.abstractmethod
-    def report(self, event: Event) -> None:
+    def report(self, event: LogEntry) -> None:
         """Log an event."""
 
     @abc.abstractmethod
@@ -81,25 +81,25 @@ class Worker:
         self,
         rank: int,
         local_rank: int,
-        options: Options,
+        options: ElasticOptions,
         settings: Settings,
         location: Location,
         token: str | None,
         directory: str,
-        host: Host,
+        host: WorkerProcess,
     ) -> None:
-        self.host, self.running, self.is_replaying = host, set[Receipt](), False
+        self.host, self.running, self.is_replaying = host, set[WorkerReceipt](), False
         self.keys = keys = Keys(location, token, options.collective_timeout, options.store_timeout)
         _rendezvous.agree_on_run(keys, settings)
-        self.mailbox = mailbox = Mailbox(rank, options, settings)
+        self.mailbox = mailbox = WorkerMailbox(rank, options, settings)
         mailbox.me.status = {"generation": None}
         self.admission = admission = Admission(mailbox)
         admission.leave, admission.dismiss = self._leave, lambda: host.end(restarts=False)
-        self.windows, self.notes = WindowService(mailbox), Notes(mailbox)
+        self.windows, self.notes = WindowServer(mailbox), Notes(mailbox)
         if settings.trace:
-            mailbox.recorder = Recorder()
+            mailbox.recorder = TraceRecorder()
         address = None if token is None else find_own_address(location, options.address)
-        mailbox.links = Links(options, token, directory, address, mailbox.deliver)
+        mailbox.links = Sockets(options, token, directory, address, mailbox.deliver)
         mailbox.links.start()
         try:
             _rendezvous.register(mailbox, keys)
@@ -144,7 +144,7 @@ class Worker:
         for rank in range(mailbox.settings.size) if mailbox.me.life == 0 else ():
             if rank not in generation.founders:
                 cause = "was absent when the run began"
-                self.host.report(Event(rank, -1, "absent", generation.time, 0, cause))
+                self.host.report(LogEntry(rank, -1, "absent", generation.time, 0, cause))
         again = " as the program begins anew, since all members were lost" * (generation.number > 0)
 
         def observe(peer: Peer) -> None:
@@ -153,10 +153,10 @@ class Worker:
                 return
             is_news, seen[peer.rank] = peer.rank in seen or not peer.has_joined, state
             cause = f"process {peer.card.pid} on {peer.card.host}"
-            event = Event(peer.rank, peer.start, "join", generation.time, 0, cause + again)
+            event = LogEntry(peer.rank, peer.start, "join", generation.time, 0, cause + again)
             if peer.life != 0:
                 kind, steps = "rejoin" if peer.has_joined else "restart", peer.status.get("steps")
-                event = Event(peer.rank, peer.start, kind, time.time(), steps or 0, cause)
+                event = LogEntry(peer.rank, peer.start, kind, time.time(), steps or 0, cause)
             if peer.life == 0 or is_news:
                 self.host.report(event)
 
@@ -192,6 +192,6 @@ class Worker:
         members = [peer for peer in mailbox.others if peer.ticket is not None]
         mailbox.block(lambda: all(one.lost or one.has_finished for one in members), tuple, math.inf)
         with suppress(BackendError):
-            event = Event(me.rank, me.start, "finish", time.time(), 0, "")
+            event = LogEntry(me.rank, me.start, "finish", time.time(), 0, "")
             self.keys.setdefault("finished", True, 0.0)
             self.keys.setdefault(_rendezvous.name_ending(me.rank, me.start), event, 0.0)

@@ -57,7 +57,7 @@ def panel(title: str, table: str, *, notes: Sequence[str] = (), picture: str = "
         notes: Plain texts, a line each.
         picture: HTML of :func:`picture_of`.
     """
-    above, *below = (f"<div>{escape(shortened(text, _NOTE))}</div>" for text in (title, *notes))
+    above, *below = (f"<div>{escape(shorten(text, _NOTE))}</div>" for text in (title, *notes))
     return f'<div>{above}<div style="{_LOOK}">{table}{picture}</div>{"".join(below)}</div>'
 
 
@@ -123,13 +123,13 @@ def picture_of(draw: Callable[[Axes], object], about: str) -> str:
     return f'<img alt="{escape(about)}" {size} src="data:image/png;base64,{data}">'
 
 
-def varied(columns: Mapping[str, Sequence[Any]]) -> tuple[list[str], dict[str, Any]]:
+def find_varying(columns: Mapping[str, Sequence[Any]]) -> tuple[list[str], dict[str, Any]]:
     """Return the names of columns that tell rows apart, and the value of each that does not.
 
     Columns without numbers or text are in neither.
 
     Example:
-        >>> varied({"a": [1, 2], "b": ["x", "x"], "c": [math.nan, math.nan]})
+        >>> find_varying({"a": [1, 2], "b": ["x", "x"], "c": [math.nan, math.nan]})
         (['a'], {'b': 'x'})
     """
     differ, same = [], {}
@@ -143,26 +143,26 @@ def varied(columns: Mapping[str, Sequence[Any]]) -> tuple[list[str], dict[str, A
     return differ, same
 
 
-def shortened(text: str, most: int = _LETTERS) -> str:
+def shorten(text: str, most: int = _LETTERS) -> str:
     """Return a text in one line, cut after ``most`` letters.
 
     Example:
-        >>> shortened("ab  cdefghijk", 9)
+        >>> shorten("ab  cdefghijk", 9)
         'ab cd ...'
     """
     line = " ".join(text[: 4 * most].split())
     return line if len(line) <= most else f"{line[: most - 4]} ..."
 
 
-def written(value: object) -> str:
+def format_cell(value: object) -> str:
     """Return a cell as plain text, a number with three digits or all of a whole one.
 
     Example:
-        >>> written(0.123456), written(np.float64("nan")), written(123456.7)
+        >>> format_cell(0.123456), format_cell(np.float64("nan")), format_cell(123456.7)
         ('0.123', '–', '123457')
     """
     if not isinstance(value, Real):
-        return shortened(str(value))
+        return shorten(str(value))
     number = float(value)
     if math.isnan(number):
         return "–"
@@ -181,7 +181,7 @@ def outline(value: object) -> str:
     limits.maxother = limits.maxstring = _VALUE
     with np.printoptions(threshold=4, edgeitems=2, precision=3):
         text = str(value) if isinstance(value, np.ndarray) else limits.repr(value)
-    return shortened(text, _VALUE)
+    return shorten(text, _VALUE)
 
 
 def _is_number(value: object) -> bool:
@@ -194,7 +194,7 @@ def _says(value: object) -> bool:
 
 def _row(cells: Sequence[object], sides: Sequence[str]) -> str:
     parts = (
-        f'<td style="text-align: {side}; white-space: nowrap">{escape(written(cell))}</td>'
+        f'<td style="text-align: {side}; white-space: nowrap">{escape(format_cell(cell))}</td>'
         for cell, side in zip(cells, sides, strict=True)
     )
     return f"<tr>{''.join(parts)}</tr>"

@@ -6,7 +6,7 @@ import os
 import re
 import traceback
 
-from dectool._display._tracebacks import LIBRARIES, SourceLine, chain, lines_of, raised, shell
+from dectool._display._tracebacks import LIBRARIES, SourceLine, chain, find_origin, lines_of, shell
 
 _SCREEN = 25
 _PLACE = re.compile(r"(\S+\.py):(\d+)")
@@ -25,7 +25,7 @@ class Rendering:
         self._shown = False
 
     def __call__(self) -> list[str]:
-        error, origin = self._error, raised(self._error)
+        error, origin = self._error, find_origin(self._error)
         if self._shown:
             return str(vars(error)["full_traceback"]).splitlines()
         self._shown = True
@@ -49,7 +49,7 @@ class Rendering:
         if len(message) > room:
             message = [*message[: room - 1], f"... ({len(message) - room + 1} more lines)"]
         name, colon, rest = message[0].partition(":")
-        message[0] = f"{_colored(name.rpartition('.')[2], 31)}{colon}{rest}"
+        message[0] = f"{_colorize(name.rpartition('.')[2], 31)}{colon}{rest}"
         return [
             *shown,
             "",
@@ -67,7 +67,7 @@ def _foreign(line: SourceLine) -> bool:
 def _place(line: SourceLine) -> str:
     """Return file or cell, line number and function of a line, as IPython names them."""
     function = "" if line.function == "<module>" else f", in {line.function}"
-    return f"{_colored(f'{_file(line.file)}, line {line.number}', 32)}{function}"
+    return f"{_colorize(f'{_file(line.file)}, line {line.number}', 32)}{function}"
 
 
 def _file(name: str) -> str:
@@ -78,12 +78,12 @@ def _file(name: str) -> str:
 def _message(error: BaseException) -> list[str]:
     """Return the lines that Python ends a traceback with, without the note about the rank."""
     text = "".join(traceback.format_exception_only(error))
-    origin = raised(error)
+    origin = find_origin(error)
     if origin is not None:
         text = text.replace(f"{origin.note}\n", "")
     return _PLACE.sub(lambda found: f"{_file(found[1])}:{found[2]}", text).splitlines()
 
 
-def _colored(text: str, color: int) -> str:
+def _colorize(text: str, color: int) -> str:
     plain = str(getattr(shell(), "colors", "nocolor")).lower() == "nocolor"
     return text if plain else f"\x1b[{color}m{text}\x1b[0m"

@@ -93,7 +93,7 @@ def as_text(lines: Iterable[SourceLine]) -> str:
 
 def lines_of(error: BaseException) -> list[SourceLine]:
     """Return the lines of the user that an error has passed in this process, outermost first."""
-    return [_line(place) for place in _kept(error)]
+    return [_line(place) for place in _select_frames(error)]
 
 
 class UsersTraceback:
@@ -116,7 +116,7 @@ class UsersTraceback:
             return
         if os.environ.get("DECTOOL_TRACEBACK") == "full":
             return
-        origin = raised(error)
+        origin = find_origin(error)
         text = "".join(traceback.format_exception(error))
         if origin is not None and origin.text:
             text += f"\nThe traceback of {origin.where}:\n{origin.text}"
@@ -125,7 +125,7 @@ class UsersTraceback:
         if process != _process():
             _bring(error, lines)
         for one in chain(error):
-            one.__traceback__ = _joined(_kept(one))
+            one.__traceback__ = _link_frames(_select_frames(one))
         if shell() is not None:
             from dectool._display._ipython_errors import Rendering
 
@@ -138,7 +138,7 @@ def _process() -> tuple[str, int]:
 
 def _bring(error: BaseException, lines: Sequence[SourceLine]) -> None:
     """Note on an error the lines that it had passed in another process, which pickle has lost."""
-    origin = raised(error)
+    origin = find_origin(error)
     if origin is not None:
         error.__notes__.remove(origin.note)
     mark(error, "another process" if origin is None else origin.where, lines)
@@ -152,7 +152,7 @@ def shell() -> Any:
     return None if found is None else found.get_ipython()
 
 
-def raised(error: BaseException) -> Raised | None:
+def find_origin(error: BaseException) -> Raised | None:
     """Return where an error comes from, if that was noted."""
     found: Raised | None = vars(error).get(_MARK)
     return found
@@ -167,7 +167,7 @@ def chain(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
 
 
-def _kept(error: BaseException) -> list[TracebackType]:
+def _select_frames(error: BaseException) -> list[TracebackType]:
     """Return the places of an error's traceback to show, outermost first.
 
     These are the user's, and what they call of other libraries. If dectool fails otherwise than by
@@ -184,7 +184,7 @@ def _kept(error: BaseException) -> list[TracebackType]:
             own = None
             kept.append(place)
         place = place.tb_next
-    origin = raised(error)
+    origin = find_origin(error)
     elsewhere = origin is not None and origin.lines
     if own is not None and not elsewhere and not isinstance(error, DectoolError):
         kept.append(own)
@@ -203,7 +203,7 @@ def _of_library(place: TracebackType) -> bool:
     return place.tb_frame.f_code.co_filename.startswith(LIBRARIES)
 
 
-def _joined(places: Sequence[TracebackType]) -> TracebackType | None:
+def _link_frames(places: Sequence[TracebackType]) -> TracebackType | None:
     following = None
     for place in reversed(places):
         following = TracebackType(following, place.tb_frame, place.tb_lasti, place.tb_lineno)

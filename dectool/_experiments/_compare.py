@@ -11,7 +11,7 @@ from dataclasses import replace
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 
-from dectool._display._html import shortened
+from dectool._display._html import shorten
 from dectool._display._tracebacks import UsersTraceback
 from dectool._experiments.solving._solve import Stop
 from dectool._experiments.studies._arguments import (
@@ -245,7 +245,7 @@ def _study(
     from dectool._experiments.studies._training import Study
     from dectool.cli._strategies import parse_candidate
     from dectool.integrations.script._launch import _size, checked_options
-    from dectool.integrations.script._study import Metrics, Script
+    from dectool.integrations.script._study import Metrics, ScriptRunner
 
     known = inspect.signature(run).parameters.keys() - {"program", "seed", "args", "trace"}
     _check_known(settings, [*known, *(() if callable(subject) else _OF_SCRIPTS)])
@@ -255,7 +255,7 @@ def _study(
         trainer: Any = TrainingFunction(subject)
     else:
         given = {name: settings.pop(name) for name in _OF_SCRIPTS if name in settings}
-        trainer, found = Script.of(checked_options(subject, **given)), Metrics(metrics)
+        trainer, found = ScriptRunner.of(checked_options(subject, **given)), Metrics(metrics)
         metrics, more = found.names, {"read": found.read}
         for name in (name for text in trainer.options.args for name in placeholders(text)):
             if name not in (*sweep, "seed", "dir"):
@@ -341,7 +341,7 @@ def _assumptions(
         compute = "the measured time on one core of this machine" if is_script else "no time"
     if settings["network"] is None:
         network = "none, so messages take no time"
-    elif not (model := shortened(repr(settings["network"]), 200)).startswith(network[:100]):
+    elif not (model := shorten(repr(settings["network"]), 200)).startswith(network[:100]):
         network = f"{network}, which is {model}"
     work = "" if large else f"; compute: {compute}"
     yield f"Simulated: {settings['n']} ranks; network: {network}{work}."

@@ -166,7 +166,7 @@ class Source:
         try:
             with self.binary() as stream:
                 block = stream.read(_BLOCK)
-                name = self._given or self._marked(block) or "utf-8"
+                name = self._given or self._detect_bom(block) or "utf-8"
                 decoder = codecs.getincrementaldecoder(name)()
                 plain = name == "utf-8"
                 while block:
@@ -192,13 +192,13 @@ class Source:
             ) from None
         return name
 
-    def _marked(self, block: bytes) -> str | None:
+    def _detect_bom(self, block: bytes) -> str | None:
         for mark, name in _MARKS:
             if block.startswith(mark):
                 return name
-        return self._unmarked(block) if b"\x00" in block else None
+        return self._guess_utf16(block) if b"\x00" in block else None
 
-    def _unmarked(self, block: bytes) -> str:
+    def _guess_utf16(self, block: bytes) -> str:
         """Return the variant of UTF-16, in which half of the bytes of plain text are 0."""
         even, odd = block[0:4096:2].count(0), block[1:4096:2].count(0)
         half = len(block[:4096]) // 2

@@ -95,7 +95,7 @@ class Cluster(BaseCluster):
             self._starter, self._free, self._user = os.getpid(), threading.Lock(), None
         with self._turn():
             self._open = True
-            self._started()
+            self._ensure_started()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
@@ -148,7 +148,7 @@ class Cluster(BaseCluster):
                 raise BackendError(
                     "the cluster is closed; use it inside of: with dectool.Cluster(...) as cluster"
                 )
-            processes = self._started()
+            processes = self._ensure_started()
             try:
                 return processes.run(program, args, settings)
             except BaseException as error:
@@ -181,7 +181,7 @@ class Cluster(BaseCluster):
             finally:
                 self._user = None
 
-    def _started(self) -> Processes:
+    def _ensure_started(self) -> Processes:
         require("mpi4py", extra="mpi", purpose="backend 'mpi'")
         require("cloudpickle", extra="mpi", purpose="backend 'mpi'")
         from dectool.backends.mpi import Processes, inside_job

@@ -10,7 +10,7 @@ from dectool._runtime._arguments import check_timeout
 from dectool._runtime._pool import BaseCluster
 from dectool._utils._checks import check_float, check_int
 from dectool._utils._optional import require
-from dectool.backends.elastic._options import Options, parse_join
+from dectool.backends.elastic._options import ElasticOptions, parse_join
 from dectool.communicator import Outcome, Settings
 from dectool.errors import ArgumentError, ArgumentTypeError
 
@@ -82,7 +82,7 @@ class Elastic(BaseCluster):
         collective_timeout = _check_silence("collective_timeout", collective_timeout)
         self._server: ForkServer | None = None
         self._keeps_server = False
-        self._options = Options(
+        self._options = ElasticOptions(
             join,
             None if slots is None else _check_slots(slots),
             address,

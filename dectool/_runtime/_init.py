@@ -85,9 +85,9 @@ def init(
                 min_workers=check_int("min_workers", min_workers, 1),
                 deterministic=deterministic,
             )
-            _ambient.script = _ambient.Script(_join_elastic(backend, settings))
+            _ambient.script = _ambient.ScriptRank(_join_elastic(backend, settings))
         if _ambient.script is None:
-            _ambient.script = _ambient.Script(comm := _join(seed, timeout))
+            _ambient.script = _ambient.ScriptRank(comm := _join(seed, timeout))
             if comm.size > 1:
                 _complete_variables(comm)
         comm = _ambient.script.comm

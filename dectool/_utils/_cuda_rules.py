@@ -48,8 +48,8 @@ class CudaRules(TorchFunctionMode):
                 return _transparent(func)(*args, **kwargs)
         if self._half is not None and (name in _TO_HALF or name in _TO_SINGLE):
             dtype = self._half if name in _TO_HALF else torch.float32
-            args = _converted(args, dtype)
-            kwargs = {key: _converted(one, dtype) for key, one in kwargs.items()}
+            args = _convert(args, dtype)
+            kwargs = {key: _convert(one, dtype) for key, one in kwargs.items()}
         if name == "scaled_dot_product_attention":
             names = ("query", "key", "value", "attn_mask", "dropout_p", "is_causal")
             given = dict(zip(names, args, strict=False)) | kwargs
@@ -60,12 +60,12 @@ class CudaRules(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-def _converted(value: Any, dtype: torch.dtype) -> Any:
+def _convert(value: Any, dtype: torch.dtype) -> Any:
     if isinstance(value, torch.Tensor):
         eligible = value.is_floating_point() and value.dtype != torch.float64
         return value.to(dtype) if eligible else value
     if type(value) in (list, tuple):
-        return type(value)(_converted(one, dtype) for one in value)
+        return type(value)(_convert(one, dtype) for one in value)
     return value
 
 

@@ -83,7 +83,7 @@ COMPILED_PREFIX = "_orig_mod."
 """Prefix that ``torch.compile`` adds to the names of a module's parameters."""
 
 
-def uncompiled(model: torch.nn.Module) -> torch.nn.Module:
+def unwrap_compiled(model: torch.nn.Module) -> torch.nn.Module:
     """Return the module that ``torch.compile`` wrapped, or ``model`` if it is not compiled."""
     return getattr(model, "_orig_mod", model)
 

@@ -11,8 +11,8 @@ from typing import Any
 
 from dectool._utils._aliases import resolve_aliases as _resolve_aliases
 from dectool._utils._text import nearest as _nearest
-from dectool.algorithms._algorithm import Algorithm as Algorithm, State as State
-from dectool.algorithms._needs import Needs as Needs, check_needs as check_needs
+from dectool.algorithms._algorithm import Algorithm, State
+from dectool.algorithms._needs import Needs, check_needs
 from dectool.algorithms._periodic import PeriodicAlgorithm as PeriodicAlgorithm
 from dectool.errors import ArgumentError as _ArgumentError
 
@@ -63,11 +63,7 @@ from dectool.algorithms.byzantine import (
     ClippedGossipSGD as ClippedGossipSGD,
     BRIDGE as BRIDGE,
 )
-from dectool.algorithms.choco import (
-    CHOCOGossip as CHOCOGossip,
-    CHOCO as CHOCO,
-    choco_gamma as choco_gamma,
-)
+from dectool.algorithms.choco import CHOCOGossip as CHOCOGossip, CHOCO as CHOCO, choco_gamma
 from dectool.algorithms.dcd import (
     DCD as DCD,
     ECD as ECD,

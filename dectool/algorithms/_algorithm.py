@@ -10,7 +10,7 @@ from __future__ import annotations
 import abc
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, ClassVar, Literal, Protocol, Self, final
+from typing import Any, ClassVar, Literal, Protocol, Self
 
 import numpy as np
 
@@ -60,7 +60,6 @@ StepSize = float | Callable[[int], float]
 """A step size: a number, or a function of the step number k = 0, 1, ..."""
 
 
-@final
 class State(Mapping[str, Any]):
     """Immutable state of an algorithm: named values, including the iterate ``x``.
 
@@ -105,9 +104,11 @@ class State(Mapping[str, Any]):
     def __repr__(self) -> str:
         return f"State({', '.join(f'{k}={v!r}' for k, v in self._values.items())})"
 
-    def replace(self, **values: Any) -> State:
+    def replace(self, **values: Any) -> Self:
         """Return a state with some values replaced."""
-        return State(**{**self._values, **values})
+        new = object.__new__(type(self))
+        object.__setattr__(new, "_values", self._values | values)
+        return new
 
 
 def _state(values: dict[str, Any]) -> State:

@@ -59,7 +59,7 @@ class CompressedAlgorithm(Algorithm):
 
     def _send(self, comm: Communicator, v: Any, draws: int) -> CompressedVector:
         """Compress ``v``; each rank's array is one vector."""
-        compressor: Any = getattr(self, "compressor", None)
+        compressor: Compressor = self.compressor  # type: ignore[attr-defined]
         return compress(comm, v, compressor, draws)
 
 

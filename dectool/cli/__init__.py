@@ -4,6 +4,6 @@ Subcommands: ``run``, ``compare``, ``plan``, ``solve``, ``topology``, ``data``, 
 ``doctor``.
 """
 
-from dectool.cli._app import app as app, main as main
+from dectool.cli._app import app, main
 
 __all__ = ["app", "main"]

@@ -23,8 +23,8 @@ Backend = Annotated[
     str | None,
     typer.Option(
         metavar="SPEC",
-        help="Backend: sim (default), stacked, mpi or elastic. The latter takes the options of "
-        "dectool.Elastic, as in elastic:collective_timeout=30s,max_restarts=3.",
+        help="Backend: sim (default), stacked, sim-processes, mpi or elastic. The last takes the "
+        "options of dectool.Elastic, as in elastic:collective_timeout=30s,max_restarts=3.",
         show_default=False,
     ),
 ]

@@ -73,7 +73,10 @@ ManyWeights = Annotated[
     ),
 ]
 Backend = Annotated[
-    str, typer.Option(metavar="NAME", help="Backend: stacked, sim, mpi or elastic.", parser=plain)
+    str,
+    typer.Option(
+        metavar="NAME", help="Backend: stacked, sim, sim-processes, mpi or elastic.", parser=plain
+    ),
 ]
 Network = Annotated[
     str | None,

@@ -19,7 +19,7 @@ from dectool.cli._output import check_distinct_files, check_target, new_figure, 
 from dectool.cli._tables import print_json
 from dectool.cli.run import _extend_path, _import_file
 from dectool.errors import ArgumentError
-from dectool.integrations.script._source import parsed
+from dectool.integrations.script._source import parse
 
 
 def _option(metavar: str, text: str, *names: str, **more: Any) -> Any:
@@ -223,7 +223,7 @@ def _load_function(text: str, default: str, stack: ExitStack) -> Any:
     """Import FILE:FUNCTION; its directory stays on ``sys.path`` until ``stack`` closes."""
     file, name = (text, default) if text.endswith(".py") else text.rpartition(":")[::2]
     path = Path(file or text)
-    parsed(path)
+    parse(path)
     stack.enter_context(_extend_path(path))
     functions = {key: one for key, one in vars(_import_file(path)).items() if callable(one)}
     if name not in functions:

@@ -161,7 +161,7 @@ def run(
         "deterministic": deterministic,
         "trace": trace is not None,
     }
-    tree = _source.parsed(_source.located(file, module=module))
+    tree = _source.parse(_source.locate(file, module=module))
     compat = _source.library(tree, compat)
     if module and function != "program":
         raise ArgumentError(f"-m runs {file} as a script; omit --function, or pass its file")

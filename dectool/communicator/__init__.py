@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dectool.communicator._communicator import Communicator as Communicator
+from dectool.communicator._communicator import Communicator
 from dectool.communicator._job import (
     Observation as Observation,
     Observer as Observer,
@@ -27,7 +27,7 @@ from dectool.communicator._report import (
     left_by_exit as left_by_exit,
     source_line as source_line,
 )
-from dectool.communicator._request import Request as Request
+from dectool.communicator._request import Request
 from dectool.communicator.arrays._packing import Message as Message
 from dectool.communicator.operations import (
     ByMessages as ByMessages,
@@ -37,6 +37,6 @@ from dectool.communicator.operations import (
     Operations as Operations,
     Pending as Pending,
 )
-from dectool.communicator.windows._window import Window as Window
+from dectool.communicator.windows._window import Window
 
 __all__ = ["Communicator", "Request", "Window"]

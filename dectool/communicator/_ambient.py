@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 @dataclass
-class Script:
+class ScriptRank:
     """The rank of a job that this process is.
 
     Attributes:
@@ -31,7 +31,7 @@ class Script:
             self.optimizers.append(optimizer)
 
 
-script: Script | None = None
+script: ScriptRank | None = None
 """Set by ``dectool.init`` and by ``dectool run``."""
 
 program: ContextVar[Communicator | None] = ContextVar("program", default=None)

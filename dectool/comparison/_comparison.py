@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Self, final
 
 import numpy as np
 
-from dectool._display._html import display, panel, picture_of, table_of, varied, written
+from dectool._display._html import display, find_varying, format_cell, panel, picture_of, table_of
 from dectool._io._atomic import written_whole
 from dectool._io._csv import write_csv
 from dectool._utils._columns import KEYS
@@ -129,7 +129,7 @@ class Comparison:
             values = [_mean(runs, name) for runs in groups.values()]
             if name != "time_to" or any(value > 0.0 for value in values):
                 columns[head] = values
-        names, same = varied(columns)
+        names, same = find_varying(columns)
         table = table_of(
             names, len(groups), lambda i: [columns[name][i] for name in names], whole=_MOST_ROWS
         )
@@ -144,7 +144,9 @@ class Comparison:
         if seeds > 1:
             notes.append(f"means over {seeds} seeds")
         if same:
-            notes.append(f"all runs: {', '.join((f'{k} {written(v)}' for k, v in same.items()))}")
+            notes.append(
+                f"all runs: {', '.join((f'{k} {format_cell(v)}' for k, v in same.items()))}"
+            )
         notes += _reasons(failed)
         picture = picture_of(lambda ax: drawn.plot(ax=ax), title) if groups else ""
         return panel(title, table if groups else "", notes=notes, picture=picture)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from html import escape
 from typing import TYPE_CHECKING, Any
 
-from dectool._display._html import written
+from dectool._display._html import format_cell
 from dectool._utils._optional import require
 from dectool.comparison._ranking import Ranking
 from dectool.comparison._run import COSTS, label
@@ -69,12 +69,12 @@ def _text(text: str) -> str:
 
 def _runs(comparison: Comparison) -> str:
     rows = comparison._rows()
-    names = [name for name in rows[0] if len({written(row[name]) for row in rows}) > 1]
+    names = [name for name in rows[0] if len({format_cell(row[name]) for row in rows}) > 1]
     names = [name for name in names or rows[0] if name != "error"]
 
     def cell(value: Any) -> str:
         return escape(
-            f"{value:.4g}" if isinstance(value, float) and value < 1e3 else written(value)
+            f"{value:.4g}" if isinstance(value, float) and value < 1e3 else format_cell(value)
         )
 
     head = "".join(f"<th>{escape(name)}</th>" for name in names)

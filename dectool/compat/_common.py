@@ -41,7 +41,7 @@ def broadcast_optimizer(comm: Communicator, optimizer: torch.optim.Optimizer, ro
         optimizer.load_state_dict(state)
 
 
-def exported(namespace: Mapping[str, Any]) -> list[str]:
+def find_exports(namespace: Mapping[str, Any]) -> list[str]:
     """Return the public classes and functions of the layer among the names of a module."""
     return [
         name

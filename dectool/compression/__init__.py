@@ -9,30 +9,26 @@ here is registered with it.
 import sys
 from inspect import isabstract
 
-from dectool.compression._blocktopk import BlockTopK as BlockTopK
-from dectool.compression._cast import Cast as Cast
-from dectool.compression._compressor import Compressor as Compressor, Payload as Payload
-from dectool.compression._difference import EF21 as EF21, Difference as Difference
-from dectool.compression._feedback import ErrorFeedback as ErrorFeedback
-from dectool.compression._identity import Identity as Identity
-from dectool.compression._lowrank import LowRank as LowRank
-from dectool.compression._minmax8 import MinMax8 as MinMax8
-from dectool.compression._moniqua import Moniqua as Moniqua
-from dectool.compression._natural import Natural as Natural
-from dectool.compression._pertensor import PerTensor as PerTensor
-from dectool.compression._qsgd import QSGD as QSGD
-from dectool.compression._randomk import RandomK as RandomK
-from dectool.compression._registry import COMPRESSORS as COMPRESSORS, get as get
-from dectool.compression._sign import ScaledSign as ScaledSign
-from dectool.compression._sparsifier import Compose as Compose, Sparsifier as Sparsifier
-from dectool.compression._stateful import (
-    Memory as Memory,
-    StatefulCompressor as StatefulCompressor,
-    Stateless as Stateless,
-)
-from dectool.compression._topk import Threshold as Threshold, TopK as TopK
-from dectool.compression._twobit import TwoBit as TwoBit
-from dectool.compression._warm_start import WarmStart as WarmStart
+from dectool.compression._blocktopk import BlockTopK
+from dectool.compression._cast import Cast
+from dectool.compression._compressor import Compressor, Payload
+from dectool.compression._difference import EF21, Difference
+from dectool.compression._feedback import ErrorFeedback
+from dectool.compression._identity import Identity
+from dectool.compression._lowrank import LowRank
+from dectool.compression._minmax8 import MinMax8
+from dectool.compression._moniqua import Moniqua
+from dectool.compression._natural import Natural
+from dectool.compression._pertensor import PerTensor
+from dectool.compression._qsgd import QSGD
+from dectool.compression._randomk import RandomK
+from dectool.compression._registry import COMPRESSORS, get
+from dectool.compression._sign import ScaledSign
+from dectool.compression._sparsifier import Compose, Sparsifier
+from dectool.compression._stateful import Memory, StatefulCompressor, Stateless
+from dectool.compression._topk import Threshold, TopK
+from dectool.compression._twobit import TwoBit
+from dectool.compression._warm_start import WarmStart
 
 COMPRESSORS.update(
     {

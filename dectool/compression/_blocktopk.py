@@ -8,7 +8,7 @@ from typing import final
 import numpy as np
 
 from dectool._utils._checks import check_int
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array
 from dectool.compression._packing import pack, packed_size, padding_is_zero, unpack
 from dectool.compression._sparsifier import Rows, Sparsifier
@@ -87,7 +87,7 @@ class BlockTopK(Sparsifier):
         """Decode the indices from the headers."""
         return self._starts(count) + unpack(head, many, self._bits(count)).astype(np.int64)
 
-    def choose(self, rows: Array, draw: Draw) -> tuple[Rows, Rows]:
+    def choose(self, rows: Array, draw: RandomSource) -> tuple[Rows, Rows]:
         """Return the indices of the largest magnitudes of each block."""
         del draw
         n, count = rows.shape

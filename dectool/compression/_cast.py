@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool._utils._text import nearest
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array, tiles, unraw, working
 from dectool.errors import ArgumentError, MissingDependencyError
 from dectool.kernels import (
@@ -89,7 +89,7 @@ class Cast(Compressor):
         del dtype
         return count * _itemsize(self.dtype)
 
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
         del dtype, draw
         n, count = rows.shape
         out = empty_message((n, count * _itemsize(self.dtype)), np.uint8)

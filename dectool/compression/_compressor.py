@@ -29,7 +29,7 @@ from dectool.communicator.arrays._devices import (
     on_device,
     resident_with,
 )
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import (
     ITEMSIZE,
     Array,
@@ -336,7 +336,7 @@ class Compressor(abc.ABC):
         if not count:
             return Payload(self, np.empty((rows, 0), np.uint8), leaf, shape)
         wide = np.ascontiguousarray(widen(of_host(buffer), leaf.dtype))
-        draw = Draw(rng, rows, type(self).__name__)
+        draw = RandomSource(rng, rows, type(self).__name__)
         with np.errstate(all="ignore"):
             encoded = self._encode(wide, leaf.dtype, draw)
         if isinstance(encoded, list):
@@ -457,7 +457,7 @@ class Compressor(abc.ABC):
         raise not_a_sparsifier(self)  # Sparsifier and Compose override this
 
     @abc.abstractmethod
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array | list[Array]:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array | list[Array]:
         """Return the bytes of each row.
 
         Args:
@@ -510,11 +510,11 @@ def _pad_rows(rows: list[Array], leaf: Any, shape: tuple[int, ...]) -> tuple[Any
     return data, leaf, shape, sizes
 
 
-def format_spec(compressor: Any) -> str:
+def format_spec(compressor: object) -> str:
     """Return the specification string from which :func:`get` creates the same compressor."""
     kind = type(compressor)
     name = next((key for key, known in REGISTERED.items() if known is kind), kind.__name__)
-    fields = dataclasses.fields(kind)
+    fields = dataclasses.fields(kind)  # type: ignore[arg-type]
     values = {field.name: getattr(compressor, field.name) for field in fields}
     inner = values.pop("inner", None)
     parts: list[str] = []

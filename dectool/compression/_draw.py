@@ -14,7 +14,7 @@ _TOGETHER = 1 << 22
 """Values per stacked draw; large, because each call loops over the generators in Python."""
 
 
-class Draw:
+class RandomSource:
     """Source of random numbers for compressing ``rows`` vectors.
 
     A ``numpy.random.Generator`` fills the rows in sequence at each draw. ``comm.rng`` of

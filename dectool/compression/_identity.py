@@ -8,7 +8,7 @@ from typing import final
 import numpy as np
 
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import ITEMSIZE, Array, from_bytes, to_bytes
 
 
@@ -43,7 +43,7 @@ class Identity(Compressor):
     def _size(self, count: int, dtype: str) -> int:
         return count * ITEMSIZE[dtype]
 
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
         del draw
         return to_bytes(rows, dtype).copy()
 

@@ -11,7 +11,7 @@ import numpy as np
 from dectool._utils._checks import check_int
 from dectool.compression import _norms
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import ITEMSIZE, LARGEST, Array, from_bytes, to_bytes
 from dectool.errors import ArgumentError, ArgumentTypeError
 
@@ -124,7 +124,7 @@ class LowRank(Compressor):
             rows = np.concatenate([rows, np.zeros((n, high * wide - count), rows.dtype)], axis=1)
         return rows.reshape(n, high, wide)
 
-    def start(self, count: int, draw: Draw, kind: np.dtype[Any]) -> Array:
+    def start(self, count: int, draw: RandomSource, kind: np.dtype[Any]) -> Array:
         """Draw initial right factors, shape (n, columns, r)."""
         wide, rank = self.matrix_shape(count)[1], self.rank_of(count)
         return draw.normal(wide * rank).reshape(-1, wide, rank).astype(kind)
@@ -161,7 +161,7 @@ class LowRank(Compressor):
     def _size(self, count: int, dtype: str) -> int:
         return sum(self.matrix_shape(count)) * self.rank_of(count) * ITEMSIZE[dtype]
 
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
         starts = self.start(rows.shape[1], draw, rows.dtype)
         return self.encode_from(rows, starts, dtype)[0]
 

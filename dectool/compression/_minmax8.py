@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool._utils._checks import check_int
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import ITEMSIZE, Array, from_bytes
 from dectool.kernels import (
     minmax8_decode,
@@ -105,7 +105,7 @@ class MinMax8(Compressor):
         del dtype
         return minmax8_size(count, self._length(count))
 
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
         del draw
         return minmax8_encode(rows, self._length(rows.shape[1]), dtype)
 

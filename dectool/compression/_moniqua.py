@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool._utils._checks import check_int, check_real
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array, tiles, working
 from dectool.compression._packing import pack_into, packed_size, padding_is_zero, unpack_from
 from dectool.errors import ArgumentError
@@ -95,7 +95,7 @@ class Moniqua(Compressor):
         del dtype
         return packed_size(count, self.bits)
 
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
         del dtype
         n, count = rows.shape
         self._check_range(rows)

@@ -8,7 +8,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array, tiles, working
 from dectool.compression._packing import pack_into, packed_size, padding_is_zero, unpack_from
 
@@ -73,7 +73,7 @@ class Natural(Compressor):
     def _size(self, count: int, dtype: str) -> int:
         return count + packed_size(count, 4 if dtype == "float64" else 1)
 
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
         n, count = rows.shape
         high = 4 if dtype == "float64" else 1
         out = np.empty((n, self._size(count, dtype)), np.uint8)

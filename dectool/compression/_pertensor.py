@@ -11,7 +11,7 @@ from typing import Any, ClassVar, final
 
 from dectool.communicator.arrays._arrays import Leaf, Phantom
 from dectool.compression._compressor import Compressor, Payload
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array
 from dectool.errors import ArgumentTypeError, ContractError
 
@@ -131,7 +131,7 @@ class PerTensor(Compressor):
     def _size(self, count: int, dtype: str) -> int:
         return self.inner._size(count, dtype)
 
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array | list[Array]:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array | list[Array]:
         return self.inner._encode(rows, dtype, draw)
 
     def _decode(self, data: Array, count: int, dtype: str, reference: Array | None) -> Array:

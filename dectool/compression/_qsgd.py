@@ -13,7 +13,7 @@ from dectool._utils._checks import check_int
 from dectool._utils._text import nearest
 from dectool.compression import _elias, _norms
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array, raw, tiles, unraw, working
 from dectool.compression._packing import (
     pack_into,
@@ -150,7 +150,7 @@ class QSGD(Compressor):
             return norms
         return norms[:, np.arange(start, start + count) // (self.block or count)]
 
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array | list[Array]:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array | list[Array]:
         n, count = rows.shape
         norms = self._norms(rows)
         head = raw(norms)
@@ -167,7 +167,7 @@ class QSGD(Compressor):
         return out
 
     def _quantize(
-        self, rows: Array, norms: Array, draw: Draw
+        self, rows: Array, norms: Array, draw: RandomSource
     ) -> Iterator[tuple[slice, slice, Array]]:
         """Yield tiles and their codes."""
         for r, c, u in draw.uniform(rows.shape[1], rows.dtype):

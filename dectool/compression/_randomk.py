@@ -8,7 +8,7 @@ from typing import final
 
 import numpy as np
 
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array, raw, unraw
 from dectool.compression._sparsifier import Rows, Sparsifier, check_count_or_fraction, kept
 
@@ -88,7 +88,7 @@ class RandomK(Sparsifier):
         """Return d/k if unbiased."""
         return count / self.kept(count) if self.unbiased else 1.0
 
-    def choose(self, rows: Array, draw: Draw) -> tuple[Rows, Rows]:
+    def choose(self, rows: Array, draw: RandomSource) -> tuple[Rows, Rows]:
         """Draw a seed for each row, and return it with the indices derived from it."""
         heads = raw(draw.seeds()[:, None])
         return heads, self.places(heads, rows.shape[1], self.kept(rows.shape[1]))

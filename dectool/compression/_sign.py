@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool.compression import _norms
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array, raw, unraw, working
 from dectool.compression._packing import packed_size, padding_is_zero
 from dectool.kernels import pack_signs, unpack_signs
@@ -62,7 +62,7 @@ class ScaledSign(Compressor):
     def _size(self, count: int, dtype: str) -> int:
         return working(dtype).itemsize + packed_size(count, 1)
 
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
         del draw
         head, unit = working(dtype).itemsize, _norms.units(rows)
         out, total = pack_signs(rows, unit, head)

@@ -10,7 +10,7 @@ import numpy as np
 
 from dectool._utils._checks import check_int, check_real, is_int
 from dectool.compression._compressor import Compressor, not_a_sparsifier
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import ITEMSIZE, Array, from_bytes, to_bytes, working
 from dectool.compression._packing import place_size, read_places
 from dectool.errors import ArgumentError, ArgumentTypeError
@@ -31,7 +31,7 @@ class Sparsifier(Compressor):
         return Compose(self, second)
 
     @abc.abstractmethod
-    def choose(self, rows: Array, draw: Draw) -> tuple[Rows, Rows]:
+    def choose(self, rows: Array, draw: RandomSource) -> tuple[Rows, Rows]:
         """Return the header (bytes) and the sorted indices of the kept elements, for each row.
 
         Two arrays, or two lists of flat arrays if the number kept depends on the data.
@@ -79,7 +79,7 @@ class Sparsifier(Compressor):
         many = self.kept(count)
         return self.head_size(count, many) + many * ITEMSIZE[dtype]
 
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array | list[Array]:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array | list[Array]:
         heads, places = self.choose(rows, draw)
         if isinstance(heads, np.ndarray) and isinstance(places, np.ndarray):
             values = np.take_along_axis(rows, places, axis=1)
@@ -220,7 +220,7 @@ class Compose(Compressor):
             return np.full((*x.shape[:-1], 1), np.inf)
         rows = x.reshape(-1, x.shape[-1])
         out = np.abs(rows).astype(np.float64)
-        _, places = self.first.choose(rows, Draw(None, len(rows), "Compose"))
+        _, places = self.first.choose(rows, RandomSource(None, len(rows), "Compose"))
         for each, row, where in zip(out, rows, places, strict=True):
             if len(where):
                 each[where] = self.second.bound(row[where])
@@ -230,7 +230,7 @@ class Compose(Compressor):
         many = self.first.kept(count)
         return self.first.head_size(count, many) + self.second._size(many, dtype)
 
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array | list[Array]:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array | list[Array]:
         heads, places = self.first.choose(rows, draw)
         bodies: Array | list[Array]
         if isinstance(heads, np.ndarray) and isinstance(places, np.ndarray):

@@ -8,7 +8,7 @@ from typing import final
 import numpy as np
 
 from dectool._utils._checks import check_real
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array
 from dectool.compression._packing import place_size, read_places, write_places
 from dectool.compression._sparsifier import Rows, WithPlaces, check_count_or_fraction, kept
@@ -70,7 +70,7 @@ class TopK(WithPlaces):
         """Return k, at least 1 and at most ``count``."""
         return kept(self.k, count)
 
-    def choose(self, rows: Array, draw: Draw) -> tuple[Rows, Rows]:
+    def choose(self, rows: Array, draw: RandomSource) -> tuple[Rows, Rows]:
         """Return the indices of the largest magnitudes."""
         del draw
         places = largest_places(rows, self.kept(rows.shape[1]))
@@ -141,7 +141,7 @@ class Threshold(WithPlaces):
         """Return an error message if the indices after k are invalid, or an empty string."""
         return super().wrong_places(head[place_size(count + 1) :], count, many)
 
-    def choose(self, rows: Array, draw: Draw) -> tuple[Rows, Rows]:
+    def choose(self, rows: Array, draw: RandomSource) -> tuple[Rows, Rows]:
         """Return the indices of the elements with magnitude at or above the threshold."""
         del draw
         count = rows.shape[1]

@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool.compression import _norms
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array, raw, unraw, working
 from dectool.compression._packing import pack, packed_size, padding_is_zero, unpack
 
@@ -65,7 +65,7 @@ class TwoBit(Compressor):
     def _size(self, count: int, dtype: str) -> int:
         return 2 * working(dtype).itemsize + packed_size(count, 2)
 
-    def _encode(self, rows: Array, dtype: str, draw: Draw) -> Array:
+    def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
         del dtype, draw
         large, scales = self._levels(np.abs(rows))
         scales[~np.isfinite(rows).all(axis=1)] = np.nan

@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool.communicator.arrays._arrays import Phantom, close_array
 from dectool.compression._compressor import Compressor, Payload, open_rows
-from dectool.compression._draw import Draw
+from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array, narrow, saturate, widen
 from dectool.compression._lowrank import LowRank
 from dectool.compression._stateful import Memory, StatefulCompressor
@@ -89,7 +89,7 @@ class WarmStart(StatefulCompressor):
         wide = np.ascontiguousarray(widen(buffer, leaf.dtype))
         last, last_leaf, _ = open_rows(memory["right"], len(shape))
         assert not isinstance(last, Phantom)
-        drawn = self.inner.start(count, Draw(rng, rows, "LowRank"), wide.dtype)
+        drawn = self.inner.start(count, RandomSource(rng, rows, "LowRank"), wide.dtype)
         starts = _reinitialize(widen(last, last_leaf.dtype).reshape(drawn.shape), drawn)
         with np.errstate(all="ignore"):
             data, right = self.inner.encode_from(wide, starts, leaf.dtype)

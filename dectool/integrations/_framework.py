@@ -21,7 +21,7 @@ from dectool.optim._params._pieces import in_parts
 from dectool.optim.strategies._from_algorithm import as_strategy
 
 
-def chosen(strategy: Any) -> optim.Strategy:
+def choose_strategy(strategy: Any) -> optim.Strategy:
     """Return the strategy of ``dectool run --strategy``, else the given one, else ``AllReduce``."""
     flag = _ambient.script and _ambient.script.strategy
     return as_strategy(flag or strategy or optim.AllReduce())

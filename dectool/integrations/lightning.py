@@ -72,7 +72,7 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
         self, strategy: Any = None, comm: Communicator | None = None, **kwargs: Any
     ) -> None:
         self.comm = comm or init()
-        self.strategy = _framework.chosen(strategy)
+        self.strategy = _framework.choose_strategy(strategy)
         self._mean = ExitStack()
         self._validating = False
         self._resumed: str | None = None

@@ -67,7 +67,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self, *args: Any, strategy: Any = None, comm: Communicator | None = None, **kwargs: Any
     ) -> None:
         self.comm = comm or init()
-        self.strategy = _framework.chosen(strategy)
+        self.strategy = _framework.choose_strategy(strategy)
         super().__init__(*args, **kwargs)
         _framework.check_ranks(self.comm, self.args.world_size, "without a GPU, pass use_cpu=True")
         if self.is_deepspeed_enabled or self.is_fsdp_enabled:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Self, final
+from typing import Any, Self, TypeVar, final
 
 import numpy as np
 import torch
@@ -40,6 +40,8 @@ from dectool.optim.flops import ready_at
 from dectool.topology import Schedule, Topology
 
 _strategy_windows: weakref.WeakSet[Window] = weakref.WeakSet()
+
+_S = TypeVar("_S", bound=State)
 
 
 @final
@@ -225,7 +227,7 @@ class Replica:
         self.pipeline.lay_out()
         return True
 
-    def start(self, init: Callable[[Replica], State]) -> State:
+    def start(self, init: Callable[[Replica], _S]) -> _S:
         """Close the strategy's windows and call its ``init``, recording the windows it opens.
 
         Windows of other optimizers are hidden meanwhile, so two can use the same names.

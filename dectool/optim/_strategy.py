@@ -10,9 +10,21 @@ from __future__ import annotations
 import abc
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal, NamedTuple, Self, TypeAlias, final, get_args
+from typing import (
+    Any,
+    ClassVar,
+    Generic,
+    Literal,
+    NamedTuple,
+    Self,
+    TypeAlias,
+    cast,
+    final,
+    get_args,
+)
 
 import torch
+from typing_extensions import TypeVar
 
 from dectool._utils._checks import check_int
 from dectool.algorithms import Needs, State
@@ -28,6 +40,21 @@ from dectool.optim._replica import Replica
 
 Kind: TypeAlias = Literal["anchor", "shared", "local", "statistic", "counter"]
 Kinds: TypeAlias = Mapping[str, Kind] | None
+
+S = TypeVar("S", bound=State, default=Any)
+"""A subclass of ``State`` whose annotations give the types of a strategy's fields."""
+
+
+class RoundState(State):
+    """State of a strategy that works in rounds."""
+
+    start: Buckets  # the model at the start of the round
+
+
+class OuterState(RoundState):
+    """State of a strategy with an outer optimizer."""
+
+    m: Buckets  # the outer momentum
 
 
 class Tolerance(NamedTuple):
@@ -52,12 +79,13 @@ NEEDS_ALL_MESSAGES = Tolerance(NEEDS_ALL_RANKS.fatal | {"loss"})
 NEEDS_ALL_AT_START = Tolerance(frozenset({"join"}))
 
 
-class Strategy(abc.ABC):
+class Strategy(abc.ABC, Generic[S]):
     """Base class of training strategies: an update rule and its declared state.
 
     A strategy is immutable, so one object can serve all ranks. Its state is a
     :class:`dectool.algorithms.State` that is passed in and returned. :meth:`step` may modify the
-    arrays of the state in place. The kind of each field decides what happens to it:
+    arrays of the state in place. For type checkers, annotate the fields in a subclass of ``State``
+    and derive from ``Strategy[MyState]``. The kind of each field decides what happens to it:
 
     ============= ====================== ================== ================ ================
     kind          example                weights are loaded parameters added other world size
@@ -116,12 +144,12 @@ class Strategy(abc.ABC):
         """Which faults it survives; by default none is ruled out before it happens."""
         return Tolerance()
 
-    def check(self, optimizer: torch.optim.Optimizer) -> None:  # noqa: B027 (most ignore nothing)
+    def check(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise if the strategy would ignore an option of the wrapped optimizer."""
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> S:
         """Return the first state; by default an empty one."""
-        return State()
+        return cast(S, State())
 
     def replica_group(self, r: Replica) -> Communicator | None:
         """Return the ranks that apply the same update as this one in every step, if any.
@@ -131,12 +159,12 @@ class Strategy(abc.ABC):
         """
         return r.comm if averages_gradients(self) else None
 
-    def reanchored(self, r: Replica, s: State) -> State:
+    def reanchored(self, r: Replica, s: S) -> S:
         """Return the state after weights were loaded; derived from :attr:`kinds`."""
         finish(s)
         return start_from_mean(self, r, {name: s[name] for name in _fields(self, s, "counter")})
 
-    def resized(self, r: Replica, s: State) -> State:
+    def resized(self, r: Replica, s: S) -> S:
         """Return the state after the trained parameters changed; derived from :attr:`kinds`."""
         stateful = bool(s or r.windows)
         if self.kinds is None:  # it may keep state on some ranks only
@@ -153,12 +181,12 @@ class Strategy(abc.ABC):
             new[name] = old[name] if kept else _extend(r, old[name], new.get(name))
         return self.restored(r, new)
 
-    def resharded(self, r: Replica, saved: dict[str, Any]) -> State:
+    def resharded(self, r: Replica, saved: dict[str, Any]) -> S:
         """Return the state from what another rank has :meth:`saved`; derived from :attr:`kinds`."""
         names = [*self.common, *_fields(self, saved, "shared", "statistic", "counter")]
         return start_from_mean(self, r, {name: saved[name] for name in names if name in saved})
 
-    def hand_over(self, r: Replica, s: State) -> dict[str, Any]:
+    def hand_over(self, r: Replica, s: S) -> dict[str, Any]:
         """Return the state that a rejoining rank needs; derived from :attr:`kinds`.
 
         It has missed the means in flight, so it gets their results.
@@ -167,12 +195,12 @@ class Strategy(abc.ABC):
         flights = {k: v.finished() for k, v in s.items() if isinstance(v, PendingAllReduce)}
         return {"fields": {name: s[name] for name in names if name in s}, "flights": flights}
 
-    def take_over(self, r: Replica, s: State, given: dict[str, Any]) -> State:
+    def take_over(self, r: Replica, s: S, given: dict[str, Any]) -> S:
         """Return the first state ``s`` with the result of a peer's :meth:`hand_over`."""
         flights = {k: PendingAllReduce.of_finished(**v) for k, v in given["flights"].items()}
         return s.replace(**given["fields"], **flights)
 
-    def send_early(self, r: Replica, s: State) -> Waitable | None:
+    def send_early(self, r: Replica, s: S) -> Waitable | None:
         """Start communication that needs only the model, to overlap it with the computation.
 
         Between hosts or GPUs it is called before the gradients, else by :meth:`step`. It must not
@@ -184,7 +212,7 @@ class Strategy(abc.ABC):
         """
         return None
 
-    def synchronize(self, r: Replica, s: State) -> State:
+    def synchronize(self, r: Replica, s: S) -> S:
         """Average the gradients, if the strategy sends them; called before a step.
 
         The returned state counts only if the step is taken, so do not modify ``s`` in place.
@@ -192,24 +220,24 @@ class Strategy(abc.ABC):
         return s
 
     @abc.abstractmethod
-    def step(self, r: Replica, s: State) -> State:
+    def step(self, r: Replica, s: S) -> S:
         """Take one step; return the next state."""
 
-    def iterate(self, r: Replica, s: State) -> Buckets:
+    def iterate(self, r: Replica, s: S) -> Buckets:
         """Return this rank's iterate, whose mean over ranks is the consensus model."""
         return r.x
 
-    def saved(self, r: Replica, s: State) -> dict[str, Any]:
+    def saved(self, r: Replica, s: S) -> dict[str, Any]:
         """Return the state as arrays, numbers and containers of them, for a checkpoint."""
         return {k: v.value if isinstance(v, PendingAllReduce) else v for k, v in s.items()}
 
-    def restored(self, r: Replica, saved: dict[str, Any]) -> State:
+    def restored(self, r: Replica, saved: dict[str, Any]) -> S:
         """Return the state that :meth:`saved` returned, and resend what was in flight."""
-        return State(**saved)
+        return cast(S, State(**saved))
 
 
 @dataclass(frozen=True)
-class Periodic(Strategy):
+class Periodic(Strategy[S]):
     """A strategy in rounds of ``every`` local steps, each of which :meth:`outer` ends.
 
     The optimizer's own state, such as Adam's moments, stays on its rank and survives the rounds.
@@ -226,13 +254,13 @@ class Periodic(Strategy):
         """``every``."""
         return self.every
 
-    def step(self, r: Replica, s: State) -> State:
+    def step(self, r: Replica, s: S) -> S:
         """Descend; at the end of a round, synchronize."""
         r.descend()
         return self.outer(r, s) if (r.k + 1) % self.every == 0 else s
 
     @abc.abstractmethod
-    def outer(self, r: Replica, s: State) -> State:
+    def outer(self, r: Replica, s: S) -> S:
         """End a round: average, and set the model from which the next begins."""
 
 
@@ -316,7 +344,7 @@ def _fields(strategy: Strategy, s: Mapping[str, Any], *kinds: Kind) -> list[str]
     return [name for name, kind in (strategy.kinds or {}).items() if kind in kinds and name in s]
 
 
-def start_from_mean(strategy: Strategy, r: Replica, kept: dict[str, Any] | None = None) -> State:
+def start_from_mean(strategy: Strategy[S], r: Replica, kept: dict[str, Any] | None = None) -> S:
     """Return the initial state with the mean model for anchors, and some fields kept; collective.
 
     Outer steps apply the same change to every rank's anchor, so unequal anchors would never meet.
@@ -349,12 +377,12 @@ def _extend(r: Replica, old: Any, new: Any) -> Any:
     return new
 
 
-def common_start(r: Replica, s: State) -> State:
-    """Return a state with ``start``, the mean model, from which compressed changes are measured."""
+def common_start(r: Replica) -> Buckets:
+    """Return the mean model, from which compressed changes are measured."""
     start = r.snapshot()
     if find_differing(r.comm, start.flats):
         start.copy_from(allreduce_survivors(r.comm, start))
-    return State(**s, start=start)
+    return start
 
 
 def change(start: Buckets, x: Buckets) -> Buckets:

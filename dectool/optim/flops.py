@@ -15,7 +15,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from dectool._utils._cuda_rules import CudaRules
 from dectool._utils._meta_values import MetaValues
 from dectool._utils._meter import Meter, count_grouped_products
-from dectool._utils._torch_compat import COMPILED_PREFIX, GROUPED_MM, uncompiled
+from dectool._utils._torch_compat import COMPILED_PREFIX, GROUPED_MM, unwrap_compiled
 from dectool._utils._work import Operator
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim._data import _rng
@@ -159,7 +159,7 @@ def _with_substitutes(
     """Call ``measure`` with meta tensors for parameters, buffers and inputs, or else copies."""
     if not isinstance(model, torch.nn.Module):
         raise ArgumentTypeError(f"model must be a torch.nn.Module, got {type(model).__name__}")
-    plain = uncompiled(model)
+    plain = unwrap_compiled(model)
     tensors = {**dict(plain.named_parameters()), **dict(plain.named_buffers())}
 
     def attempt(substitute: Callable[[torch.Tensor], torch.Tensor]) -> Any:

@@ -6,8 +6,8 @@ import typing as _typing
 __all__ = ["Plan", "Prediction"]
 
 if _typing.TYPE_CHECKING:
-    from dectool.planning._plan import Plan as Plan
-    from dectool.planning._result import Prediction as Prediction
+    from dectool.planning._plan import Plan
+    from dectool.planning._result import Prediction
 else:
     # `import dectool` loads this package for plan() and calibrate(), and must stay fast.
     def __getattr__(name):

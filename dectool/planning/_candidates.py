@@ -190,7 +190,7 @@ def named(given: Any) -> dict[str, Candidate]:
         ArgumentError: There are none.
     """
     if isinstance(given, Mapping):
-        found = {str(name): _checked(one) for name, one in given.items()}
+        found = {str(name): _check_candidate(one) for name, one in given.items()}
     else:
         found, seen = {}, Counter[str]()
         entries = (
@@ -198,7 +198,7 @@ def named(given: Any) -> dict[str, Candidate]:
         )
         if len(entries) == 2 and isinstance(entries[1], Graph):  # a single pair
             entries = [entries]
-        for one in map(_checked, entries):
+        for one in map(_check_candidate, entries):
             seen[one.name] += 1
             found[one.name if seen[one.name] == 1 else f"{one.name} #{seen[one.name]}"] = one
     if not found:
@@ -206,7 +206,7 @@ def named(given: Any) -> dict[str, Candidate]:
     return found
 
 
-def _checked(entry: Any) -> Candidate:
+def _check_candidate(entry: Any) -> Candidate:
     if isinstance(entry, Candidate):
         return entry
     pair = isinstance(entry, (tuple, list)) and len(entry) == 2

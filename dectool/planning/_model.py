@@ -18,7 +18,7 @@ import torch
 
 from dectool._utils._optional import require
 from dectool._utils._text import nearest
-from dectool._utils._torch_compat import uncompiled
+from dectool._utils._torch_compat import unwrap_compiled
 from dectool._utils._work import Operator
 from dectool.errors import ArgumentError, ArgumentTypeError, DataError, DectoolError
 from dectool.optim.flops import Profile, _map_tensors, profile, ready_at
@@ -160,7 +160,7 @@ def describe(
 ) -> ModelSpec:
     """Return the description of a module, a name, or a Hugging Face configuration or its file."""
     if isinstance(model, torch.nn.Module):
-        found = _of_module(uncompiled(model), inputs, precision)
+        found = _of_module(unwrap_compiled(model), inputs, precision)
         if found.obstacle:
             raise ArgumentError(
                 f"{found.name} does not run with these inputs on meta tensors ({found.obstacle}); "

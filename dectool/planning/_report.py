@@ -223,7 +223,7 @@ def notes(plan: Plan, scenario: Scenario) -> Iterator[str]:
     yield from (f"Cluster: {source}." for source in sources if "assumed" in source.lower())
 
 
-def _aligned(table: _Table) -> list[str]:
+def _format_rows(table: _Table) -> list[str]:
     """Return the lines of a table, in which long names continue below."""
     first = min(_NAME, max(len(name) for name, *cells in table if cells))
     rows: _Table = []
@@ -241,7 +241,12 @@ def text(plan: Plan, scenario: Scenario, *, options: bool = False) -> str:
         shown = options and bool(one.options) and scenario.shards == 1
         lines += [f"  {one.code}", *[f"    or: dectool run train.py {one.options}"] * shown]
     remarks = [textwrap.fill(f"- {note}", _WIDTH, subsequent_indent="  ") for note in plan.notes]
-    parts: list[Sequence[str]] = [[_title(scenario)], *map(_aligned, _tables(plan)), lines, remarks]
+    parts: list[Sequence[str]] = [
+        [_title(scenario)],
+        *map(_format_rows, _tables(plan)),
+        lines,
+        remarks,
+    ]
     return "\n\n".join("\n".join(part) for part in parts if part)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 
-class Columns(Protocol):
+class MetricColumns(Protocol):
     """Metrics by name, with one value per recorded step."""
 
     @property
@@ -17,7 +17,7 @@ class Columns(Protocol):
         """Return one column."""
 
 
-class HistoryData(Columns, Protocol):
+class HistoryData(MetricColumns, Protocol):
     """A :class:`dectool.History`."""
 
     @property
@@ -25,7 +25,7 @@ class HistoryData(Columns, Protocol):
         """Settings of the run, with "algorithm" and "topology"."""
 
 
-class TrainingData(Columns, Protocol):
+class TrainingData(MetricColumns, Protocol):
     """A :class:`dectool.optim.Curves`."""
 
     @property

@@ -38,22 +38,16 @@ from dectool.testing import (
     _views as _views,
     _windows as _windows,
 )
-from dectool.testing._check import ALL, Check as Check
-from dectool.testing._compare import assert_same_bits as assert_same_bits
-from dectool.testing._runner import (
-    SIM as SIM,
-    STACKED as STACKED,
-    BackendRunner as BackendRunner,
-    ClusterRunner as ClusterRunner,
-    Runner as Runner,
-)
+from dectool.testing._check import ALL, Check
+from dectool.testing._compare import assert_same_bits
+from dectool.testing._runner import SIM, STACKED, BackendRunner, ClusterRunner, Runner
 from dectool.testing._scripts import (
-    Draw as Draw,
-    Script as Script,
-    SeededDraw as SeededDraw,
-    check_random_programs as check_random_programs,
-    random_script as random_script,
-    run_script as run_script,
+    Draw,
+    Script,
+    SeededDraw,
+    check_random_programs,
+    random_script,
+    run_script,
 )
 
 CHECKS: tuple[Check, ...] = tuple(ALL)

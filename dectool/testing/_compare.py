@@ -68,10 +68,10 @@ def _assert_same_array(got: Any, expected: Any, where: str) -> None:
         got, expected = got.float(), expected.float()  # exact, and works without ml_dtypes
     one, other = to_numpy(got), to_numpy(expected)
     same = _bits(one) == _bits(other)
-    assert same, f"{where}: got {_shown(one)}, not {_shown(other)}, bit for bit"
+    assert same, f"{where}: got {_format(one)}, not {_format(other)}, bit for bit"
 
 
-def _shown(x: np.ndarray[Any, Any]) -> str:
+def _format(x: np.ndarray[Any, Any]) -> str:
     return np.array2string(x, threshold=20, floatmode="unique", separator=", ")
 
 

@@ -23,7 +23,7 @@ RING = topology.ring(N)
 Call = Callable[[Any, Any], Any]
 
 
-def refused(
+def expect(
     runner: Runner,
     call: Call,
     kind: type[DectoolError],
@@ -69,16 +69,16 @@ def averages_of_integers_and_bools_are_refused(runner: Runner) -> None:
             def cast(comm: Any, x: Any, call: Call = call, dtype: str = dtype) -> Any:
                 return call(comm, x.astype(dtype))
 
-            refused(runner, cast, ArgumentTypeError, name, dtype, "cast first")
+            expect(runner, cast, ArgumentTypeError, name, dtype, "cast first")
 
 
 @check()
 def what_is_no_array_is_refused(runner: Runner) -> None:
     """The message names the type and those that are accepted."""
-    refused(runner, lambda c, x: c.allreduce("text"), ArgumentTypeError, "str", "NumPy array")
-    refused(runner, lambda c, x: c.neighbor_allreduce([x, None]), ArgumentTypeError, "NoneType")
+    expect(runner, lambda c, x: c.allreduce("text"), ArgumentTypeError, "str", "NumPy array")
+    expect(runner, lambda c, x: c.neighbor_allreduce([x, None]), ArgumentTypeError, "NoneType")
     names = [np.array(["a", "b"])] * N
-    refused(
+    expect(
         runner,
         lambda c, x: c.broadcast(c.per_rank(names.__getitem__)),
         ArgumentTypeError,
@@ -90,9 +90,9 @@ def what_is_no_array_is_refused(runner: Runner) -> None:
 @check()
 def unknown_names_offer_the_nearest(runner: Runner) -> None:
     """Unknown operators and algorithms."""
-    refused(runner, lambda c, x: c.allreduce(x, "summ"), ArgumentError, "op='summ'", "'sum'")
-    refused(runner, lambda c, x: c.allreduce(x, None), ArgumentError, "op=None")
-    refused(
+    expect(runner, lambda c, x: c.allreduce(x, "summ"), ArgumentError, "op='summ'", "'sum'")
+    expect(runner, lambda c, x: c.allreduce(x, None), ArgumentError, "op=None")
+    expect(
         runner,
         lambda c, x: c.allreduce(x, "sum", "rings"),
         ArgumentError,
@@ -105,7 +105,7 @@ def unknown_names_offer_the_nearest(runner: Runner) -> None:
 def reductions_without_a_meaning_are_refused(runner: Runner) -> None:
     """Such as the maximum of complex numbers, and the sum of bools."""
     for op in ("max", "min"):
-        refused(
+        expect(
             runner,
             lambda c, x, op=op: c.allreduce(x + 1j, op),  # type: ignore[misc]
             ArgumentTypeError,
@@ -114,7 +114,7 @@ def reductions_without_a_meaning_are_refused(runner: Runner) -> None:
             "cannot be ordered",
         )
     for op in ("sum", "prod"):
-        refused(
+        expect(
             runner,
             lambda c, x, op=op: c.allreduce(x > 1, op),  # type: ignore[misc]
             ArgumentTypeError,
@@ -126,18 +126,18 @@ def reductions_without_a_meaning_are_refused(runner: Runner) -> None:
 @check()
 def ranks_out_of_range_are_named(runner: Runner) -> None:
     """The message names the valid range."""
-    refused(runner, lambda c, x: c.broadcast(x, 4), ArgumentError, "root is 4", "0 to 3")
-    refused(runner, lambda c, x: c.broadcast(x, -1), ArgumentError, "root is -1", "0 to 3")
-    refused(runner, lambda c, x: c.broadcast(x, "a"), ArgumentTypeError, "root is 'a'")
-    refused(runner, lambda c, x: c.broadcast(x, True), ArgumentTypeError, "root is True")
-    refused(
+    expect(runner, lambda c, x: c.broadcast(x, 4), ArgumentError, "root is 4", "0 to 3")
+    expect(runner, lambda c, x: c.broadcast(x, -1), ArgumentError, "root is -1", "0 to 3")
+    expect(runner, lambda c, x: c.broadcast(x, "a"), ArgumentTypeError, "root is 'a'")
+    expect(runner, lambda c, x: c.broadcast(x, True), ArgumentTypeError, "root is True")
+    expect(
         runner,
         lambda c, x: c.pair_gossip(x, c.per_rank(lambda r: 9)),
         ArgumentError,
         "peer is 9",
         "0 to 3",
     )
-    refused(
+    expect(
         runner,
         lambda c, x: c.sendrecv(x, c.per_rank(lambda r: 7), c.per_rank(lambda r: r)),
         ArgumentError,
@@ -157,8 +157,8 @@ def _given(**weights: Callable[[int], Any]) -> Call:
 @check()
 def wrong_weights_are_named(runner: Runner) -> None:
     """Incomplete weights, a rank that names itself, and weights that are not finite numbers."""
-    refused(runner, _given(self_weight=lambda r: 0.5), ArgumentError, "src_weights=None", "both")
-    refused(
+    expect(runner, _given(self_weight=lambda r: 0.5), ArgumentError, "src_weights=None", "both")
+    expect(
         runner, _given(src_weights=lambda r: {(r + 1) % N: 0.5}), ArgumentError, "self_weight=None"
     )
     for bad, kind, word in (
@@ -171,14 +171,14 @@ def wrong_weights_are_named(runner: Runner) -> None:
             return {(rank + 1) % N: bad}
 
         call = _given(self_weight=lambda r: 0.5, src_weights=sources)
-        refused(runner, call, kind, "src_weights[", word)
+        expect(runner, call, kind, "src_weights[", word)
     own = _given(self_weight=lambda r: 0.5, src_weights=lambda r: {r: 0.5})
-    refused(runner, own, ArgumentError, "src_weights", "self_weight")
+    expect(runner, own, ArgumentError, "src_weights", "self_weight")
     absent = _given(self_weight=lambda r: 0.5, src_weights=lambda r: {r + 9: 0.5})
-    refused(runner, absent, ArgumentError, "src_weights is", "0 to 3")
+    expect(runner, absent, ArgumentError, "src_weights is", "0 to 3")
     twice = _given(dst_weights=lambda r: [(r + 1) % N, (r + 1) % N])
-    refused(runner, twice, ArgumentError, "dst_weights", "twice")
-    refused(
+    expect(runner, twice, ArgumentError, "dst_weights", "twice")
+    expect(
         runner,
         lambda c, x: c.pair_gossip(x, c.rank ^ 1, self_weight=float("nan")),
         ArgumentError,
@@ -206,8 +206,8 @@ def sends_that_nobody_expects_are_an_error(runner: Runner) -> None:
             dst_weights=comm.per_rank(lambda r: {}),
         )
 
-    refused(runner, sends_more, ContractError, "rank 0", "rank 2")
-    refused(runner, expects_more, DectoolError, "rank 0", "rank 2")
+    expect(runner, sends_more, ContractError, "rank 0", "rank 2")
+    expect(runner, expects_more, DectoolError, "rank 0", "rank 2")
 
 
 @check()
@@ -217,25 +217,25 @@ def wrong_topologies_are_refused(runner: Runner) -> None:
     def assign(comm: Any, graph: Any) -> None:
         comm.topology = graph
 
-    refused(runner, lambda c, x: c.schedule, ArgumentError, "no schedule", "only a static topology")
+    expect(runner, lambda c, x: c.schedule, ArgumentError, "no schedule", "only a static topology")
     small, steps = topology.ring(3), topology.one_peer_exponential(N)
     for call in (
         lambda c, x: c.neighbor_allreduce(x, small),
         lambda c, x: c.neighbor_allgather(x, small),
         lambda c, x: assign(c, small),
     ):
-        refused(runner, call, ArgumentError, "ring of 3", "has 4")
+        expect(runner, call, ArgumentError, "ring of 3", "has 4")
     for call in (lambda c, x: c.neighbor_allreduce(x, steps), lambda c, x: assign(c, steps)):
-        refused(runner, call, ArgumentTypeError, "schedule.at(k)")
-    refused(runner, lambda c, x: c.neighbor_allreduce(x, 5), ArgumentTypeError, "int", "Topology")
-    refused(
+        expect(runner, call, ArgumentTypeError, "schedule.at(k)")
+    expect(runner, lambda c, x: c.neighbor_allreduce(x, 5), ArgumentTypeError, "int", "Topology")
+    expect(
         runner,
         lambda c, x: c.hierarchical_neighbor_allreduce(x, RING),
         ArgumentError,
         "2 nodes",
         ranks_per_node=2,
     )
-    refused(
+    expect(
         runner,
         lambda c, x: c.hierarchical_neighbor_allreduce(x, small),
         UnsupportedOperation,
@@ -255,8 +255,8 @@ def wrong_numbers_of_rows_are_refused(runner: Runner) -> None:
         def flat(comm: Any, x: Any, name: str = name) -> Any:
             return getattr(comm, name)(comm.per_rank(lambda rank: np.array(1.0)))
 
-        refused(runner, call, ContractError, name, "4", "3")
-        refused(runner, flat, ContractError, "axis")
+        expect(runner, call, ContractError, name, "4", "3")
+        expect(runner, flat, ContractError, "axis")
     for short in ("neighbor_alltoall", "mix"):
 
         def few(comm: Any, x: Any, name: str = short) -> Any:
@@ -265,9 +265,9 @@ def wrong_numbers_of_rows_are_refused(runner: Runner) -> None:
         def none(comm: Any, x: Any, name: str = short) -> Any:
             return getattr(comm, name)(np.array(1.0))
 
-        refused(runner, few, ContractError, "leading axis")
-        refused(runner, none, ContractError, "axis")
-    refused(
+        expect(runner, few, ContractError, "leading axis")
+        expect(runner, none, ContractError, "axis")
+    expect(
         runner,
         lambda c, x: c.mix(c.neighbor_allgather(x), own=c.per_rank(lambda r: np.zeros(2))),
         ContractError,
@@ -281,33 +281,33 @@ def wrong_numbers_of_rows_are_refused(runner: Runner) -> None:
 def wrong_times_and_purposes_are_refused(runner: Runner) -> None:
     """Negative or infinite seconds, and a purpose that is not a string."""
     for bad in (-1.0, float("nan"), float("inf")):
-        refused(runner, lambda c, x, bad=bad: c.elapse(bad), ArgumentError, f"seconds={bad}")  # type: ignore[misc]
-    refused(runner, lambda c, x: c.elapse("1"), ArgumentTypeError, "seconds='1'")
-    refused(runner, lambda c, x: c.elapse(None), ArgumentTypeError, "seconds=None")
-    refused(runner, lambda c, x: c.rng(7).random(), ArgumentTypeError, "purpose=7")
+        expect(runner, lambda c, x, bad=bad: c.elapse(bad), ArgumentError, f"seconds={bad}")  # type: ignore[misc]
+    expect(runner, lambda c, x: c.elapse("1"), ArgumentTypeError, "seconds='1'")
+    expect(runner, lambda c, x: c.elapse(None), ArgumentTypeError, "seconds=None")
+    expect(runner, lambda c, x: c.rng(7).random(), ArgumentTypeError, "purpose=7")
 
 
 @check("isend", "irecv")
 def wrong_messages_are_refused(runner: Runner) -> None:
     """Invalid ranks as destination and as source."""
-    refused(runner, lambda c, x: c.isend(x, 4), ArgumentError, "dest is 4", "0 to 3")
-    refused(runner, lambda c, x: c.recv(-1), ArgumentError, "source is -1", "0 to 3")
-    refused(runner, lambda c, x: c.send(object(), 0), ArgumentTypeError, "object")
+    expect(runner, lambda c, x: c.isend(x, 4), ArgumentError, "dest is 4", "0 to 3")
+    expect(runner, lambda c, x: c.recv(-1), ArgumentError, "source is -1", "0 to 3")
+    expect(runner, lambda c, x: c.send(object(), 0), ArgumentTypeError, "object")
 
 
 @check("exchange")
 def wrong_exchanges_are_refused(runner: Runner) -> None:
     """Duplicate sources, and invalid ranks."""
-    refused(runner, lambda c, x: c.exchange({}, [1, 1]), ArgumentError, "[1, 1]", "twice")
-    refused(runner, lambda c, x: c.exchange({9: x}, []), ArgumentError, "sends is 9")
+    expect(runner, lambda c, x: c.exchange({}, [1, 1]), ArgumentError, "[1, 1]", "twice")
+    expect(runner, lambda c, x: c.exchange({9: x}, []), ArgumentError, "sends is 9")
 
 
 @check("split")
 def wrong_splits_are_refused(runner: Runner) -> None:
     """Colors and keys must be integers, and colors not negative."""
-    refused(runner, lambda c, x: c.split(-2), ArgumentError, "color=-2 must be at least 0")
-    refused(runner, lambda c, x: c.split("a"), ArgumentTypeError, "color='a' must be None or an")
-    refused(
+    expect(runner, lambda c, x: c.split(-2), ArgumentError, "color=-2 must be at least 0")
+    expect(runner, lambda c, x: c.split("a"), ArgumentTypeError, "color='a' must be None or an")
+    expect(
         runner, lambda c, x: c.split(0, key=1.5), ArgumentTypeError, "key=1.5 must be an integer"
     )
 
@@ -331,16 +331,16 @@ def ranks_that_disagree_are_told_so(runner: Runner) -> None:
             def call(comm: Any, x: Any, make: Any = make, name: str = name) -> Any:
                 return unlike(comm, x, make, name)
 
-            refused(runner, call, ContractError, *words, "same shapes and dtypes")
+            expect(runner, call, ContractError, *words, "same shapes and dtypes")
 
     def once_more(comm: Any, x: Any) -> Any:
         if comm.rank == 0:
             comm.ineighbor_allreduce(x)
         return comm.neighbor_allreduce(x)
 
-    refused(runner, once_more, DectoolError, "neighbor_allreduce", "rank 0")
+    expect(runner, once_more, DectoolError, "neighbor_allreduce", "rank 0")
 
     def other_operator(comm: Any, x: Any) -> Any:
         return comm.allreduce(x, "max" if comm.rank == 2 else "sum")
 
-    refused(runner, other_operator, DectoolError, "max", "sum")
+    expect(runner, other_operator, DectoolError, "max", "sum")

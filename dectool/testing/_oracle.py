@@ -93,12 +93,12 @@ def reduced(op: str, xs: Sequence[Any]) -> Array:
         for x in columns[1:]:
             total = REDUCTIONS[op](total, x[index].item())
         if op == "mean":
-            total = _divided(total, len(columns), result.dtype)
+            total = _divide(total, len(columns), result.dtype)
         result[index] = total
     return result
 
 
-def _divided(total: Any, count: int, dtype: np.dtype[Any]) -> Any:
+def _divide(total: Any, count: int, dtype: np.dtype[Any]) -> Any:
     """Divide in the arithmetic of the dtype, with one rounding."""
     if isinstance(total, complex):
         parts = np.dtype(f"f{dtype.itemsize // 2}").type

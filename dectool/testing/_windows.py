@@ -12,7 +12,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError, ContractError, Wind
 from dectool.testing import _oracle as oracle
 from dectool.testing._check import SIZES, check
 from dectool.testing._compare import assert_same_bits, to_numpy
-from dectool.testing._errors import refused
+from dectool.testing._errors import expect
 from dectool.testing._kinds import averageable
 from dectool.testing._portable import random_topology
 from dectool.testing._runner import Runner, apply
@@ -401,7 +401,7 @@ def wrong_windows_are_refused(runner: Runner) -> None:
         (lambda c, x: c.window(x, "w", push_sum=c.rank == 0), ContractError, ("push_sum=True",)),
     ]  # fmt: skip
     for call, kind, words in cases:
-        refused(runner, call, kind, *words)
+        expect(runner, call, kind, *words)
 
 
 @check("window")
@@ -417,4 +417,4 @@ def an_error_frees_windows(runner: Runner) -> None:
                 raise MistakeError("a mistake in the with block")
             win.wait((comm.rank - 1) % 4, 1)
 
-    refused(runner, program, ArgumentError, "a mistake in the with block")
+    expect(runner, program, ArgumentError, "a mistake in the with block")

@@ -17,52 +17,32 @@ without synchronization (:func:`asynchronous_throughput`).
 :mod:`dectool.theory.claims` checks published results numerically.
 """
 
-from dectool.theory import claims as claims
-from dectool.theory._bound import Assumption as Assumption, Bound as Bound
-from dectool.theory._bounds import bounds as bounds
-from dectool.theory._compare import (
-    Agreement as Agreement,
-    compare as compare,
-)
-from dectool.theory._cost import Cost as Cost, cost_to_accuracy as cost_to_accuracy
-from dectool.theory._cycle_times import (
-    critical_circuit as critical_circuit,
-    cycle_time as cycle_time,
-)
-from dectool.theory._evidence import (
-    Check as Check,
-    Curve as Curve,
-    Evidence as Evidence,
-    Verdict as Verdict,
-)
-from dectool.theory._fixed_point import FixedPoint as FixedPoint, fixed_point as fixed_point
-from dectool.theory._iteration import (
-    Iteration as Iteration,
-    iteration as iteration,
-    iteration_matrix as iteration_matrix,
-    linearize as linearize,
-    rate as rate,
-)
-from dectool.theory._jump_chain import exponential_cycle_time as exponential_cycle_time
-from dectool.theory._noise import SteadyState as SteadyState, steady_state as steady_state
+from dectool.theory import claims
+from dectool.theory._bound import Assumption, Bound
+from dectool.theory._bounds import bounds
+from dectool.theory._compare import Agreement, compare
+from dectool.theory._cost import Cost, cost_to_accuracy
+from dectool.theory._cycle_times import critical_circuit, cycle_time
+from dectool.theory._evidence import Check, Curve, Evidence, Verdict
+from dectool.theory._fixed_point import FixedPoint, fixed_point
+from dectool.theory._iteration import Iteration, iteration, iteration_matrix, linearize, rate
+from dectool.theory._jump_chain import exponential_cycle_time
+from dectool.theory._noise import SteadyState, steady_state
 from dectool.theory._order_statistics import (
-    expected_maximum as expected_maximum,
-    expected_order_statistic as expected_order_statistic,
-    variance_of_maximum as variance_of_maximum,
+    expected_maximum,
+    expected_order_statistic,
+    variance_of_maximum,
 )
-from dectool.theory._predict import Prediction as Prediction, predict as predict
-from dectool.theory._round_time import seconds_per_round as seconds_per_round
-from dectool.theory._stability import largest_stable_lr as largest_stable_lr
+from dectool.theory._predict import Prediction, predict
+from dectool.theory._round_time import seconds_per_round
+from dectool.theory._stability import largest_stable_lr
 from dectool.theory._stragglers import (
-    asynchronous_speedup as asynchronous_speedup,
-    asynchronous_throughput as asynchronous_throughput,
-    local_sgd_round_time as local_sgd_round_time,
-    synchronous_throughput as synchronous_throughput,
+    asynchronous_speedup,
+    asynchronous_throughput,
+    local_sgd_round_time,
+    synchronous_throughput,
 )
-from dectool.theory._transient import (
-    mean_square_error as mean_square_error,
-    transient_time as transient_time,
-)
+from dectool.theory._transient import mean_square_error, transient_time
 
 __all__ = [
     "Agreement",

@@ -5,9 +5,9 @@ links and routes; ``_traffic`` moves the messages of a run at the rates that ``_
 ``_collective`` predicts collectives from measurements, and ``_meetings`` runs them.
 """
 
-from dectool.sim.fabric._collective import CollectiveTimes as CollectiveTimes
-from dectool.sim.fabric._fabric import Fabric as Fabric
-from dectool.sim.fabric._link import Link as Link
-from dectool.sim.fabric._usage import LinkUsage as LinkUsage
+from dectool.sim.fabric._collective import CollectiveTimes
+from dectool.sim.fabric._fabric import Fabric
+from dectool.sim.fabric._link import Link
+from dectool.sim.fabric._usage import LinkUsage
 
 __all__ = ["CollectiveTimes", "Fabric", "Link", "LinkUsage"]

@@ -183,7 +183,7 @@ def check_collectives(key: str, given: Any) -> tuple[CollectiveTimes, ...]:
         )
     found: dict[tuple[str, int, int], CollectiveTimes] = {}
     for i, entry in enumerate(given):
-        with values.located(f"{key}[{i}]"):
+        with values.prefix_errors(f"{key}[{i}]"):
             one = entry
             if not isinstance(entry, CollectiveTimes):
                 values.check_keys(entry if isinstance(entry, Mapping) else (), _KEYS)

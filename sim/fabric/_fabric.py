@@ -169,7 +169,7 @@ class Fabric(NetworkModel):
 
     def __post_init__(self) -> None:
         """Check and normalize the arguments, and lay out the links."""
-        given = _checked({key: getattr(self, key) for key in _DEFAULTS})
+        given = _check_arguments({key: getattr(self, key) for key in _DEFAULTS})
         node_sizes = tuple(_of_nodes(given, "ranks_per_node"))
         _of_nodes(given, "gpu")
         if sum(node_sizes) > values.MAX_RANKS:
@@ -426,13 +426,13 @@ def _apply_changes(arguments: Mapping[str, Any], changes: Mapping[str, Any]) -> 
     if sites is not None and kept.get("sites") is not None and "wan" not in changes:
         wan = _sites.check_wan(kept.get("wan"), _sites.check_sites(kept["sites"]))
         if isinstance(wan, dict):
-            with values.located("sites"):
+            with values.prefix_errors("sites"):
                 values.check_keys(sites, kept["sites"])
             kept["wan"] = {pair: link for pair, link in wan.items() if set(pair) <= set(sites)}
     return {**kept, **changes}
 
 
-def _checked(arguments: Mapping[str, Any]) -> dict[str, Any]:
+def _check_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments as numbers, links and tuples, with the number of nodes filled in."""
     given = {key: _DEFAULTS[key] if value is None else value for key, value in arguments.items()}
     lengths = []

@@ -106,7 +106,7 @@ def _doubts(value: Any, key: str = "", depth: int = 0) -> Iterator[str]:
 def _table(key: str, table: Any, known: Collection[str]) -> dict[str, Any]:
     if not isinstance(table, dict):
         raise ArgumentError(f"{key} must be a table [{key}] with the keys {', '.join(known)}")
-    with values.located(key):
+    with values.prefix_errors(key):
         values.check_keys(table, known)
     return table
 

@@ -151,7 +151,7 @@ def as_link(key: str, value: Any) -> Link:
     """Return the link given as a ``Link``, a mapping of its arguments, or a bandwidth."""
     if isinstance(value, Link):
         return value
-    with values.located(key):
+    with values.prefix_errors(key):
         if not isinstance(value, Mapping):
             return Link(value)
         values.check_keys(value, KEYS)

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import abc
-import math
 from typing import Any
 
-import numpy as np
-
-from dectool._utils._checks import check_scalar
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool._utils._checks import check_int, check_scalar
+from dectool.errors import ArgumentError
 
 
 class Fault(abc.ABC):
@@ -37,71 +34,47 @@ class Fault(abc.ABC):
                 )
 
 
-def checked_seconds(fault: Fault, name: str, *, endless: bool = False) -> None:
+def check_time(fault: Fault, name: str, *, finite: bool = True) -> None:
     """Raise unless an argument is a time of at least 0 seconds."""
-    value = getattr(fault, name)
-    _check_number(fault, name, value)
-    if value < 0.0 or (value == math.inf and not endless):
-        bound = "at least 0 seconds" + (" (inf allowed)" if endless else " and finite")
-        raise ArgumentError(f"{type(fault).__name__}: {name}={value} must be {bound}")
+    label = f"{type(fault).__name__}: {name}"
+    check_scalar(label, getattr(fault, name), least=0, finite=finite, unit="seconds")
 
 
-def checked_mean(fault: Fault, *names: str) -> None:
-    """Raise unless the arguments are durations, positive and finite."""
+def check_durations(fault: Fault, *names: str) -> None:
+    """Raise unless the arguments are positive and finite times."""
     for name in names:
-        value = getattr(fault, name)
-        _check_number(fault, name, value)
-        if not 0.0 < value < math.inf:
-            raise ArgumentError(
-                f"{type(fault).__name__}: {name}={value} must be finite and above 0 seconds"
-            )
+        label = f"{type(fault).__name__}: {name}"
+        check_scalar(label, getattr(fault, name), above=0, unit="seconds")
 
 
-def checked_period(fault: Any) -> None:
+def check_period(fault: Any) -> None:
     """Raise unless ``start`` is below ``stop``."""
-    checked_seconds(fault, "start")
-    checked_seconds(fault, "stop", endless=True)
+    check_time(fault, "start")
+    check_time(fault, "stop", finite=False)
     if not fault.start < fault.stop:
         raise ArgumentError(
             f"{type(fault).__name__}: start={fault.start} must be below stop={fault.stop}"
         )
 
 
-def checked_factor(fault: Any) -> None:
+def check_factor(fault: Any) -> None:
     """Raise unless ``factor`` is at least 1."""
-    _check_number(fault, "factor", fault.factor)
-    if not 1.0 <= fault.factor < math.inf:
-        raise ArgumentError(
-            f"{type(fault).__name__}: factor={fault.factor} must be finite and at least 1 (4 takes "
-            "four times as long)"
-        )
+    label = f"{type(fault).__name__}: factor"
+    check_scalar(label, fault.factor, least=1, hint="4 takes four times as long")
 
 
-def checked_rank(fault: Fault, *names: str, optional: bool = False) -> None:
-    """Raise unless the arguments are ranks."""
+def check_ranks(fault: Fault, *names: str, optional: bool = False) -> None:
+    """Raise unless the arguments are ranks, or ``None`` if that is allowed."""
+    expected = "an integer rank" + (" or None for all ranks" if optional else "")
     for name in names:
-        rank = getattr(fault, name)
-        if rank is None and optional:
-            continue
-        if isinstance(rank, bool) or not isinstance(rank, (int, np.integer)):
-            every = ", or None for all ranks" if optional else ""
-            raise ArgumentTypeError(
-                f"{type(fault).__name__}: {name}={rank!r} must be an integer rank{every}"
-            )
-        if rank < 0:
-            raise ArgumentError(f"{type(fault).__name__}: {name}={rank} must be at least 0")
+        if getattr(fault, name) is not None or not optional:
+            check_int(f"{type(fault).__name__}: {name}", getattr(fault, name), 0, expected=expected)
 
 
-def checked_ends(fault: Any) -> None:
+def check_ends(fault: Any) -> None:
     """Raise if a link connects a rank to itself."""
     if fault.source is not None and fault.source == fault.dest:
         raise ArgumentError(
             f"{type(fault).__name__}: source and dest are both {fault.dest}; a link connects two "
             "different ranks"
         )
-
-
-def _check_number(fault: Fault, name: str, value: Any) -> None:
-    check_scalar(f"{type(fault).__name__}: {name}", value, finite=False)
-    if math.isnan(value):
-        raise ArgumentError(f"{type(fault).__name__}: {name} is NaN; it must be a number")

@@ -11,11 +11,11 @@ from dectool._utils._checks import check_scalar
 from dectool.errors import ArgumentError
 from dectool.sim.faults._fault import (
     Fault,
-    checked_ends,
-    checked_factor,
-    checked_mean,
-    checked_period,
-    checked_rank,
+    check_durations,
+    check_ends,
+    check_factor,
+    check_period,
+    check_ranks,
 )
 
 
@@ -54,8 +54,8 @@ class MessageLoss(Fault):
         check_scalar("MessageLoss: probability", self.probability, finite=False)
         if not 0.0 <= self.probability <= 1.0:
             raise ArgumentError(f"MessageLoss: probability={self.probability} must be from 0 to 1")
-        checked_rank(self, "source", "dest", optional=True)
-        checked_ends(self)
+        check_ranks(self, "source", "dest", optional=True)
+        check_ends(self)
 
 
 @final
@@ -85,9 +85,9 @@ class LinkDown(Fault):
     both: bool = True
 
     def _check(self) -> None:
-        checked_rank(self, "source", "dest")
-        checked_ends(self)
-        checked_period(self)
+        check_ranks(self, "source", "dest")
+        check_ends(self)
+        check_period(self)
 
 
 @final
@@ -121,9 +121,9 @@ class Partition(Fault):
             raise ArgumentError("Partition: ranks is empty; pass the ranks that are cut off")
         for rank in ranks:
             object.__setattr__(self, "ranks", rank)
-            checked_rank(self, "ranks")
+            check_ranks(self, "ranks")
         object.__setattr__(self, "ranks", tuple(sorted({*map(int, ranks)})))
-        checked_period(self)
+        check_period(self)
 
     def check_size(self, size: int) -> None:
         """Raise unless the ranks are some, but not all, of ``size`` ranks."""
@@ -161,9 +161,9 @@ class RandomLinkDown(Fault):
     dest: int | None = None
 
     def _check(self) -> None:
-        checked_mean(self, "mean_up", "mean_down")
-        checked_rank(self, "source", "dest", optional=True)
-        checked_ends(self)
+        check_durations(self, "mean_up", "mean_down")
+        check_ranks(self, "source", "dest", optional=True)
+        check_ends(self)
 
 
 @final
@@ -193,7 +193,7 @@ class SlowLink(Fault):
     stop: float = math.inf
 
     def _check(self) -> None:
-        checked_factor(self)
-        checked_rank(self, "source", "dest", optional=True)
-        checked_ends(self)
-        checked_period(self)
+        check_factor(self)
+        check_ranks(self, "source", "dest", optional=True)
+        check_ends(self)
+        check_period(self)

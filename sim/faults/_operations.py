@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Hashable, Sequence
 from typing import NoReturn, cast, final
@@ -87,21 +86,17 @@ class FaultyOperations(SimOperations, Fallible):
         if life.joined and self._base != life.base and not self.task.name:
             self._base = life.base
             self.counters.clear()
-        pair = () if peer is None else (min(self.rank, peer), max(self.rank, peer))
-        name = f"{operation} {pair}" if pair else operation
-        counter = self.counters.get(name)
-        if counter is None:
-            channel = (*self.context, operation, *pair)
-            first = life.first_number(channel)
-            # Before its first step, a restarted rank uses numbers that match nobody's.
-            outside = first == math.inf or (life.admitted and not life.joined)
-            start = -STEP if outside else max(self.first, self._base, int(first))
-            counter = self.counters[name] = channel, itertools.count(start)
-        channel, number = counter[0], next(counter[1])
+        channel, number = self.count_call(operation, peer, self._first_number)
         engine.begun[channel] = max(number, engine.begun.get(channel, number))
         if operation != "background":
             engine.highest = max(engine.highest, number)
         return (*channel, Numbered(number)), number
+
+    def _first_number(self, channel: Channel) -> int:
+        life, first = self._life, self._life.first_number(channel)
+        # Before its first step, a restarted rank uses numbers that match nobody's.
+        outside = first == math.inf or (life.admitted and not life.joined)
+        return -STEP if outside else max(self.first, self._base, int(first))
 
     # -- agreement -------------------------------------------------------------------------------
 

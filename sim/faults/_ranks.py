@@ -11,11 +11,11 @@ import numpy as np
 from dectool.errors import ArgumentError
 from dectool.sim.faults._fault import (
     Fault,
-    checked_factor,
-    checked_mean,
-    checked_period,
-    checked_rank,
-    checked_seconds,
+    check_durations,
+    check_factor,
+    check_period,
+    check_ranks,
+    check_time,
 )
 
 
@@ -46,9 +46,9 @@ class SlowPeriod(Fault):
     stop: float = math.inf
 
     def _check(self) -> None:
-        checked_rank(self, "rank")
-        checked_factor(self)
-        checked_period(self)
+        check_ranks(self, "rank")
+        check_factor(self)
+        check_period(self)
 
 
 @final
@@ -76,9 +76,9 @@ class RandomSlowPeriods(Fault):
     rank: int | None = None
 
     def _check(self) -> None:
-        checked_factor(self)
-        checked_mean(self, "mean_between", "mean_length")
-        checked_rank(self, "rank", optional=True)
+        check_factor(self)
+        check_durations(self, "mean_between", "mean_length")
+        check_ranks(self, "rank", optional=True)
 
 
 @final
@@ -113,10 +113,10 @@ class Crash(Fault):
     restart_after: float | None = None
 
     def _check(self) -> None:
-        checked_rank(self, "rank")
-        checked_seconds(self, "at")
+        check_ranks(self, "rank")
+        check_time(self, "at")
         if self.restart_after is not None:
-            checked_mean(self, "restart_after")
+            check_durations(self, "restart_after")
 
 
 @final
@@ -144,10 +144,10 @@ class RandomCrashes(Fault):
     rank: int | None = None
 
     def _check(self) -> None:
-        checked_mean(self, "mean_uptime")
+        check_durations(self, "mean_uptime")
         if self.restart_after is not None:
-            checked_mean(self, "restart_after")
-        checked_rank(self, "rank", optional=True)
+            check_durations(self, "restart_after")
+        check_ranks(self, "rank", optional=True)
         most: Any = self.most
         if isinstance(most, bool) or not isinstance(most, (int, np.integer)) or most < 1:
             raise ArgumentError(f"RandomCrashes: most={most!r} must be an integer, at least 1")
@@ -176,5 +176,5 @@ class LateJoin(Fault):
     at: float
 
     def _check(self) -> None:
-        checked_rank(self, "rank")
-        checked_mean(self, "at")
+        check_ranks(self, "rank")
+        check_durations(self, "at")

@@ -206,7 +206,7 @@ def as_gpu(key: str, value: Any) -> GPU:
         return value
     if not isinstance(value, (str, Mapping)):
         raise ArgumentTypeError(f"{key}={value!r} must be a name such as 'a100', or a sim.GPU")
-    with values.located(key):
+    with values.prefix_errors(key):
         if isinstance(value, str):
             return GPU.preset(value)
         values.check_keys(value, _CHECKS)
@@ -226,7 +226,7 @@ def runs_on_host(compressor: str) -> bool:
 def _rates(key: str, given: Any) -> dict[str, float]:
     if not isinstance(given, Mapping) or "float32" not in given:
         raise ArgumentError(f"{key}={given!r} must map dtypes to rates, as {{'float32': 2e13}}")
-    with values.located(key):
+    with values.prefix_errors(key):
         values.check_keys(given, _DTYPES)
         return {
             dtype: values.factor(dtype, units.operations(rate) if isinstance(rate, str) else rate)

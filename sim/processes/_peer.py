@@ -38,7 +38,7 @@ class Reference:
 class Proxy:
     """An object of the other side."""
 
-    def __init__(self, peer: Peer, key: int) -> None:
+    def __init__(self, peer: Endpoint, key: int) -> None:
         self.peer, self.key = peer, key
 
     def __call__(self, *args: Any) -> Any:
@@ -64,7 +64,7 @@ class ConnectionClosed(BaseException):
     """The other side has ended; programs never catch it."""
 
 
-class Peer:
+class Endpoint:
     """One end of the connection; this class is the simulator's.
 
     Args:
@@ -161,7 +161,7 @@ class Peer:
 
 
 @final
-class RankPeer(Peer):
+class RankPeer(Endpoint):
     """The end in a rank's process, where each background task runs in a greenlet.
 
     Attributes:

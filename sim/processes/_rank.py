@@ -297,13 +297,13 @@ class RemoteStore(Store):
     invitation = b""
     connect = _forward("connect")
     read = _forward_after_work("read")
-    answered = _forward("answered")
+    on_answer = _forward("on_answer")
     acquire = _forward_after_work("acquire")
     release = _forward_after_work("release")
     absent = _forward("absent")
-    injected = _forward("injected")
-    moved = _forward("moved")
-    used = _forward("used")
+    on_inject = _forward("on_inject")
+    on_collect = _forward("on_collect")
+    record_ages = _forward("record_ages")
     close = _forward("close")
 
     def __init__(self, mirror: Proxy, opening: Opening, clock: RemoteClock) -> None:

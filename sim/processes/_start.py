@@ -35,7 +35,7 @@ from dectool.sim._deadlock import whereabouts
 from dectool.sim._mailbox import Receipt
 from dectool.sim._start import run_sim
 from dectool.sim.faults._plan import FaultPlan
-from dectool.sim.processes._peer import ConnectionClosed, Peer, Proxy, RankPeer
+from dectool.sim.processes._peer import ConnectionClosed, Endpoint, Proxy, RankPeer
 from dectool.sim.processes._rank import FaultyRemoteOperations, RemoteClock, RemoteOperations
 
 _SMALLEST = 20 << 20
@@ -104,7 +104,7 @@ class _Process:
     def __init__(self, earlier: Sequence[_Process], job: tuple[Any, ...]) -> None:
         context = multiprocessing.get_context("fork")
         ours, theirs = context.Pipe()
-        self.peer = Peer(ours, (Operations, Clock, Receipt, Store, Cell))
+        self.peer = Endpoint(ours, (Operations, Clock, Receipt, Store, Cell))
         inherited = [ours, *(one.peer.connection for one in earlier)]
         self.handle = context.Process(target=_serve, args=(theirs, inherited, job))
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):

@@ -2,8 +2,8 @@
 
 from dectool.sim.stacked._by_rows import ByRows as ByRows
 from dectool.sim.stacked._clock import RowsClock as RowsClock
-from dectool.sim.stacked._clocks import Clocks as Clocks
-from dectool.sim.stacked._communicator import StackedCommunicator as StackedCommunicator
+from dectool.sim.stacked._clocks import Clocks
+from dectool.sim.stacked._communicator import StackedCommunicator
 from dectool.sim.stacked._trees import unstack_tree as unstack_tree
 
 __all__ = ["Clocks", "StackedCommunicator"]

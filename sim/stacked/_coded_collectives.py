@@ -91,12 +91,12 @@ def _allreduce(
     spend("compress", own_bytes)
     blocks, sent = [], np.empty(size, np.int64)
     for k, part in enumerate(parts):
-        rows = part.decompressed()
+        rows = part.decompress_buffers()
         terms = [tuple(one_row(buffer, source) for buffer in rows) for source in range(size)]
         reduced = reduce_block(terms, part.layout, op, size)
         block = encode(reduced, part.layout, compressor, rng.of(k), (), "allreduce")
         sent[k] = block.nbytes
-        blocks.append(block.decompressed())
+        blocks.append(block.decompress_buffers())
     clocks.reach(clocks.exchange(edges, sent[pairs.sources]))
     spend("decompress", own_bytes.sum() - own_bytes)
     return [join(pieces) for pieces in zip(*blocks, strict=True)]
@@ -119,7 +119,7 @@ def broadcast(
     ops.clock.spend("compress", at_root * row_bytes(buffers))
     ops.broadcast(for_all(coded.wire, ops.size), coded.wire_layout, root)
     ops.clock.spend("decompress", ~at_root * row_bytes(buffers))
-    return for_all(coded.decompressed(), ops.size)
+    return for_all(coded.decompress_buffers(), ops.size)
 
 
 def for_all(buffers: Sequence[Buffer], size: int) -> tuple[Buffer, ...]:

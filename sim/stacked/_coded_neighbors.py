@@ -34,16 +34,16 @@ def start_gather(
     times = ops.clock.clocks.exchange(edges, coded.sizes[edges.sources])
     if coded.compressor.needs_reference and own is not None:
         near = [take(buffer, edges.targets) for buffer in own]
-        received = coded.rows(edges.sources).decompressed(near)
+        received = coded.rows(edges.sources).decompress_buffers(near)
     else:
-        received = tuple(take(buffer, edges.sources) for buffer in coded.decompressed())
-    nbytes = row_bytes(coded.decompressed() if own is None else own)
+        received = tuple(take(buffer, edges.sources) for buffer in coded.decompress_buffers())
+    nbytes = row_bytes(coded.decompress_buffers() if own is None else own)
     return _decompressing(ops, plan, nbytes, received, times)
 
 
 def start_average(ops: ByRows, coded: Coded, plan: StackedPlan) -> Started:
     """Multiply the decompressed payloads by W, without building an edge array."""
-    dense = coded.decompressed()
+    dense = coded.decompress_buffers()
     times = ops.clock.clocks.exchange(plan.edges, coded.sizes[plan.edges.sources])
     pending, finish = _decompressing(ops, plan, row_bytes(dense), dense, times)
 
@@ -76,7 +76,7 @@ def start_scatter(
         coded = encode_rows(mine, layout, compressor, rng.of(rank), operation)
         if coded is not None:
             sizes.append(coded.sizes)
-            received.append(coded.decompressed())
+            received.append(coded.decompress_buffers())
     ops.clock.spend("compress", degrees * row_bytes(buffers))
     order = np.argsort(edges.by_source)
     times = ops.clock.clocks.exchange(edges, np.concatenate(sizes)[order])

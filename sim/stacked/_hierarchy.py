@@ -106,9 +106,9 @@ def _mix_compressed(
         sizes[ranks], shares[ranks] = coded.sizes, row_bytes(mine)
         if compressor.needs_reference and len(edges):
             near = [take(buffer, edges.targets) for buffer in mine]
-            received.append(coded.rows(edges.sources).decompressed(near))
+            received.append(coded.rows(edges.sources).decompress_buffers(near))
         else:
-            own = mine if compressor.needs_reference else coded.decompressed()
+            own = mine if compressor.needs_reference else coded.decompress_buffers()
             received.append(tuple(take(buffer, edges.sources) for buffer in own))
     ops.clock.spend("compress", shares)
     across, clocks = _between_nodes(edges, group), ops.clock.clocks

@@ -18,7 +18,7 @@ torch.optim.SGD([torch.zeros(1)])  # imports the compiler once, and not in every
 def as_script(comm, functions, env):
     variables = {**torchrun_variables(comm, reachable=False), **env}
     with (
-        mock.patch.object(_ambient, "script", _ambient.Script(comm)),
+        mock.patch.object(_ambient, "script", _ambient.ScriptRank(comm)),
         mock.patch.dict(os.environ, variables),
         mock.patch("dectool.compat.bagua.torch_api.communication.dist"),
     ):

@@ -64,7 +64,7 @@ def own_compressed_too(original: Any) -> Any:
 
     def mutant(ops: Any, across: Any, mean: Any, block: Any, coding: Any) -> Any:
         coded = _encode.encode(mean, block, coding[0], ops.clock.rng("other"), (), "mutant")
-        return original(ops, across, coded.decompressed(), block, coding)
+        return original(ops, across, coded.decompress_buffers(), block, coding)
 
     return mutant
 

@@ -19,7 +19,7 @@ import pytest
 from dectool.backends._hosts import Host
 from dectool.backends._jobs import _pack
 from dectool.backends.devices import _choice, _driver, _nccl, _nccl_settings
-from dectool.backends.devices._device import Identity
+from dectool.backends.devices._device import DeviceInfo
 from dectool.backends.devices._links import check_spread, transports
 from dectool.backends.mpi.job import _command
 from dectool.backends.mpi.job._variables import check_slurm_step, node_local_rank
@@ -29,7 +29,7 @@ from dectool.errors import BackendError
 from tests.devices import fake_cupy
 
 BIN = Path(sys.executable).parent
-GPU = Identity("00", "H100", 13000, 23000)
+GPU = DeviceInfo("00", "H100", 13000, 23000)
 
 HEAD = """
 import os, numpy as np, dectool

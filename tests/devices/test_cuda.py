@@ -15,7 +15,7 @@ from dectool import compression, fusion, kernels
 from dectool.backends.devices import _nvrtc, claim_gpu
 from dectool.backends.devices._arrays import Arrays
 from dectool.backends.devices._cuda import CudaDevice
-from dectool.backends.devices._device import Identity
+from dectool.backends.devices._device import DeviceInfo
 from dectool.backends.devices._ipc import Sharing
 from dectool.backends.devices._links import transports
 from dectool.communicator.arrays._devices import OnDevice, install
@@ -98,9 +98,9 @@ def test_kernels_are_compiled_again_only_if_a_header_changes(cuda, monkeypatch, 
     cupy, codes = sys.modules["cupy"], iter([b"first", b"second"])
     cupy.cuda.compiler.compile_using_nvrtc = lambda source, options: (next(codes), None)
     monkeypatch.setattr(_nvrtc, "HEADERS", tmp_path)
-    assert [_nvrtc.compiled(cupy), _nvrtc.compiled(cupy)] == [b"first"] * 2
+    assert [_nvrtc.compile_cubin(cupy), _nvrtc.compile_cubin(cupy)] == [b"first"] * 2
     (tmp_path / "new.h").write_text("/* */")
-    assert _nvrtc.compiled(cupy) == b"second"
+    assert _nvrtc.compile_cubin(cupy) == b"second"
 
 
 def test_each_rank_of_a_node_has_a_gpu(tmp_path: Path) -> None:
@@ -131,7 +131,7 @@ def test_a_gpu_tells_what_it_is(cuda: CudaDevice, monkeypatch: pytest.MonkeyPatc
 
 
 def test_the_transport_follows_from_places_and_versions() -> None:
-    gpu = Identity("00", "H100", 12040, 23000)
+    gpu = DeviceInfo("00", "H100", 12040, 23000)
     assert transports(0, [(0, gpu), (0, gpu)]) == {1: "ipc"}
     assert transports(0, [(0, gpu), (1, gpu._replace(model="A100", driver=12080))]) == {1: "nccl"}
     assert transports(0, [(node, gpu._replace(nccl=None)) for node in (0, 1)]) == {1: "staged"}

@@ -11,7 +11,7 @@ import torch
 import dectool
 from dectool import compression, optim
 from dectool.backends.devices import _choice, _torch_kernels, _twins
-from dectool.backends.devices._device import Convert, Decode, Encode, Identity, Sum
+from dectool.backends.devices._device import Convert, Decode, DeviceInfo, Encode, Sum
 from dectool.backends.devices._links import transports
 from dectool.errors import BackendError, ContractError, DeadlockError
 from dectool.kernels._casts import widen
@@ -196,7 +196,7 @@ def test_the_choice_of_a_device(monkeypatch, tmp_path, installed, request_, amd,
 
 
 def test_ranks_on_one_gpu_are_staged_and_transports_do_not_mix():
-    gpu = Identity("a", "MI300X", 0, 22707, by_torch=True)
+    gpu = DeviceInfo("a", "MI300X", 0, 22707, by_torch=True)
     assert transports(0, [(0, gpu), (0, gpu._replace(bus="b")), (0, gpu)]) == {
         1: "nccl",
         2: "staged",

@@ -16,11 +16,11 @@ from dectool.backends._jobs._failure import Failure, error_of
 from dectool.backends._jobs._pack import dumps, load_with_names, pack_job, unpack_values
 from dectool.backends.elastic._child import describe_failure, run_program
 from dectool.backends.elastic._options import Location
-from dectool.backends.elastic._worker import Host, Worker
+from dectool.backends.elastic._worker import Worker, WorkerProcess
 from dectool.communicator import Outcome, seeded_process
 
 
-class Silent(Host):
+class Silent(WorkerProcess):
     def report(self, event):
         pass
 

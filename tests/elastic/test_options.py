@@ -7,7 +7,7 @@ import pytest
 import dectool
 from dectool import FaultReport, sim
 from dectool._runtime._arguments import replay_outages
-from dectool.backends.elastic._events import Event, Journal
+from dectool.backends.elastic._events import Journal, LogEntry
 from dectool.backends.elastic._notes import VersionedStore
 from dectool.backends.elastic._options import Location
 from dectool.backends.elastic._store import RUN, Keys
@@ -90,12 +90,12 @@ def test_a_script_store_changes_values_on_write_once_keys(tmp_path):
 def test_goodput_counts_absent_and_stalled_time_once():
     journal = Journal(4)
     for event in [
-        *(Event(rank, 0, "join", 100.0, 0, "") for rank in range(4)),
-        Event(2, 0, "crash", 110.0, 7, "was killed"),
-        Event(2, 0, "left out", 111.0, 7, "as another worker tells it"),
-        Event(2, 1, "crash", 115.0, 0, "before it had rejoined"),
-        Event(2, 2, "rejoin", 130.0, 20, ""),
-        Event(3, 0, "left out", 190.0, 60, "has fallen silent"),
+        *(LogEntry(rank, 0, "join", 100.0, 0, "") for rank in range(4)),
+        LogEntry(2, 0, "crash", 110.0, 7, "was killed"),
+        LogEntry(2, 0, "left out", 111.0, 7, "as another worker tells it"),
+        LogEntry(2, 1, "crash", 115.0, 0, "before it had rejoined"),
+        LogEntry(2, 2, "rejoin", 130.0, 20, ""),
+        LogEntry(3, 0, "left out", 190.0, 60, "has fallen silent"),
     ]:
         journal.add(event, logs=False)
     journal.add_stall(110.0, 112.0)

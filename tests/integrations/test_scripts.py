@@ -172,7 +172,7 @@ def test_bad_arguments_are_named(script, options, message):
 def test_frameworks_are_found_through_own_modules_until_a_variable_is_set(tmp_path):
     (tmp_path / "datasets.py").write_text("from transformers import Trainer")
     script = written(tmp_path, "import os, datasets\nos.environ['A'] = '1'\nimport lightning")
-    used = list(_source._used(script, str(tmp_path), set()))
+    used = list(_source._find_imports(script, str(tmp_path), set()))
     assert used == ["transformers.Trainer", "os", None, "lightning"]
 
 

@@ -10,7 +10,7 @@ import pytest
 
 import dectool
 from dectool import topology
-from dectool.backends.mpi.messages._receipts import Receipt
+from dectool.backends.mpi.messages._receipts import MPIReceipt
 from dectool.backends.mpi.operations._arriving import STEP, ArrivingAverage
 from dectool.communicator import Message, NeighborPlan
 from dectool.communicator.arrays._packing import pack
@@ -107,11 +107,11 @@ def test_other_messages_pass_while_a_large_one_leaves(cluster: dectool.Cluster) 
 def test_what_has_come_is_summed_before_the_rest_comes() -> None:
     """Each step sums what both sources have by then, in whole steps, and the rest at the end."""
     mine, others = message_of(0), [message_of(1), message_of(2)]
-    receipts = [Receipt(1, ("c",)), Receipt(2, ("c",))]
+    receipts = [MPIReceipt(1, ("c",)), MPIReceipt(2, ("c",))]
     there = {1: 0, 2: 0}
 
     class FakeEngine:
-        def arriving(self, receipt: Receipt) -> Any:
+        def arriving(self, receipt: MPIReceipt) -> Any:
             message = others[receipt.source - 1]
             return SimpleNamespace(message=message, bytes=there[receipt.source])
 

@@ -45,7 +45,7 @@ def test_random_programs_find_memory_that_is_used_again(cluster: dectool.Cluster
                     try:
                         if os.fstat(descriptor).st_size != place.size + len(place.mark):
                             raise OSError("it has another size")
-                        return _shared_memory._mapped(descriptor, place.size)
+                        return _shared_memory._map_file(descriptor, place.size)
                     finally:
                         os.close(descriptor)
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import dectool
-from dectool.backends._jobs._trace import Recorder, merged_trace
+from dectool.backends._jobs._trace import TraceRecorder, merged_trace
 
 
 def program(comm):
@@ -55,7 +55,7 @@ def test_the_trace_has_the_messages_of_the_simulator(cluster):
 
 
 def test_clocks_of_different_hosts_are_aligned():
-    first, second = Recorder(), Recorder()
+    first, second = TraceRecorder(), TraceRecorder()
     first.start, first.end = 10.0, 13.0
     first.sends += [(1, ("a",), None, 11.0), (1, ("a",), 8, 12.0)]
     second.start, second.end, second.offset = 510.0, 514.0, -500.0

@@ -123,7 +123,7 @@ def command(
     elif starts_here(n):
         words += _HERE.get(_vendor(words[0]), [])
     if (hosts or allocation(variables)) and _vendor(words[0]) != "MPICH":
-        words += _exported(variables, more)
+        words += _export_options(variables, more)
     # mpiexec fails on hosts that lack the driver's working directory, so ranks start in "/" and
     # change to that directory if it exists.
     words += ["-wdir", "/", "/bin/sh", "-c", _SHELL]
@@ -204,7 +204,7 @@ def _open_mpi(vendor: str, hosts: Sequence[Host], agent: Sequence[str]) -> list[
     return [*words, *named, " ".join(agent)]
 
 
-def _exported(variables: Mapping[str, str], more: Mapping[str, str]) -> list[str]:
+def _export_options(variables: Mapping[str, str], more: Mapping[str, str]) -> list[str]:
     """Return the Open MPI options that export environment variables; MPICH exports all of them."""
     settings = (name for name in variables if name.startswith(("NCCL_", "DECTOOL_")))
     return [

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dectool.backends._cores import core_numbers
 from dectool.backends._jobs._endings import FAILED, RETURNED, STOPPED, Ended
 from dectool.backends._jobs._pack import pack_value
-from dectool.backends._jobs._records import Record, draw_compute_times, observation
+from dectool.backends._jobs._records import StepRecord, draw_compute_times, observation
 from dectool.backends._jobs._report import waiting
-from dectool.backends._jobs._trace import Recorder, merged_trace
+from dectool.backends._jobs._trace import TraceRecorder, merged_trace
 from dectool.backends.devices import Session, has_device, own_device
 from dectool.backends.devices._choice import assign_gpu
 from dectool.backends.mpi.job._trace import start_recording
@@ -23,7 +23,7 @@ from dectool.backends.mpi.memory._rendezvous import Rendezvous, open_rendezvous
 from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
 from dectool.backends.mpi.messages._beside import Beside, threads_may_call
 from dectool.backends.mpi.messages._courier import Courier
-from dectool.backends.mpi.messages._engine import Engine
+from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._objects import gather, post_object, receive_objects
 from dectool.backends.mpi.messages._records import Records
 from dectool.backends.mpi.operations._ledger import mismatches
@@ -64,10 +64,10 @@ class Share(NamedTuple):
     messages: int
     bytes: int
     unreceived: Sequence[tuple[int, int, Any]]
-    records: Sequence[Record]
+    records: Sequence[StepRecord]
     transports: dict[int, str]
     checksums: dict[tuple[int, bool], int]
-    recorder: Recorder | None
+    recorder: TraceRecorder | None
 
 
 class Terms(NamedTuple):
@@ -113,7 +113,7 @@ def execute(
     assign_gpu(local_rank := node_local_rank(node.index(world.rank)))
     session = Session(own_device(local_rank), everywhere=devices, timeout=terms.timeout)
     arrays = install(session.arrays)
-    engine = Engine(
+    engine = MPIEngine(
         world,
         terms.stall_timeout,
         terms.timeout,
@@ -174,7 +174,7 @@ def _run(
     program: Callable[..., Any],
     args: Sequence[Any],
     settings: Settings,
-    engine: Engine,
+    engine: MPIEngine,
     local_size: int,
     node: Sequence[int],
     records: Records,
@@ -208,7 +208,7 @@ def _run(
     return Share(packed, spent, *engine.sent, (), records.kept, *devices, engine.recorder)
 
 
-def _common_start(engine: Engine, node: Sequence[int]) -> float:
+def _common_start(engine: MPIEngine, node: Sequence[int]) -> float:
     """Wait for all ranks; return the clock reading of time 0, equal on all ranks of a node.
 
     Without a common origin, a message could appear to arrive before it was sent. MPI identifies the

@@ -23,7 +23,7 @@ from dectool.backends.mpi.job._pipes import (
     GUARD,
     OUT,
     REPORT,
-    framed,
+    encode_frame,
     packets,
     read_some,
     ready,
@@ -87,7 +87,7 @@ class Guard:
             os.set_blocking(pipe, False)
         signal.set_wakeup_fd(wakes)
         for number in SIGNALS:
-            signal.signal(number, _noted)
+            signal.signal(number, _ignore_signal)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
 
     def watch(self) -> NoReturn:
@@ -141,7 +141,7 @@ class Guard:
                 os._exit(1)
 
     def _say(self, kind: str, content: bytes = b"") -> None:
-        self._outgoing += packets(self._rank, GUARD, framed(kind, content))
+        self._outgoing += packets(self._rank, GUARD, encode_frame(kind, content))
 
     def _pass_on(self, pipe: int) -> None:
         """Forward the content of a pipe; output printed before a frame goes first."""
@@ -198,5 +198,5 @@ class Guard:
             os.kill(self._child, signal.SIGKILL)
 
 
-def _noted(number: int, frame: object) -> None:
+def _ignore_signal(number: int, frame: object) -> None:
     """Ignore the signal: its number is written to the wakeup pipe."""

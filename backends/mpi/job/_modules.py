@@ -79,7 +79,7 @@ class _Function(NamedTuple):
     keywords: Any
 
 
-def loaded() -> dict[str, Any]:
+def find_loaded() -> dict[str, Any]:
     """Return the specs of the user's own modules by name; a reload replaces them."""
     return {name: module.__spec__ for name, module in _own_modules()}
 
@@ -102,7 +102,7 @@ def changes(known: set[Place]) -> dict[Place, Any]:
     return found
 
 
-def packed(found: Mapping[Place, Any]) -> list[bytes]:
+def pack(found: Mapping[Place, Any]) -> list[bytes]:
     """Pickle the result of :func:`changes`; a warning names values that cannot be pickled."""
     sent = []
     for place, value in found.items():
@@ -152,7 +152,7 @@ def _is_as_in_file(module: ModuleType, place: Place, summary: str, modules: Cont
     file = _read(str(module.__file__))
     if file is not None and place in file.values:
         with suppress(Exception):
-            return fingerprint(_evaluated(file.values[place], module), modules) == summary
+            return fingerprint(_evaluate(file.values[place], module), modules) == summary
     return False
 
 
@@ -200,7 +200,7 @@ def _own_modules() -> Iterator[tuple[str, ModuleType]]:
         if (
             type(spec.loader) is not SourceFileLoader
             or name.partition(".")[0] in ("__main__", "dectool")
-            or _installed(spec.origin)
+            or _is_installed(spec.origin)
         ):
             _foreign[name] = module
         else:
@@ -208,7 +208,7 @@ def _own_modules() -> Iterator[tuple[str, ModuleType]]:
 
 
 @cache
-def _installed(file: str) -> bool:
+def _is_installed(file: str) -> bool:
     roots = {*sysconfig.get_paths().values(), *site.getsitepackages(), site.getusersitepackages()}
     path = Path(file).resolve()
     return any(Path(root).resolve() in path.parents for root in roots)
@@ -243,7 +243,7 @@ def _differs(module: ModuleType, place: Place, value: Any, file: _File, *, told:
         return True
     if place in file.values:
         with suppress(Exception):
-            return bool(repr(_flat(_evaluated(file.values[place], module))) != repr(now))
+            return bool(repr(_flat(_evaluate(file.values[place], module))) != repr(now))
     return place[-1] not in file.names
 
 
@@ -282,7 +282,7 @@ def _is_record(kind: type) -> bool:
     return dataclasses.is_dataclass(kind) and not hasattr(kind, "__post_init__")
 
 
-def _evaluated(expression: ast.expr, module: ModuleType) -> Any:
+def _evaluate(expression: ast.expr, module: ModuleType) -> Any:
     """Return the value of an expression that creates plain data.
 
     Raises:
@@ -302,13 +302,13 @@ def _evaluated(expression: ast.expr, module: ModuleType) -> Any:
 def _read(name: str) -> _File | None:
     try:
         status = os.stat(name)
-        return _parsed(name, status.st_mtime_ns, status.st_size)
+        return _parse(name, status.st_mtime_ns, status.st_size)
     except (OSError, SyntaxError, ValueError):
         return None
 
 
 @lru_cache(maxsize=4096)
-def _parsed(name: str, changed: int, size: int) -> _File:
+def _parse(name: str, changed: int, size: int) -> _File:
     tree = ast.parse(Path(name).read_bytes())
     values: dict[Place, ast.expr] = {}
     often: set[Place] = set()

@@ -90,7 +90,7 @@ class Packets:
         self._rest = data[at:]
 
 
-def framed(kind: str, content: bytes = b"") -> bytes:
+def encode_frame(kind: str, content: bytes = b"") -> bytes:
     """Encode a frame."""
     return _FRAME.pack(kind.encode(), len(content)) + content
 
@@ -100,9 +100,9 @@ class Frames:
 
     Example:
         >>> found = Frames()
-        >>> list(found.feed(framed("a", b"12") + framed("b")[:9]))
+        >>> list(found.feed(encode_frame("a", b"12") + encode_frame("b")[:9]))
         [Frame(kind='a', content=b'12')]
-        >>> list(found.feed(framed("b")[9:]))
+        >>> list(found.feed(encode_frame("b")[9:]))
         [Frame(kind='b', content=b'')]
     """
 

@@ -22,10 +22,10 @@ from dectool.backends._jobs._sigterm import SAVE_TIMEOUT, deferred_sigterm
 from dectool.backends.mpi.job._command import CANNOT_START, check_hosts, command, sigterm_relay
 from dectool.backends.mpi.job._execute import Terms
 from dectool.backends.mpi.job._handover import look
-from dectool.backends.mpi.job._modules import Place, changes, loaded, packed, warn_of_differences
+from dectool.backends.mpi.job._modules import Place, changes, find_loaded, pack, warn_of_differences
 from dectool.backends.mpi.job._pipes import CHUNK
-from dectool.backends.mpi.job._streams import Message, Streams
-from dectool.backends.mpi.job._watch import Watch
+from dectool.backends.mpi.job._streams import FrameStreams, RankFrame
+from dectool.backends.mpi.job._watch import ParentWatch
 from dectool.backends.mpi.job._worker import SIZE
 from dectool.communicator import Observer, Outcome, Settings
 from dectool.errors import BackendError
@@ -79,15 +79,15 @@ class Processes:
             bufsize=0,
             start_new_session=True,
         )
-        self._watch = Watch(self._process.pid)
+        self._watch = ParentWatch(self._process.pid)
         assert self._process.stdin is not None
         assert self._process.stderr is not None
-        self._streams = Streams(self._process.stdin.fileno(), self._process.stderr.fileno())
+        self._streams = FrameStreams(self._process.stdin.fileno(), self._process.stderr.fileno())
         self._said = ""
         self._read = 0
         self._given_up = False
         self._kill_at: float | None = None
-        self._loaded = loaded()
+        self._loaded = find_loaded()
         self._changed: set[Place] = set()
         self.alive = True
 
@@ -100,9 +100,9 @@ class Processes:
         """
         job = pack_job(program, args, settings)
         terms = Terms(settings.stall_timeout, settings.timeout, settings.local_size)
-        changed = packed(changes(self._changed))
+        changed = pack(changes(self._changed))
         content = pickle.dumps(
-            (list(sys.path), source_of(program), terms, changed, set(loaded()), job)
+            (list(sys.path), source_of(program), terms, changed, set(find_loaded()), job)
         )
         with deferred_sigterm(self._terminate, self.close):
             try:
@@ -122,7 +122,7 @@ class Processes:
     @property
     def outdated(self) -> bool:
         """Whether a module was reloaded, so that ranks may hold its old classes."""
-        now = loaded()
+        now = find_loaded()
         if any(name in now and now[name] is not spec for name, spec in self._loaded.items()):
             return True
         self._loaded = now
@@ -169,7 +169,7 @@ class Processes:
         if len(run.settled) < run.size:
             self._look_at(run)
             self.kill()
-        return error_of(run.failures, run.size, self._places) or self._unexplained()
+        return error_of(run.failures, run.size, self._places) or self._describe_exit()
 
     def _show_said(self) -> None:
         """Print the messages of mpiexec itself: it may wait in a queue, or ask a question."""
@@ -179,7 +179,7 @@ class Processes:
             if line.strip():
                 print(f"[mpiexec] {line}", file=sys.stderr, flush=True)
 
-    def _note(self, messages: Iterable[Message], run: _Run | None) -> None:
+    def _note(self, messages: Iterable[RankFrame], run: _Run | None) -> None:
         """Handle the frames of ranks and guards."""
         for kind, rank, content in messages:
             if kind == "here":
@@ -218,7 +218,7 @@ class Processes:
             text = f"rank {rank} is not waiting: it is at {line}"
             run.failures.setdefault(rank, Failure("busy", None, text))
 
-    def _unexplained(self) -> BackendError:
+    def _describe_exit(self) -> BackendError:
         if self._kill_at is not None:
             return BackendError(
                 f"the ranks were killed; a program has {SAVE_TIMEOUT:.0f} s to return after SIGTERM"

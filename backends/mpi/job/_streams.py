@@ -21,7 +21,7 @@ from dectool.backends.mpi.job._pipes import (
     STACK,
     Frames,
     Packets,
-    framed,
+    encode_frame,
     ready,
     widen,
     write_some,
@@ -31,7 +31,7 @@ from dectool.backends.mpi.job._screen import Screen
 _BUFFER_BYTES = 1 << 20
 
 
-class Message(NamedTuple):
+class RankFrame(NamedTuple):
     """A frame from a rank or its guard."""
 
     kind: str
@@ -39,7 +39,7 @@ class Message(NamedTuple):
     content: bytes
 
 
-class Streams:
+class FrameStreams:
     """Sends frames to rank 0 and receives those of all ranks, without blocking.
 
     Ranks can therefore print while a job is being sent.
@@ -76,13 +76,13 @@ class Streams:
 
     def send(self, kind: str, content: bytes = b"") -> None:
         """Queue a frame for rank 0; :meth:`pump` sends it."""
-        self._outgoing += framed(kind, content)
+        self._outgoing += encode_frame(kind, content)
 
     def allow(self, more: int) -> None:
         """Add ``more`` bytes of send credit, for which rank 0 has buffer space."""
         self._credit += more
 
-    def pump(self, seconds: float, *, show: bool = True) -> list[Message] | None:
+    def pump(self, seconds: float, *, show: bool = True) -> list[RankFrame] | None:
         """Send and receive without blocking; print the output of ranks.
 
         Args:
@@ -102,7 +102,7 @@ class Streams:
             return None
         data = os.read(self._output, _BUFFER_BYTES)
         self._open = bool(data)
-        messages: list[Message] = []
+        messages: list[RankFrame] = []
         shown: dict[tuple[int, int], bytes] = {}
         for rank, stream, content in self._packets.feed(data):
             if stream in (OUT, ERR):
@@ -111,7 +111,7 @@ class Streams:
                 self.stacks[rank] = self.stacks.get(rank, b"") + content
             else:
                 frames = self._frames.setdefault((rank, stream), Frames())
-                messages += [Message(f.kind, rank, f.content) for f in frames.feed(content)]
+                messages += [RankFrame(f.kind, rank, f.content) for f in frames.feed(content)]
         if show:
             for label, text in shown.items():
                 self._screen.show(label, text)

@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 from time import perf_counter
 
-from dectool.backends._jobs._trace import Recorder
-from dectool.backends.mpi.messages._engine import Engine
+from dectool.backends._jobs._trace import TraceRecorder
+from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._objects import post_object, receive_objects
 
 _CLOCK = ("clock",)
 _ROUND_TRIPS = 8
 
 
-def start_recording(engine: Engine, node: Sequence[int]) -> None:
+def start_recording(engine: MPIEngine, node: Sequence[int]) -> None:
     """Attach a recorder to the engines of this rank; collective."""
-    recorder = engine.recorder = Recorder()
+    recorder = engine.recorder = TraceRecorder()
     if engine.beside is not None:
         engine.beside.engine.recorder = recorder
     recorder.offset = _clock_offset(engine, node)
 
 
-def _clock_offset(engine: Engine, node: Sequence[int]) -> float:
+def _clock_offset(engine: MPIEngine, node: Sequence[int]) -> float:
     """Return the clock of rank 0 minus this host's [s], by Cristian's algorithm.
 
     The error is at most half of the shortest round trip.

@@ -71,7 +71,7 @@ class Witness:
         self._process.stdin.flush()
 
 
-class Watch:
+class ParentWatch:
     """Terminates ``mpiexec`` when this process dies.
 
     Closing its standard input is not enough: Open MPI's ``mpiexec`` keeps running. It is sent

@@ -39,7 +39,7 @@ from dectool.backends.mpi.job._pipes import (
     STACK,
     Frame,
     Frames,
-    framed,
+    encode_frame,
     write_all,
 )
 from dectool.backends.mpi.job._spawn import send_definitions_to_children
@@ -198,8 +198,8 @@ class _Rank:
                 terms,
                 world,
                 tell=_print,
-                failed=self._failed,
-                reached=self._reached,
+                failed=self._report_failure,
+                reached=self._report_step,
             )
             report_settings()  # for modules that the program imported
             if outcome is not None:
@@ -207,7 +207,7 @@ class _Rank:
         except Unsettled:
             time.sleep(60.0)
         except BaseException as error:
-            self._failed(error)
+            self._report_failure(error)
             return
         sys.stdout.flush()
         sys.stderr.flush()
@@ -223,11 +223,11 @@ class _Rank:
                         return
         self._tell("done", content)
 
-    def _failed(self, error: BaseException) -> None:
+    def _report_failure(self, error: BaseException) -> None:
         """Report an exception to the driver."""
         self._tell("error", dumps(tuple(failure_of(error))))
 
-    def _reached(self, step: int) -> None:
+    def _report_step(self, step: int) -> None:
         """Report a step to the driver's progress bar, at most a few times per second."""
         now = time.monotonic()
         if now - self._reported >= _PERIOD:
@@ -235,7 +235,7 @@ class _Rank:
             self._tell("step", str(step).encode())
 
     def _tell(self, kind: str, content: bytes = b"") -> None:
-        write_all(self._report, framed(kind, content))
+        write_all(self._report, encode_frame(kind, content))
 
 
 def unpack_job(job: bytes, changed: Sequence[bytes]) -> Any:

@@ -37,7 +37,7 @@ SMALLEST = 1 << 16
 KINDS = {"float64": 0, "float32": 1, "float16": 2, "bfloat16": 3, "complex128": 0, "complex64": 1}
 
 
-class Ticket(NamedTuple):
+class BufferTicket(NamedTuple):
     """The location of a shared buffer, its number of readers, and the receiver's reader index."""
 
     place: Place
@@ -139,13 +139,13 @@ class Outbox:
         """Whether the next slot is free."""
         return bool(self.shared_buffer.free())
 
-    def by_mpi(self, dest: int) -> tuple[int, Ticket | None]:
+    def by_mpi(self, dest: int) -> tuple[int, BufferTicket | None]:
         """Count a message sent by MPI; return its number, and a ticket if none was sent yet."""
         reader = self._node[dest]
         ticket = None
         if dest not in self._told:
             self._told.add(dest)
-            ticket = Ticket(self._memory.place, len(self._node), reader)
+            ticket = BufferTicket(self._memory.place, len(self._node), reader)
         return self.shared_buffer.count(reader), ticket
 
 
@@ -163,7 +163,7 @@ class Lane:
         self._received = 0
         self._queue: deque[tuple[int, Message, tuple[Any, Any] | None]] = deque()
 
-    def arrive(self, number: int, message: Message, ticket: Ticket | None) -> None:
+    def arrive(self, number: int, message: Message, ticket: BufferTicket | None) -> None:
         """Queue a message that came by MPI; its ticket applies to the messages after it."""
         attached = None
         if ticket is not None and native is not None:
@@ -266,7 +266,12 @@ class SharedBuffers:
         return box
 
     def arrive(
-        self, source: int, channel: Channel, number: int, message: Message, ticket: Ticket | None
+        self,
+        source: int,
+        channel: Channel,
+        number: int,
+        message: Message,
+        ticket: BufferTicket | None,
     ) -> None:
         """Queue a numbered message that arrived by MPI."""
         lane = self.read.get((source, channel))

@@ -56,7 +56,7 @@ class SharedMemory:
         try:
             # Writing past the end also sets the size of the file.
             os.pwrite(self._descriptor, mark, size)
-            self.map = _mapped(self._descriptor, size)
+            self.map = _map_file(self._descriptor, size)
         except BaseException:
             os.close(self._descriptor)
             raise
@@ -92,7 +92,7 @@ def attach(place: Place) -> Any:
     try:
         if os.pread(descriptor, _MARK, place.size) != place.mark:
             raise OSError(f"{path} is not the expected shared memory segment")
-        return _mapped(descriptor, place.size)
+        return _map_file(descriptor, place.size)
     finally:
         os.close(descriptor)
 
@@ -138,7 +138,7 @@ def _map(at: int | None, size: int, flags: int, descriptor: int) -> int:
     return address
 
 
-def _mapped(descriptor: int, size: int) -> Any:
+def _map_file(descriptor: int, size: int) -> Any:
     """Map a file; unlike :class:`mmap.mmap`, the buffer holds no descriptor."""
     address = _map(None, size, mmap.MAP_SHARED, descriptor)
     buffer = (ctypes.c_char * size).from_address(address)

@@ -19,11 +19,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, final
 
-from dectool.backends.mpi.messages._receipts import MISSING, Receipt, Task
+from dectool.backends.mpi.messages._receipts import MISSING, BackgroundTask, MPIReceipt
 from dectool.communicator import Channel
 
 if TYPE_CHECKING:
-    from dectool.backends.mpi.messages._engine import Engine
+    from dectool.backends.mpi.messages._engine import MPIEngine
 
 _URGENT, _PAUSE, _AT_REST = 5e-4, 2e-3, 1e-2
 """Polling intervals [s]: while the program waits for the thread, with pending messages, idle."""
@@ -40,12 +40,12 @@ def threads_may_call() -> bool:
 
 
 @final
-class Handed(Receipt):
+class Handed(MPIReceipt):
     """A future for an operation on the progress thread; reading it re-raises any error."""
 
     __slots__ = ("_error", "_result", "_seen")
 
-    def __init__(self, source: int, channel: Channel, task: Task) -> None:
+    def __init__(self, source: int, channel: Channel, task: BackgroundTask) -> None:
         self._error: BaseException | None = None
         self._seen = False
         super().__init__(source, channel, task)
@@ -86,7 +86,7 @@ class Beside:
         program: The engine of the program.
     """
 
-    def __init__(self, engine: Engine, program: Engine) -> None:
+    def __init__(self, engine: MPIEngine, program: MPIEngine) -> None:
         self.engine = engine
         self._program = program
         self._new: deque[tuple[Callable[[], Any], Handed]] = deque()
@@ -99,7 +99,7 @@ class Beside:
 
     def start(self, work: Callable[[], Any]) -> Handed:
         """Start an operation; return a receipt for its result."""
-        handed = Handed(self.engine.comm.rank, ("background",), Task())
+        handed = Handed(self.engine.comm.rank, ("background",), BackgroundTask())
         self._left = [one for one in self._left if not one.done_with]
         self._left.append(handed)
         self._new.append((work, handed))

@@ -36,13 +36,13 @@ from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
 from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._beside import Handed
 from dectool.backends.mpi.messages._incoming import Incoming, begin
-from dectool.backends.mpi.messages._receipts import Receipt, Task, messages_of
+from dectool.backends.mpi.messages._receipts import BackgroundTask, MPIReceipt, messages_of
 from dectool.communicator import Channel, Message
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from dectool.backends._jobs._trace import Recorder
+    from dectool.backends._jobs._trace import TraceRecorder
     from dectool.backends.devices import Session
     from dectool.backends.mpi.messages._beside import Beside
     from dectool.backends.mpi.messages._courier import Courier
@@ -56,7 +56,7 @@ _SPINS_BETWEEN_HOSTS = 200
 """Number of polls in multi-node jobs: longer than a small message takes, about 2 ms."""
 
 
-class Engine:
+class MPIEngine:
     """Sends and receives the messages of one rank, and blocks its program when it must wait.
 
     Args:
@@ -75,7 +75,7 @@ class Engine:
         comm: MPI.Intracomm,
         stall_timeout: float,
         timeout: float,
-        describe: Callable[[Sequence[Receipt], Sequence[int]], str],
+        describe: Callable[[Sequence[MPIReceipt], Sequence[int]], str],
         tell: Callable[[str], None],
         shared_buffers: SharedBuffers,
         rendezvous: Rendezvous | None = None,
@@ -94,19 +94,19 @@ class Engine:
         self.beside: Beside | None = None
         self.courier: Courier | None = None
         self._testing = threading.Lock()
-        self.recorder: Recorder | None = None
+        self.recorder: TraceRecorder | None = None
         self.devices: Session
         self.ledger: Ledger | None = None
-        self.meanwhile: list[Callable[[], Sequence[Receipt]]] = []
+        self.meanwhile: list[Callable[[], Sequence[MPIReceipt]]] = []
         self._status = MPI.Status()
         self.unclaimed: dict[Any, deque[Message]] = {}
-        self._expected: dict[Any, deque[Receipt]] = {}
+        self._expected: dict[Any, deque[MPIReceipt]] = {}
         self._incoming: dict[int, deque[Incoming]] = {}
         self.leaving: dict[int, Outgoing] = {}
         self._under_way: deque[tuple[Any, Any]] = deque()
-        self._tasks: list[Task] = []
+        self._tasks: list[BackgroundTask] = []
         self._hub = greenlet.getcurrent()
-        self._current: Task | None = None
+        self._current: BackgroundTask | None = None
         self._finishing = False
         self.ended: dict[int, int] = {}
         self.failed = False
@@ -114,11 +114,11 @@ class Engine:
         self.messages = 0
         self.bytes = 0
 
-    def another(self, comm: MPI.Intracomm) -> Engine:
+    def another(self, comm: MPI.Intracomm) -> MPIEngine:
         """Return an engine with these settings on another communicator, without shared memory."""
         alone = SharedBuffers({comm.rank: 0})
         settings = self._stall_timeout, self._timeout, self._describe, self._tell
-        return Engine(comm, *settings, alone)
+        return MPIEngine(comm, *settings, alone)
 
     # -- messages ------------------------------------------------------------------------------
 
@@ -168,9 +168,9 @@ class Engine:
                 self._under_way.popleft()
             return not self._under_way
 
-    def expect(self, source: int, channel: Channel) -> Receipt:
+    def expect(self, source: int, channel: Channel) -> MPIReceipt:
         """Return a receipt for the next message from ``source`` on ``channel``."""
-        receipt = Receipt(source, channel, None, self)
+        receipt = MPIReceipt(source, channel, None, self)
         key = (source, channel)
         arrived = self.unclaimed.get(key)
         if arrived:
@@ -187,7 +187,7 @@ class Engine:
         """Return whether a receive from one of the sources is pending on the channel."""
         return bool(self._expected) and any((s, channel) in self._expected for s in sources)
 
-    def arriving(self, receipt: Receipt) -> Incoming | None:
+    def arriving(self, receipt: MPIReceipt) -> Incoming | None:
         """Return the partly received message of a receipt that is the first on its channel."""
         expected = self._expected.get((receipt.source, receipt.channel))
         if expected is None or expected[0] is not receipt:
@@ -297,7 +297,7 @@ class Engine:
     def block(
         self,
         done: Callable[[], bool],
-        missing: Callable[[], Sequence[Receipt]],
+        missing: Callable[[], Sequence[MPIReceipt]],
         pause: Callable[[], None] | None = None,
     ) -> None:
         """Make progress on all messages and operations until ``done()``.
@@ -360,11 +360,11 @@ class Engine:
             else:
                 pause()
 
-    def _report(self, missing: Sequence[Receipt]) -> str:
+    def _report(self, missing: Sequence[MPIReceipt]) -> str:
         returned = {rank for rank, how in self.ended.items() if how == RETURNED}
         return self._describe(missing, sorted({r.source for r in missing} & returned))
 
-    def _hopeless(self, missing: Sequence[Receipt]) -> bool:
+    def _hopeless(self, missing: Sequence[MPIReceipt]) -> bool:
         """Return whether a message is missing whose source has ended without sending it."""
         # Check `complete` last: another thread may complete a receipt at any time, and it records
         # the end of the source only afterwards.
@@ -422,10 +422,10 @@ class Engine:
 
     # -- background operations -----------------------------------------------------------------
 
-    def background(self, work: Callable[[], Any]) -> Receipt:
+    def background(self, work: Callable[[], Any]) -> MPIReceipt:
         """Start a background operation; return a receipt for its result."""
-        task = Task()
-        receipt = Receipt(self.comm.rank, ("background",), task, self)
+        task = BackgroundTask()
+        receipt = MPIReceipt(self.comm.rank, ("background",), task, self)
 
         def body() -> None:
             try:
@@ -440,7 +440,7 @@ class Engine:
         self._resume(task)
         return receipt
 
-    def _resume(self, task: Task) -> None:
+    def _resume(self, task: BackgroundTask) -> None:
         before, self._current = self._current, task
         outer, self._hub = self._hub, greenlet.getcurrent()
         task.greenlet.parent = self._hub
@@ -468,11 +468,11 @@ class Engine:
     def complete_background(self) -> None:
         """Wait for the operations that the program left unfinished, while they can still finish."""
 
-        def left() -> list[Receipt]:
+        def left() -> list[MPIReceipt]:
             awaited = [receipt for go_on in self.meanwhile for receipt in go_on()]
             return awaited if self.beside is None else [*awaited, *self.beside.left]
 
-        def missing() -> list[Receipt]:
+        def missing() -> list[MPIReceipt]:
             waits = [receipt for task in self._tasks for receipt in task.waits]
             return messages_of([*waits, *left()])
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool.backends.mpi.messages._engine import Engine
+from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.communicator import Channel, Message
 
 if TYPE_CHECKING:
@@ -23,13 +23,13 @@ PIECE = 1 << 28
 """Maximum chunk size in one MPI call [byte]; Open MPI's counts are limited to 2 GiB in total."""
 
 
-def post_object(engine: Engine, content: Any, dest: int, channel: Channel) -> None:
+def post_object(engine: MPIEngine, content: Any, dest: int, channel: Channel) -> None:
     """Pickle and send an object, without counting it as a message of the program."""
     data = np.frombuffer(pickle.dumps(content, pickle.HIGHEST_PROTOCOL), np.uint8)
     engine.post(Message((data,), None, 0), dest, channel, counted=False)
 
 
-def receive_objects(engine: Engine, sources: Sequence[int], channel: Channel) -> list[Any]:
+def receive_objects(engine: MPIEngine, sources: Sequence[int], channel: Channel) -> list[Any]:
     """Receive one object from each source."""
     receipts = [engine.expect(source, channel) for source in sources]
     return [pickle.loads(message.buffers[0]) for message in engine.wait(receipts)]

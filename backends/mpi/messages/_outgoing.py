@@ -12,7 +12,7 @@ from dectool.backends.mpi.messages import _wire
 from dectool.communicator import Channel, Message
 
 if TYPE_CHECKING:
-    from dectool.backends.mpi.messages._engine import Engine
+    from dectool.backends.mpi.messages._engine import MPIEngine
 
 AHEAD = 1 << 18
 """Bytes that may be sent before any have been received."""
@@ -44,7 +44,7 @@ class Outgoing:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: MPIEngine,
         message: Message,
         own: np.ndarray[Any, Any],
         dests: Sequence[int],

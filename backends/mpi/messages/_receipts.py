@@ -11,12 +11,12 @@ import greenlet
 from dectool.communicator import Channel, Pending
 
 if TYPE_CHECKING:
-    from dectool.backends.mpi.messages._engine import Engine
+    from dectool.backends.mpi.messages._engine import MPIEngine
 
 MISSING: Any = object()
 
 
-class Receipt(Pending):
+class MPIReceipt(Pending):
     """A future for the result of a receive or of a background operation.
 
     Args:
@@ -35,8 +35,8 @@ class Receipt(Pending):
         self,
         source: int,
         channel: Channel,
-        task: Task | None = None,
-        engine: Engine | None = None,
+        task: BackgroundTask | None = None,
+        engine: MPIEngine | None = None,
     ) -> None:
         self.source = source
         self.channel = channel
@@ -50,14 +50,14 @@ class Receipt(Pending):
         return self.content is not MISSING
 
 
-class Derived(Receipt):
+class Derived(MPIReceipt):
     """A function of the contents of other receipts, called when its result is first read."""
 
     __slots__ = ("_finish", "_parts", "_result")
 
-    def __init__(self, parts: Sequence[Receipt], finish: Callable[..., Any]) -> None:
+    def __init__(self, parts: Sequence[MPIReceipt], finish: Callable[..., Any]) -> None:
         self._result: Any
-        super().__init__(-1, (), Task(parts))
+        super().__init__(-1, (), BackgroundTask(parts))
         self._parts, self._finish = parts, finish
 
     @property
@@ -92,7 +92,7 @@ class UnlessReturned(Derived):
         return part.complete or (engine.has_heard_all(part.source) and not engine.failed)
 
 
-class Task:
+class BackgroundTask:
     """A background operation: its greenlet, and what it waits for.
 
     Attributes:
@@ -104,7 +104,7 @@ class Task:
 
     __slots__ = ("greenlet", "thread", "until", "waits")
 
-    def __init__(self, waits: Sequence[Receipt] = ()) -> None:
+    def __init__(self, waits: Sequence[MPIReceipt] = ()) -> None:
         self.greenlet: greenlet.greenlet
         self.thread = threading.get_ident()
         self.waits = waits
@@ -120,9 +120,9 @@ class Task:
         return all(receipt.complete for receipt in self.waits)
 
 
-def messages_of(pending: Sequence[Receipt]) -> list[Receipt]:
+def messages_of(pending: Sequence[MPIReceipt]) -> list[MPIReceipt]:
     """Return the receipts of missing messages, including those of background operations."""
-    found: list[Receipt] = []
+    found: list[MPIReceipt] = []
     for receipt in pending:
         if not receipt.complete:
             task = receipt.task

@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from dectool.backends._jobs._records import Record, observation
-from dectool.backends.mpi.messages._engine import Engine
+from dectool.backends._jobs._records import StepRecord, observation
+from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._objects import post_object, receive_objects
 from dectool.communicator import Observer, StopRun
 
@@ -24,12 +24,12 @@ class Records:
     """
 
     def __init__(
-        self, engine: Engine, observer: Observer | None, reached: Callable[[int], None]
+        self, engine: MPIEngine, observer: Observer | None, reached: Callable[[int], None]
     ) -> None:
         self._engine = engine
         self._observer = observer
         self._reached = reached
-        self.kept: list[Record] = []
+        self.kept: list[StepRecord] = []
 
     def take(self, step: int, value: Any, now: float, forget: Callable[[float], None]) -> None:
         """Record a value.
@@ -49,7 +49,7 @@ class Records:
         before = time.perf_counter()
         if self._engine.comm.rank == 0:
             self._reached(step)
-        record = Record(step, value, now, *self._engine.sent)
+        record = StepRecord(step, value, now, *self._engine.sent)
         if not self._observer.live:
             self.kept.append(record)
             return
@@ -58,7 +58,7 @@ class Records:
         if ends:
             raise StopRun
 
-    def _gather(self, observer: Observer, record: Record) -> bool:
+    def _gather(self, observer: Observer, record: StepRecord) -> bool:
         engine, size = self._engine, self._engine.comm.size
         if engine.comm.rank:
             post_object(engine, record, 0, _CHANNEL)

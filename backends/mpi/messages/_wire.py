@@ -180,7 +180,7 @@ def unpack_layout(
 
     Each buffer starts at a multiple of :data:`ALIGNED` bytes after ``offset``.
     """
-    layout, specs = _unpickled(packed)
+    layout, specs = _unpickle(packed)
     buffers: list[Buffer] = []
     for dtype, shape, _ in specs:
         buffer = np.ndarray(shape, dtype, memory, offset)
@@ -190,6 +190,6 @@ def unpack_layout(
 
 
 @lru_cache(maxsize=4096)
-def _unpickled(packed: bytes) -> tuple[bytes, _Specs]:
+def _unpickle(packed: bytes) -> tuple[bytes, _Specs]:
     layout, specs = pickle.loads(packed)
     return layout, specs

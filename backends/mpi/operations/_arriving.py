@@ -7,8 +7,8 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool.backends.mpi.messages._engine import Engine
-from dectool.backends.mpi.messages._receipts import Receipt, Task
+from dectool.backends.mpi.messages._engine import MPIEngine
+from dectool.backends.mpi.messages._receipts import BackgroundTask, MPIReceipt
 from dectool.communicator import Message, NeighborPlan
 from dectool.kernels import weighted_sum
 from dectool.kernels._room import empty_message
@@ -20,7 +20,9 @@ STEP = 1 << 18
 """Bytes that are summed at a time."""
 
 
-def so_far(engine: Engine, receipt: Receipt, itemsize: int) -> tuple[Message, int | None] | None:
+def so_far(
+    engine: MPIEngine, receipt: MPIReceipt, itemsize: int
+) -> tuple[Message, int | None] | None:
     """Return the part of a single-buffer message that has arrived so far.
 
     Returns:
@@ -34,7 +36,7 @@ def so_far(engine: Engine, receipt: Receipt, itemsize: int) -> tuple[Message, in
 
 
 @final
-class ArrivingAverage(Receipt):
+class ArrivingAverage(MPIReceipt):
     """The weighted average of one buffer with those of the in-neighbors.
 
     Args:
@@ -47,13 +49,13 @@ class ArrivingAverage(Receipt):
 
     def __init__(
         self,
-        engine: Engine,
+        engine: MPIEngine,
         mine: Message,
-        receipts: Sequence[Receipt],
+        receipts: Sequence[MPIReceipt],
         plan: NeighborPlan,
         dtype: str,
     ) -> None:
-        super().__init__(receipts[0].source, receipts[0].channel, Task(receipts), engine)
+        super().__init__(receipts[0].source, receipts[0].channel, BackgroundTask(receipts), engine)
         self._engine = engine
         self._mine = mine
         own: Any = mine.buffers[0]

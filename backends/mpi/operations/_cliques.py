@@ -88,8 +88,8 @@ class CliqueAverage:
                 if (recorder := ops.engine.recorder) is not None:
                     sources = [ops.world(j) for j in self._plan.sources]
                     for source in sources:
-                        recorder.transferred(source, ops.me, x.nbytes, start, self._channel)
-                    recorder.waited(start, sources)
+                        recorder.record_transfer(source, ops.me, x.nbytes, start, self._channel)
+                    recorder.record_wait(start, sources)
                 return
         (x[:],) = ops.average_by_message((x,), layout, self._plan, self._channel, self._number)
 

@@ -23,7 +23,7 @@ import numpy as np
 
 from dectool.backends.mpi.memory._rendezvous import ROOM
 from dectool.backends.mpi.messages import _wire
-from dectool.backends.mpi.messages._engine import Engine
+from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.operations import _order
 from dectool.backends.mpi.operations._meeting import Meeting, arrays_of
 from dectool.backends.mpi.operations._moves import Moves, Reduction, Rows, plan_of, rows_plan
@@ -106,7 +106,7 @@ class NearCollectives:
     """
 
     def __init__(
-        self, engine: Engine, meeting: Meeting, context: Channel, rank: int, size: int
+        self, engine: MPIEngine, meeting: Meeting, context: Channel, rank: int, size: int
     ) -> None:
         self._engine = engine
         self._meeting = meeting
@@ -314,8 +314,8 @@ class NearCollectives:
         if recorder is not None:
             me = meeting.members[self._rank]
             for dest, nbytes in known.sends:
-                recorder.transferred(me, meeting.members[dest], nbytes, met, channel)
-            recorder.waited(entered, set(meeting.members) - {me})
+                recorder.record_transfer(me, meeting.members[dest], nbytes, met, channel)
+            recorder.record_wait(entered, set(meeting.members) - {me})
         return results
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool.backends._jobs._trace import Recorder
+from dectool.backends._jobs._trace import TraceRecorder
 from dectool.backends.mpi.memory._shared_buffers import (
     BUSY,
     DISAGREE,
@@ -23,8 +23,8 @@ from dectool.backends.mpi.memory._shared_buffers import (
     SharedBuffers,
     native,
 )
-from dectool.backends.mpi.messages._engine import Engine
-from dectool.backends.mpi.messages._receipts import Receipt
+from dectool.backends.mpi.messages._engine import MPIEngine
+from dectool.backends.mpi.messages._receipts import MPIReceipt
 from dectool.communicator import Channel, Message, NeighborPlan
 from dectool.communicator.arrays._packing import Buffer, Layout
 
@@ -38,7 +38,7 @@ BUSY_LIMIT = 2e-3
 """Time to wait for slow readers before falling back to MPI [s]."""
 
 
-class Exchange:
+class NodeExchange:
     """Averages of one rank with neighbors that are all on its node.
 
     An exchange belongs to one plan and one channel, and caches its setup for the last layout. This
@@ -115,7 +115,7 @@ class Exchange:
         return True
 
     def start(
-        self, engine: Engine, number: int, buffers: Sequence[Buffer], out: Sequence[Buffer]
+        self, engine: MPIEngine, number: int, buffers: Sequence[Buffer], out: Sequence[Buffer]
     ) -> int:
         """Write this rank's value, and start summing those of its neighbors.
 
@@ -134,7 +134,7 @@ class Exchange:
             engine.bytes += self._bytes
         return WAITING if state == DISAGREE else state
 
-    def go_on(self, engine: Engine, mine: Message) -> tuple[bool, dict[int, Message]]:
+    def go_on(self, engine: MPIEngine, mine: Message) -> tuple[bool, dict[int, Message]]:
         """Wait for the missing messages, in shared memory or by MPI.
 
         Returns:
@@ -156,11 +156,11 @@ class Exchange:
             state = self._native.go_on(self._patience)
             return bool(state != WAITING)
 
-        def missing() -> list[Receipt]:
+        def missing() -> list[MPIReceipt]:
             slots = self._native.slots()
             absent = [p for p, slot in enumerate(slots) if slot < 0 and p not in by_mpi]
             return [
-                Receipt(self.sources[position], self._channel)
+                MPIReceipt(self.sources[position], self._channel)
                 for position in absent or [self._native.missing]
             ]
 
@@ -175,19 +175,21 @@ class Exchange:
             for position, lane in enumerate(self._lanes)
         ]
 
-    def record(self, recorder: Recorder, start: float) -> None:
+    def record(self, recorder: TraceRecorder, start: float) -> None:
         """Add the average that began at ``start`` and is complete now to the trace."""
         for dest in self._destinations:
             recorder.sent(dest, self._channel, self._bytes // self._messages, start)
         recorder.arrived(self._channel, *self.sources)
-        recorder.waited(start, self.sources)
+        recorder.record_wait(start, self.sources)
 
     def end(self) -> None:
         """Allow the sources to overwrite their messages."""
         self._native.finish()
 
 
-def exchange_of(engine: Engine, plan: NeighborPlan, channel: Channel, size: int) -> Exchange | None:
+def exchange_of(
+    engine: MPIEngine, plan: NeighborPlan, channel: Channel, size: int
+) -> NodeExchange | None:
     """Return an exchange for a channel; ``None`` until all neighbors have mapped the memory.
 
     Args:
@@ -205,7 +207,7 @@ def exchange_of(engine: Engine, plan: NeighborPlan, channel: Channel, size: int)
     lanes = [shared_buffers.read.get((source, channel)) for source in plan.sources]
     if any(lane is None or lane.shared_buffer is None for lane in lanes):
         return None
-    return Exchange(shared_buffers, box, plan, channel)
+    return NodeExchange(shared_buffers, box, plan, channel)
 
 
 def _addresses(message: Message, mine: Message) -> tuple[int, ...]:

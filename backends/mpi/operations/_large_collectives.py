@@ -17,7 +17,7 @@ from dectool.kernels import empty
 from dectool.kernels._room import empty_message
 
 if TYPE_CHECKING:
-    from dectool.backends.mpi.messages._receipts import Receipt
+    from dectool.backends.mpi.messages._receipts import MPIReceipt
     from dectool.backends.mpi.operations._operations import MPIOperations
 
 
@@ -90,7 +90,7 @@ class LargeCollective:
     def _receive(self, step: Round, outgoing: Outgoing | None) -> None:
         """Store or reduce a segment as it arrives, and pace the outgoing message by it."""
         engine, itemsize = self._ops.engine, self.data.itemsize
-        receipt: Receipt = engine.expect(self._ops.world(step.source), self._channel)
+        receipt: MPIReceipt = engine.expect(self._ops.world(step.source), self._channel)
         start, end = step.receive
         placed = start
 

@@ -20,7 +20,7 @@ import numpy as np
 
 from dectool.backends.devices._choice import is_set
 from dectool.backends.devices._device import HANDLE
-from dectool.backends.mpi.messages._receipts import MISSING, Derived, Receipt, UnlessReturned
+from dectool.backends.mpi.messages._receipts import MISSING, Derived, MPIReceipt, UnlessReturned
 from dectool.communicator import Channel, Message, describe_channel
 from dectool.communicator.arrays._arrays import Leaf
 from dectool.communicator.arrays._devices import ON_DEVICE
@@ -28,7 +28,7 @@ from dectool.communicator.arrays._packing import Layout, same_layout
 from dectool.errors import ContractError
 
 if TYPE_CHECKING:
-    from dectool.backends.mpi.messages._engine import Engine
+    from dectool.backends.mpi.messages._engine import MPIEngine
     from dectool.backends.mpi.operations._operations import MPIOperations
 
 _RECEIVES = ("world", "a send by NCCL")
@@ -78,12 +78,12 @@ class Ledger:
         deferred: If not ``None``, collects the checks that an operation would otherwise wait for.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: MPIEngine) -> None:
         self._engine = engine
         self._always = is_set("DECTOOL_DEBUG")
         self._edges: dict[tuple[int, bool], _Edge] = defaultdict(_Edge)
-        self._awaited: list[tuple[Receipt, _Edge, _Entry]] = []
-        self.deferred: list[Receipt] | None = None
+        self._awaited: list[tuple[MPIReceipt, _Edge, _Entry]] = []
+        self.deferred: list[MPIReceipt] | None = None
         engine.meanwhile.insert(0, self._look)
 
     @property
@@ -91,7 +91,7 @@ class Ledger:
         """The checksum of the transfers to each rank (``True``), and from it (``False``)."""
         return {key: edge.checksum for key, edge in self._edges.items()}
 
-    def collective(self, ops: MPIOperations, channel: Channel, about: Message) -> list[Receipt]:
+    def collective(self, ops: MPIOperations, channel: Channel, about: Message) -> list[MPIReceipt]:
         """Record a collective; return the checks that are due."""
         right, left = (ops.rank + 1) % ops.size, (ops.rank - 1) % ops.size
         checks = self.enter(ops, right, channel, about, sending=True)
@@ -99,7 +99,7 @@ class Ledger:
 
     def enter(
         self, ops: MPIOperations, peer: int, channel: Channel, about: Message, *, sending: bool
-    ) -> list[Receipt]:
+    ) -> list[MPIReceipt]:
         """Record a transfer; return a receipt that raises on a mismatch, if a check is due."""
         world = ops.world(peer)
         edge = self._edges[world, sending]
@@ -126,7 +126,7 @@ class Ledger:
         receipt = UnlessReturned if sending else Derived
         return [receipt([answer], lambda told: _check(edge.counterpart(told) or entry, told))]
 
-    def _look(self) -> Sequence[Receipt]:
+    def _look(self) -> Sequence[MPIReceipt]:
         """Raise as soon as a note shows a mismatch, even for a transfer that sent no note here."""
         for (source, channel), messages in self._engine.unclaimed.items():
             edge = self._edges.get((source, channel == _RECEIVES))
@@ -189,16 +189,16 @@ def _check_layout(entry: _Entry, told: Message) -> None:
     assert entry.about.layout is not None
     assert told.layout is not None
     who = f"rank {entry.ops.rank} and rank {entry.peer}"
-    same_layout(marked(entry.about.layout), told.layout, who)
+    same_layout(mark_layout(entry.about.layout), told.layout, who)
 
 
 def announcement(about: Message, note: bytes) -> Message:
     """Return the host message that announces a device message."""
-    return Message((np.frombuffer(note, np.uint8),), marked(about.layout), about.sequence)
+    return Message((np.frombuffer(note, np.uint8),), mark_layout(about.layout), about.sequence)
 
 
 @lru_cache(maxsize=1024)
-def marked(layout: Layout) -> Layout:
+def mark_layout(layout: Layout) -> Layout:
     """Return the layout of the announcement for a message with the given layout."""
     code = (f"{layout}{_MARK}", (ON_DEVICE, layout.signature))
     return Layout((Leaf("numpy", "uint8", (HANDLE,)),), None, code)

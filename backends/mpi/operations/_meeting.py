@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from dectool.backends.mpi.memory._rendezvous import AGREED, BUSY, BY_MPI, WAITING, Rendezvous
-from dectool.backends.mpi.messages._engine import Engine
-from dectool.backends.mpi.messages._receipts import Receipt
+from dectool.backends.mpi.messages._engine import MPIEngine
+from dectool.backends.mpi.messages._receipts import MPIReceipt
 from dectool.backends.mpi.operations._moves import Moves, Piece, Reduction, Rows
 from dectool.backends.mpi.operations._small import Shapes, Small, small
 from dectool.backends.mpi.operations._trees import reduce_into
@@ -35,7 +35,12 @@ class Meeting:
     """
 
     def __init__(
-        self, engine: Engine, rendezvous: Rendezvous, number: int, members: Sequence[int], me: int
+        self,
+        engine: MPIEngine,
+        rendezvous: Rendezvous,
+        number: int,
+        members: Sequence[int],
+        me: int,
     ) -> None:
         self._engine = engine
         self._rendezvous = rendezvous
@@ -129,9 +134,9 @@ class Meeting:
         missing = {self._ranks[place] for place in self._native.missing(self._number)}
         return any(rank in missing for rank in gone)
 
-    def _missing(self, channel: Channel) -> list[Receipt]:
+    def _missing(self, channel: Channel) -> list[MPIReceipt]:
         return [
-            Receipt(self._ranks[place], channel) for place in self._native.missing(self._number)
+            MPIReceipt(self._ranks[place], channel) for place in self._native.missing(self._number)
         ]
 
     def leave(self) -> None:

@@ -42,7 +42,7 @@ class Copy(NamedTuple):
     target: int
 
 
-class Part(NamedTuple):
+class ReducedSpan(NamedTuple):
     """Elements of a buffer with the same order of reduction."""
 
     buffer: int
@@ -104,7 +104,7 @@ class Reduction:
     """
 
     writes: list[list[Piece]]
-    parts: list[Part]
+    parts: list[ReducedSpan]
 
 
 def plan_of(
@@ -125,8 +125,8 @@ def plan_of(
         spans = [
             (s.buffer, s.start * itemsizes[s.buffer], s.stop * itemsizes[s.buffer]) for s in found
         ]
-        parts = [Part(s.buffer, s.start, s.stop, s.trees[0]) for s in found]
-        return Reduction(list(_cut(_merged(spans), room)), parts)
+        parts = [ReducedSpan(s.buffer, s.start, s.stop, s.trees[0]) for s in found]
+        return Reduction(list(_cut(_merge(spans), room)), parts)
     return None
 
 
@@ -141,13 +141,13 @@ def _moves(
         wanted[segment.trees[me]].append(span)
         for source in {tree for rank, tree in enumerate(segment.trees) if tree != rank}:
             streams[source].append(span)
-    pieces = [list(_cut(_merged(stream), room)) for stream in streams]
+    pieces = [list(_cut(_merge(stream), room)) for stream in streams]
     reads: list[list[Read]] = [[] for _ in range(max(map(len, pieces)))]
     for source in range(size):
         for step, written in enumerate(pieces[source] if source != me else ()):
             for piece in written:
                 reads[step] += _overlaps(source, piece, wanted[source])
-    copies = [Copy(buffer, start, stop, start) for buffer, start, stop in _merged(wanted[me])]
+    copies = [Copy(buffer, start, stop, start) for buffer, start, stop in _merge(wanted[me])]
     writes = pieces[me] + [[] for _ in range(len(reads) - len(pieces[me]))]
     return Moves(writes, reads, copies)
 
@@ -197,7 +197,7 @@ def rows_plan(rows: Sequence[int], me: int, size: int, room: int) -> Rows:
     return Rows(writes, reads, copies, pieces)
 
 
-def _merged(spans: Sequence[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
+def _merge(spans: Sequence[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
     merged: list[tuple[int, int, int]] = []
     for buffer, start, stop in spans:
         if start == stop:

@@ -17,8 +17,8 @@ from dectool.backends.devices import Links
 from dectool.backends.devices._device import TRANSFER, Collective
 from dectool.backends.devices._links import IPC, NCCL, STAGED
 from dectool.backends.mpi.messages._objects import post_object
-from dectool.backends.mpi.messages._receipts import Derived, Receipt
-from dectool.backends.mpi.operations._ledger import Ledger, announcement, marked
+from dectool.backends.mpi.messages._receipts import Derived, MPIReceipt
+from dectool.backends.mpi.operations._ledger import Ledger, announcement, mark_layout
 from dectool.communicator import Channel, Message, NeighborPlan, Pending, describe_channel
 from dectool.communicator.arrays._devices import OnDevice, all_of_host
 from dectool.communicator.arrays._packing import Layout, Scratch, own, same_layout
@@ -49,7 +49,7 @@ class ProcessRanks:
     def tell(self, content: Any, dest: int, topic: Hashable) -> None:
         post_object(self._engine, content, self._world(dest), self._channel_of(topic))
 
-    def listen(self, source: int, topic: Hashable) -> Receipt:
+    def listen(self, source: int, topic: Hashable) -> MPIReceipt:
         return self._engine.expect(self._world(source), self._channel_of(topic))
 
     def hear(self, receipts: Sequence[Any]) -> list[Any]:
@@ -117,7 +117,7 @@ class DeviceMessages:
         twin, _ = self._ops.twin()
         twin.kept["devices"] = self
         copies, streams = Scratch(own(buffers)), self._session.arrays.streams
-        checks: list[Receipt] = []
+        checks: list[MPIReceipt] = []
         self._ledger.deferred = checks
         try:
             with streams.beside(buffers[0].package, self.links.stream) as branch:
@@ -158,7 +158,7 @@ class DeviceMessages:
         about = Message(buffers, layout)
         checks = self._ledger.collective(ops, channel, about)
         branch = self.links.collective(f"{describe_channel(channel)} of {n} ranks", calls)
-        ops.wait([self._joined(checks, branch)])
+        ops.wait([self._join_stream(checks, branch)])
         # NCCL's traffic is not observable, so count the messages of a ring algorithm.
         count, nbytes = {
             "all_reduce": (2 * (n - 1), 2 * (n - 1) * about.nbytes // n),
@@ -217,7 +217,9 @@ class DeviceMessages:
         arrays = self._session.arrays
         return [arrays.sum(x, plan.weights, column) for x, *column in zip(out, *terms, strict=True)]
 
-    def _by_ipc(self, sends: _Addressed, likes: _Addressed, channel: Channel) -> dict[int, Receipt]:
+    def _by_ipc(
+        self, sends: _Addressed, likes: _Addressed, channel: Channel
+    ) -> dict[int, MPIReceipt]:
         ops, mailbox = self._ops, self.links.mailbox
         for message, dests in _by_message(sends).items():
             told = announcement(message, mailbox.write(message.buffers, dests))
@@ -225,9 +227,11 @@ class DeviceMessages:
                 ops.engine.post(told, ops.world(dest), channel, counted=False)
                 self._count(dest, message.nbytes, channel)
 
-        def receipt(source: int, like: Any) -> Receipt:
+        def receipt(source: int, like: Any) -> MPIReceipt:
             def read(told: Any) -> Message:
-                same_layout(marked(like.layout), told.layout, f"rank {ops.rank} and rank {source}")
+                same_layout(
+                    mark_layout(like.layout), told.layout, f"rank {ops.rank} and rank {source}"
+                )
                 ops.check(Message((), None, like.sequence), told, source)
                 buffers: Any = mailbox.read(source, told.buffers[0].tobytes(), like.buffers)
                 return Message(buffers, like.layout, like.sequence)
@@ -238,7 +242,7 @@ class DeviceMessages:
 
     def _by_nccl(
         self, sends: _Addressed, likes: _Addressed, channel: Channel, given: Mapping[int, Any]
-    ) -> dict[int, Receipt]:
+    ) -> dict[int, MPIReceipt]:
         if not (sends or likes):
             return {}
         ops, checks, first = self._ops, [], []
@@ -261,16 +265,16 @@ class DeviceMessages:
         )
         for dest, message in sends:
             self._count(dest, message.nbytes, channel)
-        joined = self._joined(checks, branch)
+        joined = self._join_stream(checks, branch)
         if not likes:
             ops.wait([joined])
 
-        def receipt(source: int, like: Message) -> Receipt:
+        def receipt(source: int, like: Message) -> MPIReceipt:
             return Derived([joined], lambda _: Message(targets[source], like.layout, like.sequence))
 
         return {source: receipt(source, like) for source, like in likes}
 
-    def _joined(self, checks: list[Receipt], branch: Any) -> Receipt:
+    def _join_stream(self, checks: list[MPIReceipt], branch: Any) -> MPIReceipt:
         """Return a receipt that makes the program's stream wait for a transfer after the checks."""
         self._ops.engine.progress()  # the ledger may find a note that it did not expect
         if self._ledger.deferred is not None:
@@ -284,19 +288,19 @@ class DeviceMessages:
         ops.engine.bytes += nbytes
         if (recorder := ops.engine.recorder) is not None:
             # The host sees only the start of a transfer between devices.
-            recorder.transferred(ops.me, ops.world(dest), nbytes, time.perf_counter(), channel)
+            recorder.record_transfer(ops.me, ops.world(dest), nbytes, time.perf_counter(), channel)
 
 
 def stage(
     ops: MPIOperations, sends: _Addressed, likes: _Addressed, channel: Channel
-) -> dict[int, Receipt]:
+) -> dict[int, MPIReceipt]:
     """Send messages through host memory; return receipts for the incoming ones, by source."""
     for message, dests in _by_message(sends).items():
         fetched = Message(all_of_host(message.buffers), message.layout, message.sequence)
         for dest in dests:
             ops.post(fetched, dest, channel)
 
-    def receipt(source: int, like: Any) -> Receipt:
+    def receipt(source: int, like: Any) -> MPIReceipt:
         def place(got: Any) -> Any:
             if got.layout.signature != like.layout.signature:
                 return got  # the caller reports the mismatch

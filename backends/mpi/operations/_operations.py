@@ -17,14 +17,14 @@ from dectool.backends.devices._device import Collective
 from dectool.backends.devices._links import NCCL
 from dectool.backends.mpi.memory._shareable import shareable_like
 from dectool.backends.mpi.memory._shared_buffers import BUSY, WAITING, describe
-from dectool.backends.mpi.messages._engine import Engine
+from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._outgoing import Outgoing
-from dectool.backends.mpi.messages._receipts import Receipt
+from dectool.backends.mpi.messages._receipts import MPIReceipt
 from dectool.backends.mpi.messages._records import Records
 from dectool.backends.mpi.operations._arriving import SMALLEST, ArrivingAverage
 from dectool.backends.mpi.operations._cliques import LARGE, CliqueAverage, is_in_clique
 from dectool.backends.mpi.operations._collectives import NearCollectives, near_collectives
-from dectool.backends.mpi.operations._in_place import Exchange, exchange_of
+from dectool.backends.mpi.operations._in_place import NodeExchange, exchange_of
 from dectool.backends.mpi.operations._large_collectives import LargeCollective
 from dectool.backends.mpi.operations._on_devices import DeviceMessages, stage
 from dectool.backends.mpi.windows._store import MPIStore
@@ -61,7 +61,7 @@ class MPIClock(Clock):
 
     def __init__(
         self,
-        engine: Engine,
+        engine: MPIEngine,
         *,
         start: float,
         seed: int,
@@ -113,7 +113,7 @@ class MPIOperations(ByMessages):
     backend: ClassVar[str] = "mpi"
     has_windows: ClassVar[bool] = True
 
-    def __init__(self, engine: Engine, clock: MPIClock, *, local_size: int) -> None:
+    def __init__(self, engine: MPIEngine, clock: MPIClock, *, local_size: int) -> None:
         super().__init__(engine.comm.rank, engine.comm.size, clock, local_size=local_size)
         self.engine = engine
 
@@ -161,7 +161,7 @@ class MPIOperations(ByMessages):
 
     def arrived(self, pending: Pending) -> bool:
         """Return whether a receipt is complete."""
-        return cast(Receipt, pending).complete
+        return cast(MPIReceipt, pending).complete
 
     # -- buffers on devices ----------------------------------------------------------------------
 
@@ -384,9 +384,9 @@ class MPIOperations(ByMessages):
 
     def _exchange(
         self, plan: NeighborPlan, layout: Layout, buffers: Sequence[Buffer], channel: Channel
-    ) -> Exchange | None:
+    ) -> NodeExchange | None:
         """Return the exchange in shared memory; ``None`` unless all neighbors take part."""
-        known = cast("Exchange | None", plan.route)
+        known = cast("NodeExchange | None", plan.route)
         if known is not None and known.is_for(layout, channel):
             return known
         described = describe(layout, buffers)
@@ -406,7 +406,7 @@ class MPIOperations(ByMessages):
 
     def _await_exchange(
         self,
-        exchange: Exchange,
+        exchange: NodeExchange,
         buffers: Sequence[Buffer],
         layout: Layout,
         number: int,

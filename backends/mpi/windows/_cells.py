@@ -190,7 +190,7 @@ class SharedCell(Cell):
 
 def part_size(buffers: Sequence[Buffer], slots: int) -> int:
     """Return the size of a part with this many slots [byte]."""
-    return ALIGNED + _aligned(8 * (slots + 1)) + (slots + 1) * _cell_size(buffers)
+    return ALIGNED + _align(8 * (slots + 1)) + (slots + 1) * _cell_size(buffers)
 
 
 def write_sources(memory: Any, sources: Sequence[int]) -> None:
@@ -201,7 +201,7 @@ def write_sources(memory: Any, sources: Sequence[int]) -> None:
 
 
 @final
-class Part:
+class Region:
     """A rank's part of a window, in its own memory or mapped from another process.
 
     Args:
@@ -231,7 +231,7 @@ class Part:
         self.mutex = self.mutex_of(me)
         count = int(np.ndarray(1, np.int64, memory, ALIGNED)[0])
         sources = np.ndarray(count + 1, np.int64, memory, ALIGNED)[1:].tolist()
-        start, size = ALIGNED + _aligned(8 * (count + 1)), _cell_size(like)
+        start, size = ALIGNED + _align(8 * (count + 1)), _cell_size(like)
         cells: list[Cell] = []
         for offset in range(start, start + (count + 1) * size, size):
             line = self._line(offset, me, threading.Lock())
@@ -253,13 +253,13 @@ class Part:
         return self._make(self._memory, offset, rank + 1)
 
 
-def _aligned(size: int) -> int:
+def _align(size: int) -> int:
     return -(-size // ALIGNED) * ALIGNED
 
 
 def _cell_size(buffers: Sequence[Buffer]) -> int:
     arrays = (b for b in buffers if isinstance(b, np.ndarray))
-    return ALIGNED + sum(_aligned(b.nbytes) for b in arrays)
+    return ALIGNED + sum(_align(b.nbytes) for b in arrays)
 
 
 def _views(memory: Any, offset: int, like: Sequence[Buffer]) -> tuple[Buffer, ...]:
@@ -271,5 +271,5 @@ def _views(memory: Any, offset: int, like: Sequence[Buffer]) -> tuple[Buffer, ..
         # NumPy rejects an empty view that starts at the end of the memory.
         place = offset if buffer.size else 0
         views.append(np.ndarray(buffer.shape, buffer.dtype, memory, place))
-        offset += _aligned(buffer.nbytes)
+        offset += _align(buffer.nbytes)
     return tuple(views)

@@ -11,7 +11,7 @@ import numpy as np
 
 from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._incoming import Incoming, begin
-from dectool.backends.mpi.messages._receipts import Receipt
+from dectool.backends.mpi.messages._receipts import MPIReceipt
 from dectool.communicator import Message
 from dectool.communicator.windows._cells import Remote
 from dectool.errors import WindowError
@@ -29,7 +29,7 @@ _HOLD = 0.02
 NOTHING = Message((), None)
 
 
-class Answer(Receipt):
+class Answer(MPIReceipt):
     """A receipt for a response; a rank responds even after its program has returned."""
 
     __slots__ = ()

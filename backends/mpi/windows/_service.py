@@ -27,9 +27,9 @@ from typing import TYPE_CHECKING, NamedTuple, final
 
 from dectool.backends._jobs._endings import GRACE, Unsettled
 from dectool.backends.mpi.messages._beside import threads_may_call
-from dectool.backends.mpi.messages._engine import Engine
-from dectool.backends.mpi.messages._receipts import Receipt
-from dectool.backends.mpi.windows._cells import PATIENCE, Line, Part
+from dectool.backends.mpi.messages._engine import MPIEngine
+from dectool.backends.mpi.messages._receipts import MPIReceipt
+from dectool.backends.mpi.windows._cells import PATIENCE, Line, Region
 from dectool.backends.mpi.windows._messages import NOTHING, Answer, Freed, Order, Post
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._devices import all_of_host
@@ -59,7 +59,7 @@ class Served(NamedTuple):
     """
 
     store: MPIStore
-    part: Part
+    part: Region
     waiting: deque[tuple[int, int]]
 
 
@@ -72,7 +72,7 @@ class WindowService:
         comm: A dedicated MPI communicator.
     """
 
-    def __init__(self, engine: Engine, comm: MPI.Intracomm) -> None:
+    def __init__(self, engine: MPIEngine, comm: MPI.Intracomm) -> None:
 
         self._engine = engine
         self._comm = comm
@@ -97,7 +97,7 @@ class WindowService:
         """Return a new number for a window."""
         return next(self._numbers)
 
-    def enter(self, number: int, store: MPIStore, part: Part) -> None:
+    def enter(self, number: int, store: MPIStore, part: Region) -> None:
         """Start serving a window."""
         if self._post is None:
             self._post = Post(self._comm, self._engine.shared_buffers.near)
@@ -188,7 +188,7 @@ class WindowService:
                 kind, nbytes, start = self._timed.pop(order.ticket)
                 me, channel = self._comm.rank, self._asked[order.ticket].channel
                 transfer = (me, rank, nbytes) if kind == "write" else (rank, me, message.nbytes)
-                recorder.transferred(*transfer, start, channel)
+                recorder.record_transfer(*transfer, start, channel)
             self._asked.pop(order.ticket).content = Snapshot(message.buffers, order.time)
         elif order.kind == "gone":
             answer = self._asked.pop(order.ticket)
@@ -296,7 +296,7 @@ class WindowService:
         """Make progress on everything else until a line is locked; reports name its holder."""
         engine = self._engine
 
-        def missing() -> list[Receipt]:
-            return [Receipt((line.holder or engine.comm.rank + 1) - 1, channel)]
+        def missing() -> list[MPIReceipt]:
+            return [MPIReceipt((line.holder or engine.comm.rank + 1) - 1, channel)]
 
         engine.block(lambda: line.take(PATIENCE), missing)

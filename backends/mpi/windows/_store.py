@@ -20,12 +20,12 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool.backends.mpi.memory._shared_memory import Place, SharedMemory, attach
-from dectool.backends.mpi.messages._receipts import Receipt
+from dectool.backends.mpi.messages._receipts import MPIReceipt
 from dectool.backends.mpi.messages._wire import as_bytes
 from dectool.backends.mpi.windows._cells import (
     PATIENCE,
     Line,
-    Part,
+    Region,
     make_line,
     part_size,
     write_sources,
@@ -106,16 +106,16 @@ class MPIStore(Store):
                     write(cell, opening.buffers, 1.0, self.layout.dtypes)
                 elif self._device is not None:
                     clear(cell)
-        self._near: dict[int, Part] = {ops.rank: self._part}
+        self._near: dict[int, Region] = {ops.rank: self._part}
         self._far: dict[int, int] = {}
         self._held: dict[int, Line | None] = {}
         service.enter(self._number, self, self._part)
 
-    def _part_in(self, memory: Any) -> Part:
+    def _part_in(self, memory: Any) -> Region:
         # The cells must not refer to the store: a reference cycle would delay freeing both.
         service, channel = self._service, self._channel
         me = self._engine.comm.rank
-        return Part(
+        return Region(
             memory, me, self._like, lambda line: service.wait_for(line, channel), self._device
         )
 
@@ -132,7 +132,7 @@ class MPIStore(Store):
             memory = None
             world = self._ops.world(rank)
             if world in node and make_line is not None and on_device == (device is not None):
-                memory = _attached(Place(*place))
+                memory = _attach(Place(*place))
             if memory is None or (device is not None and not device.reach(rank, memory)):
                 self._far[rank] = number
             else:
@@ -200,11 +200,11 @@ class MPIStore(Store):
             self._record(source, self._ops.rank, nbytes, start)
         return True
 
-    def _read_one(self, source: int) -> Receipt:
+    def _read_one(self, source: int) -> MPIReceipt:
         number = self._far.get(source)
         if number is not None:
             return self._ask(source, Order("read", number, 0), NOTHING)
-        receipt = Receipt(self._ops.world(source), self._channel)
+        receipt = MPIReceipt(self._ops.world(source), self._channel)
         start = 0.0 if self._engine.recorder is None else time.perf_counter()
         receipt.content = look(self._near[source].own)
         if start:
@@ -215,9 +215,9 @@ class MPIStore(Store):
         """Add a copy in shared memory to the trace."""
         recorder, world = self._engine.recorder, self._ops.world
         assert recorder is not None
-        recorder.transferred(world(source), world(dest), nbytes, start, self._channel)
+        recorder.record_transfer(world(source), world(dest), nbytes, start, self._channel)
 
-    def used(self, ages: dict[int, float]) -> None:
+    def record_ages(self, ages: dict[int, float]) -> None:
         """Record the age [s] of each neighbor value used."""
         if (recorder := self._engine.recorder) is not None:
             now, name, world = time.perf_counter(), self._channel[-1], self._ops.world
@@ -227,7 +227,7 @@ class MPIStore(Store):
 
     def _ask(
         self, dest: int, order: Order, message: Message, what: tuple[str, ...] = ()
-    ) -> Receipt:
+    ) -> MPIReceipt:
         channel = (*self._channel, *what)
         return self._service.ask(self._ops.world(dest), order, message, channel)
 
@@ -235,10 +235,10 @@ class MPIStore(Store):
         """Make progress on everything else until ``done()``."""
         engine, world = self._engine, [self._ops.world(source) for source in sources]
 
-        def missing() -> list[Receipt]:
+        def missing() -> list[MPIReceipt]:
             # The writes of a rank are visible before its end is reported.
             running = [rank for rank in world if rank not in engine.ended]
-            return [Receipt(rank, self._channel) for rank in running or world]
+            return [MPIReceipt(rank, self._channel) for rank in running or world]
 
         engine.block(done, missing)
 
@@ -300,7 +300,7 @@ def _memory(size: int, ops: MPIOperations) -> SharedMemory | mmap.mmap | None:
     return mmap.mmap(-1, size)
 
 
-def _attached(place: Place) -> Any:
+def _attach(place: Place) -> Any:
     """Map a neighbor's memory; ``None`` if it cannot be mapped or was freed."""
     if not place.process:
         return None

@@ -157,7 +157,7 @@ def solve(
     limit = check_duration(algorithm, steps, duration, record_interval, counted)
     steps = steps if limit is None else limit.records
     record_every = usual_interval(problem, steps) if record_every is None else record_every
-    schedule = _checked(algorithm, problem, topology, steps, record_every, batch_size)
+    schedule = _check_schedule(algorithm, problem, topology, steps, record_every, batch_size)
     assert steps is not None
     if isinstance(stop, Mapping):
         check_known(problem, stop, "stop")
@@ -331,7 +331,7 @@ def _starting_points(problem: Problem, x0: Any) -> np.ndarray[Any, Any]:
     return points
 
 
-def _checked(
+def _check_schedule(
     algorithm: Any,
     problem: Any,
     topology: Any,

@@ -2,30 +2,18 @@
 
 from __future__ import annotations
 
-from dectool.algorithms.asynchronous.admm import AsynchronousADMM as AsynchronousADMM
-from dectool.algorithms.asynchronous.adpsgd import ADPSGD as ADPSGD
-from dectool.algorithms.asynchronous.bounded_staleness import BoundedStaleness as BoundedStaleness
-from dectool.algorithms.asynchronous.gossip import (
-    BroadcastGossip as BroadcastGossip,
-    RandomizedGossip as RandomizedGossip,
-)
+from dectool.algorithms.asynchronous.admm import AsynchronousADMM
+from dectool.algorithms.asynchronous.adpsgd import ADPSGD
+from dectool.algorithms.asynchronous.bounded_staleness import BoundedStaleness
+from dectool.algorithms.asynchronous.gossip import BroadcastGossip, RandomizedGossip
 from dectool.algorithms.asynchronous.model_average import (
-    AsynchronousModelAverage as AsynchronousModelAverage,
-    NewestModelAverage as NewestModelAverage,
+    AsynchronousModelAverage,
+    NewestModelAverage,
 )
-from dectool.algorithms.asynchronous.osgp import OSGP as OSGP
-from dectool.algorithms.asynchronous.push_sum import (
-    AsynchronousGradientPush as AsynchronousGradientPush,
-    AsynchronousPushSum as AsynchronousPushSum,
-)
-from dectool.algorithms.asynchronous.relay import (
-    AsynchronousRelaySGD as AsynchronousRelaySGD,
-    AsynchronousRelaySum as AsynchronousRelaySum,
-)
-from dectool.algorithms.asynchronous.swarm import (
-    BlockingSwarmSGD as BlockingSwarmSGD,
-    SwarmSGD as SwarmSGD,
-)
+from dectool.algorithms.asynchronous.osgp import OSGP
+from dectool.algorithms.asynchronous.push_sum import AsynchronousGradientPush, AsynchronousPushSum
+from dectool.algorithms.asynchronous.relay import AsynchronousRelaySGD, AsynchronousRelaySum
+from dectool.algorithms.asynchronous.swarm import BlockingSwarmSGD, SwarmSGD
 
 __all__ = [
     "ADPSGD",

@@ -22,7 +22,7 @@ from dectool.communicator.arrays._bucket_size import (
     pipeline,
 )
 from dectool.communicator.arrays._devices import of_host
-from dectool.communicator.arrays._layout import Group, itemsize, lay_out
+from dectool.communicator.arrays._layout import BufferLayout, itemsize, lay_out
 from dectool.communicator.arrays._spec import open_spec
 from dectool.errors import ArgumentError, ContractError
 
@@ -422,7 +422,7 @@ class Buckets(_tree.Several, Sequence[Bucket]):
         return f"<{len(self)} Buckets of {arrays} arrays, {self.nbytes} bytes>"
 
 
-def _cut(leaves: Sequence[Leaf], align: int, limit: int | None) -> list[Group]:
+def _cut(leaves: Sequence[Leaf], align: int, limit: int | None) -> list[BufferLayout]:
     """Return the buckets, ordered by their last array."""
     return sorted(lay_out(leaves, align, limit), key=lambda group: group.members[-1])
 
@@ -434,7 +434,7 @@ def is_power_of_two(value: Any) -> bool:
 
 
 def _make_bucket(
-    group: Group,
+    group: BufferLayout,
     indices: Sequence[int],
     found: Sequence[tuple[Buffer | None, Leaf, tuple[int, ...]]],
     align: int,

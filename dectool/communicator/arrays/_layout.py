@@ -21,7 +21,7 @@ from dectool.communicator.arrays._tree import places, shape_of
 from dectool.errors import ArgumentTypeError, ContractError
 
 
-class Group(NamedTuple):
+class BufferLayout(NamedTuple):
     """The arrays of one flat buffer.
 
     Attributes:
@@ -44,7 +44,7 @@ class Group(NamedTuple):
         return sum(self.counts) < self.elements
 
 
-class _GroupBuilder:
+class _BufferLayoutBuilder:
     """A buffer to which arrays are still added."""
 
     __slots__ = ("counts", "dtype", "elements", "members", "starts")
@@ -56,13 +56,13 @@ class _GroupBuilder:
         self.counts: list[int] = []
         self.elements = 0
 
-    def closed(self) -> Group:
-        return Group(
+    def build(self) -> BufferLayout:
+        return BufferLayout(
             self.dtype, tuple(self.members), tuple(self.starts), tuple(self.counts), self.elements
         )
 
 
-def lay_out(leaves: Sequence[Leaf], align: int = 1, limit: int | None = None) -> list[Group]:
+def lay_out(leaves: Sequence[Leaf], align: int = 1, limit: int | None = None) -> list[BufferLayout]:
     """Put arrays into flat buffers of one dtype each, in the order given.
 
     Args:
@@ -74,8 +74,8 @@ def lay_out(leaves: Sequence[Leaf], align: int = 1, limit: int | None = None) ->
     Returns:
         The buffers; those of one dtype are in the order of their arrays.
     """
-    current: dict[tuple[str, bool], _GroupBuilder] = {}
-    buffers: list[_GroupBuilder] = []
+    current: dict[tuple[str, bool], _BufferLayoutBuilder] = {}
+    buffers: list[_BufferLayoutBuilder] = []
     for index, leaf in enumerate(leaves):
         count = 1
         for extent in leaf.shape:
@@ -91,13 +91,13 @@ def lay_out(leaves: Sequence[Leaf], align: int = 1, limit: int | None = None) ->
             if limit is not None and (start + count) * itemsize(leaf.dtype) > limit:
                 buffer, start = None, 0
         if buffer is None:
-            buffer = current[key] = _GroupBuilder(leaf.dtype)
+            buffer = current[key] = _BufferLayoutBuilder(leaf.dtype)
             buffers.append(buffer)
         buffer.members.append(index)
         buffer.starts.append(start)
         buffer.counts.append(count)
         buffer.elements = start + count
-    return [buffer.closed() for buffer in buffers]
+    return [buffer.build() for buffer in buffers]
 
 
 @lru_cache(maxsize=128)
@@ -209,11 +209,11 @@ def bucket_align(structure: Any) -> int:
     return int(structure[1]) if structure is not None and structure[0] == BUCKET else 0
 
 
-def alone(leaves: Sequence[Leaf]) -> list[Group]:
+def alone(leaves: Sequence[Leaf]) -> list[BufferLayout]:
     """Return one buffer per array, as for payloads, which are not fused."""
     counts = [math.prod(leaf.shape) for leaf in leaves]
     return [
-        Group(leaf.dtype, (index,), (0,), (count,), count)
+        BufferLayout(leaf.dtype, (index,), (0,), (count,), count)
         for index, (leaf, count) in enumerate(zip(leaves, counts, strict=True))
     ]
 

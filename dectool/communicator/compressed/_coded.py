@@ -86,7 +86,7 @@ class Coded:
             layout = _LAYOUTS[key] = Layout(leaves, None, code)
         return layout
 
-    def decompressed(self, reference: Sequence[Buffer] | None = None) -> tuple[Buffer, ...]:
+    def decompress_buffers(self, reference: Sequence[Buffer] | None = None) -> tuple[Buffer, ...]:
         """Return the decompressed values as buffers of ``layout``.
 
         Args:
@@ -117,7 +117,7 @@ class Coded:
                 payload.stored = mine.stored.here(rows)
             payloads.append(payload)
         other = Coded(self.compressor, self.layout, payloads, ())
-        return other.decompressed(reference if self.compressor.needs_reference else None)
+        return other.decompress_buffers(reference if self.compressor.needs_reference else None)
 
     def rows(self, ranks: Any) -> Coded:
         """Return the payloads of the given ranks ("stacked")."""
@@ -143,7 +143,7 @@ class Coded:
 
     def unpacked(self) -> Any:
         """Return the decompressed array or container."""
-        return unpack(self.decompressed(), self.layout)
+        return unpack(self.decompress_buffers(), self.layout)
 
     def _parts(self, buffers: Sequence[Buffer]) -> list[Buffer]:
         return [part for part, _ in vectors(buffers, self.layout, self.compressor)]

@@ -5,19 +5,11 @@ Read :class:`Operations`, the contract, then :class:`ByMessages`, which needs on
 
 from __future__ import annotations
 
-from dectool.communicator.operations._by_messages import (
-    FOR_SPEED as FOR_SPEED,
-    ByMessages as ByMessages,
-)
-from dectool.communicator.operations._missing import Missing as Missing
-from dectool.communicator.operations._operations import Operations as Operations
-from dectool.communicator.operations._plans import NeighborPlan as NeighborPlan
-from dectool.communicator.operations._types import (
-    Channel as Channel,
-    Clock as Clock,
-    Pending as Pending,
-    Started as Started,
-)
+from dectool.communicator.operations._by_messages import FOR_SPEED, ByMessages
+from dectool.communicator.operations._missing import Missing
+from dectool.communicator.operations._operations import Operations
+from dectool.communicator.operations._plans import NeighborPlan
+from dectool.communicator.operations._types import Channel, Clock, Pending, Started
 
 __all__ = [
     "FOR_SPEED",

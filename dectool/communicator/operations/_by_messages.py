@@ -185,7 +185,7 @@ class ByMessages(GroupMember):
         self, coded: Coded, plan: NeighborPlan, own: Sequence[Buffer] | None
     ) -> Started:
         """Average the neighbors' decompressed payloads."""
-        mine = coded.decompressed() if own is None else own
+        mine = coded.decompress_buffers() if own is None else own
         # A total in half precision would be rounded after each term.
         if are_on_device(mine) and not any(map(is_half, coded.layout.dtypes)):
             return _coded_neighbors.start_fused_average(self, coded, plan, mine)

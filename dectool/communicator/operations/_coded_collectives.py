@@ -197,7 +197,7 @@ def allreduce(
     if casts := type(buffers) is Scratch and _casts.applies(buffers, layout, compressor):
         block = _casts.reduce_into(mine, received, size if op == "mean" else 1)
     else:
-        near = mine.decompressed() if compressor.needs_reference else ()
+        near = mine.decompress_buffers() if compressor.needs_reference else ()
         terms = [mine.received(wire, near) for wire in received]
         reduced = reduce_block(terms, mine.layout, op, size)
         block = encode(reduced, mine.layout, compressor, rng, (), "allreduce")

@@ -42,7 +42,7 @@ def start_gather(
         own: This rank's buffers, as reference for compressors that send a difference.
     """
     message, pending = _swap(ops, coded, plan, operation)
-    likes = coded.decompressed() if own is None else own
+    likes = coded.decompress_buffers() if own is None else own
 
     def finish(received: Sequence[Message]) -> Sequence[Buffer]:
         if ops.loses and operation == "hierarchical" and ops.missing != "error":

@@ -88,7 +88,7 @@ def _among(
         """Return C(values), as a payload and decompressed; leave the error in ``values``."""
         rng = ops.clock.rng("compression", draws + k) if C.uses_rng else None
         coded = encode([_pad(values, width)], block, C, rng, (), "allreduce")
-        (decoded,) = coded.decompressed()
+        (decoded,) = coded.decompress_buffers()
         if not isinstance(values, Phantom) and values.size:
             add_scaled(values, _part(decoded, 0, values.size), -1.0, dtype)
         return coded, decoded

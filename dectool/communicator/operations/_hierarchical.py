@@ -113,7 +113,7 @@ def mix_across_nodes(
     edges = peers.complete(peers.start_coded_gather(coded, across, "hierarchical", mean))
     if not keep_mean:
         return peers.mix(edges, block, across, mean)
-    sent = coded.decompressed(mean if compressor.needs_reference else None)
+    sent = coded.decompress_buffers(mean if compressor.needs_reference else None)
     terms = zip(mean, sent, peers.mix(edges, block, across, sent), block.dtypes, strict=True)
     return [average((1.0, -1.0, 1.0), rows, dtype) for *rows, dtype in terms]
 

@@ -65,6 +65,21 @@ class Fallible(ByMessages, Membership):
         """Return ``work(group, ranks)`` for the group of live ranks; all of them must call it."""
         return self.survivors.run(self, name, work)[0]
 
+    def count_call(
+        self, operation: str, peer: int | None, first: Callable[[Channel], int]
+    ) -> tuple[Channel, int]:
+        """Return the channel of a neighbor operation and the number of this call.
+
+        Each pair of ranks counts its own calls. A new channel starts at ``first(channel)``.
+        """
+        pair = () if peer is None else (min(self.rank, peer), max(self.rank, peer))
+        name = f"{operation} {pair}" if pair else operation
+        if name not in self.counters:
+            channel = (*self.context, operation, *pair)
+            self.counters[name] = channel, itertools.count(first(channel))
+        channel, numbers = self.counters[name]
+        return channel, next(numbers)
+
     def begin_step(self, step: int) -> None:
         """Number all operations within a step of a loop, as a rank that joins there will."""
         self.count_from((step + 1) * STEP)

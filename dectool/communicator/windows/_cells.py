@@ -236,7 +236,7 @@ class Store(abc.ABC):
         del source, into
         return False
 
-    def answered(self) -> None:  # noqa: B027
+    def on_answer(self) -> None:  # noqa: B027
         """Called when the results of a :meth:`read` are about to be written into slots."""
 
     @abc.abstractmethod
@@ -263,13 +263,13 @@ class Store(abc.ABC):
         """Return a :class:`Missing` for each neighbor known to be gone from the window."""
         return {}
 
-    def injected(self, old: Sequence[Buffer], new: Sequence[Buffer]) -> None:  # noqa: B027
+    def on_inject(self, old: Sequence[Buffer], new: Sequence[Buffer]) -> None:  # noqa: B027
         """Called when the program replaces this rank's value, for the check of push-sum's mass."""
 
-    def moved(self) -> None:  # noqa: B027
+    def on_collect(self) -> None:  # noqa: B027
         """Called after a ``collect``."""
 
-    def used(self, ages: dict[int, float]) -> None:  # noqa: B027
+    def record_ages(self, ages: dict[int, float]) -> None:  # noqa: B027
         """Record the age [s] of each neighbor value used."""
 
     @abc.abstractmethod

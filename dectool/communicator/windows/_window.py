@@ -308,7 +308,7 @@ class Window:
                 value = store.own.buffers if plain else own(store.own.buffers)
             else:
                 value = given
-                store.injected(store.own.buffers, given)
+                store.on_inject(store.own.buffers, given)
             if given is not None or kept != 1.0:
                 _cells.write(store.own, value, kept, layout.dtypes)
                 store.own.version += 1
@@ -343,7 +343,7 @@ class Window:
         pending = self._store.read(list(factors))
 
         def finish(contents: Sequence[Snapshot]) -> None:
-            self._store.answered()
+            self._store.on_answer()
             dtypes = self._store.layout.dtypes
             present = self._check_present(contents)
             for (source, factor), content, there in zip(
@@ -452,7 +452,7 @@ class Window:
                 _cells.copy(into, store.own.buffers)
         elif not store.read_at_once(rank, into):
             (content,) = self._ops.wait(store.read([rank]))
-            store.answered()
+            store.on_answer()
             if not all(self._check_present([content])):
                 return None
             _cells.copy(into, content.buffers)
@@ -509,13 +509,13 @@ class Window:
                 for cell in slots:
                     _cells.clear(cell)
         if reset and self.push_sum:
-            store.moved()
+            store.on_collect()
         return unpack(mixed, store.layout)
 
     def _note_use(self, sources: Sequence[int]) -> None:
         now = self._ops.clock.now()
         cells = self._store.slots
-        self._store.used({source: max(0.0, now - cells[source].time) for source in sources})
+        self._store.record_ages({source: max(0.0, now - cells[source].time) for source in sources})
         for source, cell in cells.items():
             fresh = cell.version > self._seen[source]
             self._stale[source] = 1 if fresh else self._stale[source] + 1
@@ -534,7 +534,7 @@ class Window:
         given = self._buffers(x)
         self._store.settle()
         with self._store.own.exclusive():
-            self._store.injected(self._store.own.buffers, given)
+            self._store.on_inject(self._store.own.buffers, given)
             _cells.write(self._store.own, given, 1.0, self._store.layout.dtypes)
             self._store.own.version += 1
 
@@ -721,7 +721,7 @@ class Window:
             buffers = self._buffers(kept["content"])
             with cell.exclusive():
                 if self.push_sum:
-                    self._store.injected(cell.buffers, buffers)
+                    self._store.on_inject(cell.buffers, buffers)
                 _cells.write(cell, buffers, 1.0, self._store.layout.dtypes)
                 cell.weight, cell.version, age = kept["about"]
                 cell.time = now - age

@@ -4,11 +4,7 @@ A script's view of the clock, of ``torch.distributed`` and of GPUs is changed by
 for the life of a process. Nothing else in dectool applies them.
 """
 
-from dectool.integrations.script._launch import run_script as run_script
-from dectool.integrations.script._report import (
-    CallSite as CallSite,
-    RankReport as RankReport,
-    ScriptReport as ScriptReport,
-)
+from dectool.integrations.script._launch import run_script
+from dectool.integrations.script._report import CallSite, RankReport, ScriptReport
 
 __all__ = ["CallSite", "RankReport", "ScriptReport", "run_script"]

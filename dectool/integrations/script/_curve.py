@@ -27,7 +27,7 @@ _SEED_STRIDE = 1_000_003
 
 
 @final
-class Recorder:
+class CurveRecorder:
     """The log of one rank.
 
     The loss of a step is the sum over its backward passes, which is their mean if the script
@@ -149,7 +149,7 @@ def _untimed() -> AbstractContextManager[None]:
     return clock.stopwatch.paused() if clock and clock.is_programs_thread() else nullcontext()
 
 
-active: Recorder | None = None
+active: CurveRecorder | None = None
 """Set when a script starts whose curve is wanted."""
 
 
@@ -184,10 +184,10 @@ def install(seed: int) -> None:
     register_optimizer_step_post_hook(torch.compiler.disable(stepped))  # type: ignore[no-untyped-call]
     seeders = (torch, "manual_seed"), (torch.random, "manual_seed"), (np.random, "seed")
     for module, name in (*seeders, (random, "seed")) if seed else ():
-        setattr(module, name, _shifted(getattr(module, name), _SEED_STRIDE * seed))
+        setattr(module, name, _shift(getattr(module, name), _SEED_STRIDE * seed))
 
 
-def _shifted(set_seed: Callable[..., Any], shift: int) -> Callable[..., Any]:
+def _shift(set_seed: Callable[..., Any], shift: int) -> Callable[..., Any]:
     def shifted(value: Any) -> Any:
         return (int(value) + shift) % 2**32 if isinstance(value, (int, np.integer)) else value
 

@@ -138,7 +138,7 @@ def _launch_here(
         raise ArgumentError(
             f"{options.target} is a script, which needs --backend sim or mpi, or elastic"
         )
-    file, simulated = _source.located(options.target, module=options.module), backend in _SIMULATED
+    file, simulated = _source.locate(options.target, module=options.module), backend in _SIMULATED
     settings = {"timeout": TIMEOUT, "stall_timeout": TIMEOUT / 6, **settings}
     size = _size(n, settings)
     each, network = settings.get("ranks_per_node"), settings.get("network")
@@ -151,7 +151,7 @@ def _launch_here(
     options = options._replace(
         target=options.target if options.module else os.path.abspath(options.target),
         strategy=_strategy(options.strategy, size, nodes),
-        compat=_source.library(_source.parsed(file), options.compat),
+        compat=_source.library(_source.parse(file), options.compat),
         simulated=simulated,
         cuda_is_cpu=options.cuda_is_cpu or (compute is not None and compute.gpu(0) is not None),
         measured=compute is None or counts,
@@ -170,7 +170,7 @@ def _launch_here(
         from dectool.backends.devices._choice import SHOW_ALL
 
         settings["env"] = {**SHOW_ALL, **(settings.get("env") or {})}
-        if backend != "mpi" and _source.imports(_source.parsed(file), "torch"):
+        if backend != "mpi" and _source.imports(_source.parse(file), "torch"):
             # Elastic workers are forked with the libraries that this process has.
             importlib.import_module("torch")
     shared = tempfile.TemporaryDirectory(prefix="dectool-script-") if simulated else nullcontext()

@@ -72,7 +72,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
         ContractError: A strategy was given, and the script never used it.
     """
     rank = _state.rank = Rank(comm, options, options.nodes or Nodes.of(comm), directory)
-    _ambient.script = _ambient.Script(comm, rank.optimizers, options.strategy)
+    _ambient.script = _ambient.ScriptRank(comm, rank.optimizers, options.strategy)
     # A process group of NCCL could neither lose a rank nor take one back.
     if not options.simulated and comm.backend != "elastic":
         rank.own_group = not options.cuda_is_cpu and _has_gpus(comm)
@@ -101,14 +101,14 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     finally:
         with suppress(Exception):
             _clock.stop()
-    return _with_log(_observed(rank)) if options.curve else _observed(rank)
+    return _with_log(_observe(rank)) if options.curve else _observe(rank)
 
 
 def _follow(rank: Rank, stack: ExitStack) -> None:
     """Log the rank's training; in a study, also its output and its files."""
     from dectool.integrations.script import _curve, _workspace
 
-    _curve.active = _curve.Recorder(rank)
+    _curve.active = _curve.CurveRecorder(rank)
     if (private := rank.options.private) is not None:
         log = Path(private.directory, f"rank-{rank.comm.rank}.log")
         if not log.parent.is_dir():
@@ -117,7 +117,7 @@ def _follow(rank: Rank, stack: ExitStack) -> None:
                 "system that all hosts share"
             )
         stack.enter_context(_curve.active.capturing(log))
-        _workspace.active = _workspace.Watch(private.directory, private.roots)
+        _workspace.active = _workspace.FileWatch(private.directory, private.roots)
 
 
 def _with_log(observed: Observed) -> Observed:
@@ -156,7 +156,7 @@ def _has_gpus(comm: Communicator) -> bool:
     return bool(comm.allreduce(float(has_device()), "max"))
 
 
-def _observed(rank: Rank) -> Observed:
+def _observe(rank: Rank) -> Observed:
     calls: Counter[str] = Counter()
     for (operation, _), count in rank.calls.items():
         calls[operation] += count

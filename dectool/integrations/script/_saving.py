@@ -35,7 +35,7 @@ _SUFFIXES = (".bin", ".ckpt", ".distcp", ".pt", ".pth", ".safetensors", ".tar")
 _saved_while_dry: set[str] = set()
 
 
-def _watched(rank: _state.Rank) -> Any:
+def _find_watched(rank: _state.Rank) -> Any:
     """Return the optimizer under which the ranks' models may differ, if there is one."""
     optimizer = rank.optimizers[-1] if rank.optimizers and rank.comm.size > 1 else None
     if optimizer is None or averages_gradients(optimizer._strategy):
@@ -56,7 +56,7 @@ def _checksum(optimizer: Any) -> int:
 def note_replica(rank: _state.Rank) -> None:
     """Record this rank's weights after its latest step."""
     # On a real GPU, reading the weights would wait for the device in every step.
-    if not rank.own_group and (optimizer := _watched(rank)) is not None:
+    if not rank.own_group and (optimizer := _find_watched(rank)) is not None:
         with _clock.active.stopwatch.paused() if _clock.active else nullcontext():
             replicas.checksums[optimizer._replica.timing.steps] = _checksum(optimizer)
 
@@ -135,7 +135,7 @@ def _watch(module: Any, name: str) -> None:
                 _workspace.active.before_write(argument, keep=False)
         if _skips_save(args[1] if args[1:] else named.get("f", named.get("filename"))):
             return None
-        optimizer = _state.rank and _watched(_state.rank)
+        optimizer = _state.rank and _find_watched(_state.rank)
         if optimizer and (sample := _sample(optimizer)):
             shapes = set(_shapes([args, named], 6))
             if 2 * sum(p.shape in shapes for p in sample) >= len(sample):

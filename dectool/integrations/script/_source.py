@@ -32,7 +32,7 @@ _SHARED = {*_ON_TORCH, "dectool", "datasets", "lightning_fabric", "pandas", "sci
 _SETTERS = ("environ.setdefault", "environ.update", "environ.pop", "putenv", "load_dotenv")
 
 
-def located(target: str | Path, *, module: bool) -> Path:
+def locate(target: str | Path, *, module: bool) -> Path:
     """Return the file of a script or a module, without importing anything.
 
     Raises:
@@ -67,7 +67,7 @@ def _files(name: str, roots: Sequence[str]) -> list[tuple[str, Path]]:
     return files
 
 
-def parsed(file: Path) -> ast.Module:
+def parse(file: Path) -> ast.Module:
     """Return the syntax tree of a Python file."""
     if file.suffix != ".py":
         raise ArgumentError(f"{file} is not a Python file; its name must end in .py")
@@ -84,11 +84,11 @@ def is_script(tree: ast.Module) -> bool:
     if not calls.isdisjoint({"init", "dectool.init"}) or any(
         "init_process_group" in c for c in calls
     ):
-        return "program" not in _bound(tree)
-    if "*" in _bound(tree) and not _imports_torch(tree):  # it may import its program
+        return "program" not in _find_bindings(tree)
+    if "*" in _find_bindings(tree) and not _imports_torch(tree):  # it may import its program
         return False
     functions = [node for node in tree.body if isinstance(node, ast.FunctionDef)]
-    if "program" in _bound(tree) or any(
+    if "program" in _find_bindings(tree) or any(
         argument.arg == "comm" for one in functions for argument in one.args.args[:1]
     ):
         return False
@@ -96,7 +96,7 @@ def is_script(tree: ast.Module) -> bool:
     return not all(isinstance(node, _DEFINITIONS) for node in body)
 
 
-def _bound(node: ast.AST) -> set[str]:
+def _find_bindings(node: ast.AST) -> set[str]:
     """Return the names that a module binds."""
     if isinstance(node, (ast.FunctionDef, ast.ClassDef)):
         return {node.name}
@@ -104,7 +104,7 @@ def _bound(node: ast.AST) -> set[str]:
         return {node.asname or node.name}
     if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
         return {node.id}
-    return {name for child in ast.iter_child_nodes(node) for name in _bound(child)}
+    return {name for child in ast.iter_child_nodes(node) for name in _find_bindings(child)}
 
 
 def _imports(tree: ast.AST) -> set[str]:
@@ -131,7 +131,7 @@ def library(tree: ast.Module, given: str | None) -> str | None:
     if given not in (None, *LIBRARIES):
         raise ArgumentError(f"--compat {given} is unknown; choose {' or '.join(LIBRARIES)}")
     imports = [f"{name}." for name in _imports(tree)]
-    for name in () if given or "program" in _bound(tree) else LIBRARIES:
+    for name in () if given or "program" in _find_bindings(tree) else LIBRARIES:
         if any(one.startswith(f"dectool.compat.{name}.") for one in imports):
             return name
     return given
@@ -147,11 +147,11 @@ def _sets_environment(node: ast.AST) -> bool:
     return any(map(_sets_environment, ast.iter_child_nodes(node)))
 
 
-def _used(file: Path, root: str, seen: set[Path]) -> Iterator[str | None]:
+def _find_imports(file: Path, root: str, seen: set[Path]) -> Iterator[str | None]:
     """Yield the dotted names that a file and its modules import; ``None`` if it sets a variable."""
     seen.add(file)
     try:
-        body = parsed(file).body
+        body = parse(file).body
     except (DataError, OSError):  # the import will say so, if it happens
         return
     for statement in body:
@@ -161,7 +161,7 @@ def _used(file: Path, root: str, seen: set[Path]) -> Iterator[str | None]:
             own = _files(name, [root]) or _files(name, [str(file.parent)])
             for _, other in own:
                 if other not in seen:
-                    yield from _used(other, root, seen)
+                    yield from _find_imports(other, root, seen)
             if not own:
                 yield name
         for node in ast.walk(statement):  # its attributes are imported on first use
@@ -180,7 +180,7 @@ def preload(file: Path, root: str, compat: str | None) -> None:
         root: The directory of its own modules.
         compat: The library of ``dectool.compat`` that it uses.
     """
-    names = list(_used(file, root, set()))
+    names = list(_find_imports(file, root, set()))
     packages = {name.partition(".")[0] for name in names if name}
     uses_torch = compat or "dectool.optim" in names or not packages.isdisjoint(_ON_TORCH)
     if uses_torch and importlib.util.find_spec("torch"):

@@ -52,7 +52,7 @@ def _spawn(
         store.set(f"{key}/done", "")
     _workers, number = members[1:], next(_numbers)
     for worker in _workers:
-        store.set(f"spawn/{number}/{worker}", _pickled(fn, args, worker == _workers[0]))
+        store.set(f"spawn/{number}/{worker}", _pickle(fn, args, worker == _workers[0]))
     _work(0, fn, args)
     done = [f"spawn/{number}/{worker}/done" for worker in _workers]
     _clock.wait_until(functools.partial(store.check, done), math.inf)
@@ -60,7 +60,7 @@ def _spawn(
     return None if join else finished
 
 
-def _pickled(fn: Callable[..., Any], args: Any, warn: bool) -> bytes:
+def _pickle(fn: Callable[..., Any], args: Any, warn: bool) -> bytes:
     """Return the parent's arguments, such as a random port or a temporary directory."""
     try:
         return bytes(ForkingPickler.dumps((fn, args)))

@@ -26,7 +26,7 @@ from dectool.integrations.script import _source
 from dectool.integrations.script._apart import call_in_new_process
 from dectool.integrations.script._launch import launch
 from dectool.integrations.script._state import Options, Private
-from dectool.integrations.script._workspace import mirrored
+from dectool.integrations.script._workspace import mirror_directory
 
 _NUMBER = re.compile(
     r"[-+]?(([1-9]\d{0,2}(,\d{3})+(?!\d)|\d+)\.?\d*|\.\d+)(e[-+]?\d+)?|(?<![a-z])[-+]?(nan|inf)",
@@ -40,7 +40,7 @@ _KEPT = 10_000
 
 @final
 @dataclass(frozen=True)
-class Script(Trainable):
+class ScriptRunner(Trainable):
     """Runs a script in a working directory of its own.
 
     Attributes:
@@ -54,10 +54,10 @@ class Script(Trainable):
     source: str
 
     @classmethod
-    def of(cls, options: Options) -> Script:
+    def of(cls, options: Options) -> ScriptRunner:
         """Return a script that is checked to exist and to be Python."""
-        file = _source.located(options.target, module=options.module)
-        _source.parsed(file)
+        file = _source.locate(options.target, module=options.module)
+        _source.parse(file)
         if not options.module:
             options = options._replace(target=os.path.abspath(file))
         return cls(options, Path.cwd(), digest(str(file)))
@@ -82,14 +82,14 @@ class Script(Trainable):
         temporary = tempfile.TemporaryDirectory(prefix="dectool-run-")
         with temporary, nullcontext(Path(directory or temporary.name).resolve()) as run:
             try:
-                with mirrored(self.origin, run / "files") as work:
+                with mirror_directory(self.origin, run / "files") as work:
                     options = self._options(strategy, values, settings["seed"], run, work)
                     outcome: Outcome = call_in_new_process(_run, options, work, dict(settings))
                     return outcome
             except Exception as error:
                 with suppress(OSError):
                     text = (run / "rank-0.log").read_text(errors="replace")
-                    vars(error)["output"] = _shortened(text)
+                    vars(error)["output"] = _shorten(text)
                     if lines := text.strip().splitlines():
                         error.add_note(f"the last line of rank 0 was: {lines[-1][-200:]}")
                 raise
@@ -154,7 +154,7 @@ def _is_older(path: str, moment: float) -> bool:
     return not os.path.exists(path) or not moment < os.path.getmtime(path) <= time.time()
 
 
-def _shortened(text: str) -> str:
+def _shorten(text: str) -> str:
     return text if len(text) <= 2 * _KEPT else f"{text[:_KEPT]}\n[...]\n{text[-_KEPT:]}"
 
 
@@ -213,5 +213,5 @@ class Metrics:
                                 number[0].replace(",", "")
                             )
             logs.append(RankLog(log["marks"].reshape(-1, 3), values))
-        output = _shortened("".join(outcome["logs"]["0"]["output"].values()))
+        output = _shorten("".join(outcome["logs"]["0"]["output"].values()))
         return {"records": records_of(curves_of(logs, "")), "output": output}

@@ -28,7 +28,7 @@ _WRITES = os.O_WRONLY | os.O_RDWR
 
 
 @contextmanager
-def mirrored(origin: Path, tree: Path) -> Iterator[Path]:
+def mirror_directory(origin: Path, tree: Path) -> Iterator[Path]:
     """Yield a mirror of a directory in ``tree``; afterwards, only new files are left there."""
     work = tree / (origin.name or "root")
     work.mkdir(parents=True)
@@ -79,7 +79,7 @@ def _mirror(origin: Path, work: Path) -> None:
 
 
 @final
-class Watch:
+class FileWatch:
     """Follows the files that this process opens, for the rest of its life.
 
     Args:
@@ -151,5 +151,5 @@ def _absolute(file: Any) -> str | None:
     )
 
 
-active: Watch | None = None
+active: FileWatch | None = None
 """Set when the script of a study starts."""

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from dectool._utils._torch_compat import uncompiled
+from dectool._utils._torch_compat import unwrap_compiled
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.optim._checkpoint._storage import Flat, address, flatten
 from dectool.optim._data import _rng
@@ -62,7 +62,9 @@ def _capture_optimizer(optimizer: DistributedOptimizer, kept: Collection[Any] | 
     _check_not_averaged(optimizer, "save")
     parameters = {str(i): one for i, one in enumerate(parameters_of(optimizer))}
     # Those that are in the model's state_dict are stored as references to it.
-    model = parameters if optimizer._model is None else uncompiled(optimizer._model).state_dict()
+    model = (
+        parameters if optimizer._model is None else unwrap_compiled(optimizer._model).state_dict()
+    )
     tree: _Tree = {"model": model, "parameters": parameters, "optimizer": optimizer._state_dict()}
     if kept is not None and optimizer._model is not None:
         base = {
@@ -147,7 +149,7 @@ def restore(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, A
             _load_module(one, rest.pop(name))
     for one, part in _parts(tree, optimizer, others):
         if one._model is not None and "model" in part:
-            model = uncompiled(one._model)
+            model = unwrap_compiled(one._model)
             own = model.state_dict() if part.get("omitted") else {}
             part["model"].update({n: own[n] for n in part.get("omitted", ()) if n in own})
             _load_module(model, part["model"])

@@ -162,15 +162,15 @@ def restore(stepper: Stepper, saved: Mapping[str, Any]) -> None:
     for name, gradient in saved["gradients"].items():
         tensors[name].grad = gradient
     for optimizer, state in zip(optimizers, saved["optimizers"], strict=True):
-        options = _merged(optimizer.state_dict()["param_groups"], state["param_groups"])
+        options = _merge(optimizer.state_dict()["param_groups"], state["param_groups"])
         del state[_serialization.KEY]
-        optimizer.load_state_dict({**_merged({}, state), "param_groups": options})
+        optimizer.load_state_dict({**_merge({}, state), "param_groups": options})
     # From the newest, since a replaced one may or may not have been collected.
     for scheduler, (name, state) in zip(
         _schedulers(r)[::-1], saved["schedulers"][::-1], strict=False
     ):
         if type(scheduler).__name__ == name:
-            scheduler.load_state_dict(_merged(scheduler.state_dict(), state))
+            scheduler.load_state_dict(_merge(scheduler.state_dict(), state))
     if stepper.loss_scale.scaler is not None and saved["scaler"]:
         stepper.loss_scale.scaler.load_state_dict(saved["scaler"])
     stepper.loss_scale.restore(saved["loss_scale_factor"])
@@ -211,14 +211,14 @@ def _plain(value: Any) -> Any:
     return value if type(value) in (bool, int, float, str, type(None)) else _OPAQUE
 
 
-def _merged(own: Any, received: Any) -> Any:
+def _merge(own: Any, received: Any) -> Any:
     """Return a result of :func:`_plain` with the containers and opaque objects of ``own``."""
     if isinstance(received, dict):
         merged = copy.copy(own) if isinstance(own, dict) else {}
         for key, one in received.items():
-            merged[key] = _merged(merged.get(key), one)
+            merged[key] = _merge(merged.get(key), one)
         return merged
     if isinstance(received, (list, tuple)) and isinstance(own, (list, tuple)):
         padded = [*own, *[None] * len(received)]
-        return type(received)(map(_merged, padded, received))
+        return type(received)(map(_merge, padded, received))
     return own if isinstance(received, str) and received == _OPAQUE else received

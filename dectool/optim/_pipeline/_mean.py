@@ -5,7 +5,7 @@ from __future__ import annotations
 import abc
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, final
+from typing import Any, Literal, TypeVar, cast, final
 
 import torch
 
@@ -19,6 +19,8 @@ from dectool.optim._pipeline._exchange import Exchange, FlatModel
 
 ERRORS: Mapping[str, Literal["local", "counter"]] = {"error": "local", "draws": "counter"}
 """Kinds of the state of error feedback; ``mean_error`` is reset by every event."""
+
+_S = TypeVar("_S", bound=State)
 
 
 @final
@@ -191,8 +193,8 @@ def start_average(
 
 
 def average(
-    r: FlatModel, x: Buckets, compressor: Compressor | None = None, s: State | None = None
-) -> State:
+    r: FlatModel, x: Buckets, compressor: Compressor | None = None, s: _S | None = None
+) -> _S:
     """Replace an array like the model by its mean over all ranks, in place.
 
     Args:
@@ -204,4 +206,4 @@ def average(
     Returns:
         The next state.
     """
-    return start_average(r, x, compressor, s, later=False).state()
+    return cast(_S, start_average(r, x, compressor, s, later=False).state())

@@ -13,6 +13,7 @@ import torch
 from dectool._utils._checks import check_int, check_real
 from dectool.algorithms import Needs, State
 from dectool.communicator import Communicator
+from dectool.communicator.arrays._buckets import Buckets
 from dectool.compression import Compressor
 from dectool.optim._params._pieces import in_parts, pieces
 from dectool.optim._pipeline._exchange import Exchange
@@ -29,6 +30,7 @@ from dectool.optim._strategy import (
     NEEDS_ALL_RANKS,
     Kinds,
     Periodic,
+    S,
     Strategy,
     Tolerance,
 )
@@ -36,7 +38,7 @@ from dectool.optim.strategies._options import as_compressor, check_options, reso
 
 
 @dataclass(frozen=True)
-class GossipStrategy(Strategy):
+class GossipStrategy(Strategy[State]):
     """A strategy whose ranks average their models, or compressed differences of them."""
 
     compressor: Compressor | str | None = None
@@ -93,7 +95,7 @@ def check_accurate(who: str, compressor: Compressor | None) -> None:
 
 
 @dataclass(frozen=True)
-class OuterSteps(Periodic):
+class OuterSteps(Periodic[S]):
     """Rounds of local steps, after which an outer step moves the model that started the round."""
 
     lr: float = 0.7
@@ -106,8 +108,18 @@ class OuterSteps(Periodic):
         check_real(f"{self.name}: momentum", self.momentum, least=0, below=1)
 
 
+class AdamState(State):
+    """Adam's moments, and the number of steps in which each parameter had a gradient."""
+
+    m: Buckets
+    v: Buckets
+    steps: list[int]
+    error: Buckets  # this and the next only with error feedback
+    server_error: list[torch.Tensor]
+
+
 @dataclass(frozen=True)
-class FrozenAdam(Strategy):
+class FrozenAdam(Strategy[AdamState]):
     """AdamW on the exact mean gradient for ``warmup`` steps of each tensor, then with v frozen."""
 
     warmup: int = 100
@@ -130,7 +142,7 @@ class FrozenAdam(Strategy):
         """Return all ranks, which apply the same update."""
         return r.comm
 
-    def step(self, r: Replica, s: State) -> State:
+    def step(self, r: Replica, s: AdamState) -> AdamState:
         """Update the moments of all tensors that have a gradient on any rank, and descend."""
         r.compute()
         used = r.comm.allreduce(np.array([p.grad is not None for p in r.trained], np.uint8), "max")
@@ -154,7 +166,7 @@ class FrozenAdam(Strategy):
         r.changed()
         return s.replace(steps=[k + int(flag) for k, flag in zip(s.steps, used, strict=True)])
 
-    def _exact_moments(self, r: Replica, s: State, tensors: list[int]) -> None:
+    def _exact_moments(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
         m, v, groups = s.m.views, s.v.views, r.groups
         parts = in_parts([r.flat_gradient(i) for i in tensors])
         means = (mean for part in parts for mean in r.comm.allreduce(part))
@@ -166,7 +178,7 @@ class FrozenAdam(Strategy):
             v[i].mul_(b2).addcmul_(g, g, value=1 - b2)
 
     @abc.abstractmethod
-    def _average_momentum(self, r: Replica, s: State, tensors: list[int]) -> None:
+    def _average_momentum(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
         """Replace m of some tensors by the compressed mean of β₁ m + (1 - β₁) g."""
 
     @abc.abstractmethod

@@ -45,7 +45,7 @@ LINEAR = (
 """Algorithms that only add, scale and average their vectors, which can therefore stay on a GPU."""
 
 
-class OfAlgorithm(Strategy):
+class OfAlgorithm(Strategy[State]):
     r"""A strategy whose recursion is an algorithm of :mod:`dectool.algorithms`.
 
     Its gradient at x is the step of the wrapped optimizer,

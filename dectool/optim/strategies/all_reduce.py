@@ -18,7 +18,7 @@ from dectool.optim.strategies._options import as_compressor
 
 @final
 @dataclass(frozen=True)
-class AllReduce(Strategy):
+class AllReduce(Strategy[State]):
     r"""Gradient all-reduce (data parallel), as in PyTorch's ``DistributedDataParallel``.
 
     .. math:: x^{k+1} = \mathrm{step}\Big(x^k, \frac1n \sum_j \nabla f_j(x^k)\Big)

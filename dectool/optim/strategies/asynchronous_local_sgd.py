@@ -10,15 +10,14 @@ import torch
 
 from dectool import topology
 from dectool._utils._checks import check_real
-from dectool.algorithms import State
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import NEEDS_ALL_AT_START, Kinds, Periodic, Tolerance
+from dectool.optim._strategy import NEEDS_ALL_AT_START, Kinds, Periodic, RoundState, Tolerance
 
 
 @final
 @dataclass(frozen=True)
-class AsynchronousLocalSGD(Periodic):
+class AsynchronousLocalSGD(Periodic[RoundState]):
     r"""Asynchronous local SGD: each rank applies its pseudo-gradient to a global model when ready.
 
     .. math:: x \leftarrow x - \gamma \frac{\sqrt n}n (x_i^0 - x_i^H), \qquad x_i^0 \leftarrow x
@@ -54,12 +53,12 @@ class AsynchronousLocalSGD(Periodic):
     def round_length(self) -> None:
         """``None``: ranks end their rounds at different times."""
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> RoundState:
         """Open the window of the global model, and begin a round there."""
         r.comm.window(r.position().flats, self.name, topology.star(r.comm.size), zero_init=True)
-        return State(start=r.snapshot())
+        return RoundState(start=r.snapshot())
 
-    def outer(self, r: Replica, s: State) -> State:
+    def outer(self, r: Replica, s: RoundState) -> RoundState:
         """Apply this round's pseudo-gradient, and start the next round from the global model."""
         window = r.comm.windows[self.name]
         share = self.lr / math.sqrt(r.comm.size)

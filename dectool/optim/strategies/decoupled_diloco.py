@@ -12,18 +12,22 @@ import torch
 
 from dectool import topology
 from dectool._utils._checks import check_int, check_real
-from dectool.algorithms import State
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._pipeline._mean import average
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import Kinds, Strategy, Tolerance, change, nesterov
+from dectool.optim._strategy import Kinds, OuterState, Strategy, Tolerance, change, nesterov
+
+
+class _DecoupledState(OuterState):
+    steps: int  # in this round
+    version: int  # of the global model; only with a quorum
 
 
 @final
 @dataclass(frozen=True)
-class DecoupledDiLoCo(Strategy):
+class DecoupledDiLoCo(Strategy[_DecoupledState]):
     r"""DiLoCo that weights workers by their sample counts, with an optional quorum.
 
     .. math:: w_i = \frac{b_i^2}{h_i} \Big/ \sum_j \frac{b_j^2}{h_j}, \qquad
@@ -82,7 +86,7 @@ class DecoupledDiLoCo(Strategy):
         """``every``, if that is the same for all ranks and they wait for each other."""
         return self.every if self.quorum is None and isinstance(self.every, int) else None
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> _DecoupledState:
         """Begin a round at x; with a quorum, open the windows of the global model."""
         n = r.comm.size
         for name in ("every", "batch"):
@@ -91,7 +95,7 @@ class DecoupledDiLoCo(Strategy):
                 raise ArgumentError(
                     f"{self.name}: {name} has {len(given)} values for {n} ranks; pass one per rank"
                 )
-        s = State(start=r.snapshot(), m=r.zeros(), steps=0)
+        s = _DecoupledState(start=r.snapshot(), m=r.zeros(), steps=0)
         if self.quorum is None:
             return s
         if self.quorum >= n:
@@ -105,7 +109,7 @@ class DecoupledDiLoCo(Strategy):
         r.comm.window(np.zeros(3), f"{self.name} tally", star)
         return s.replace(version=0)
 
-    def step(self, r: Replica, s: State) -> State:
+    def step(self, r: Replica, s: _DecoupledState) -> _DecoupledState:
         """Descend; at the end of the rank's round, report."""
         r.descend()
         s = s.replace(steps=s.steps + 1)
@@ -126,11 +130,11 @@ class DecoupledDiLoCo(Strategy):
         r.x = s.start
         return s.replace(steps=0)
 
-    def resharded(self, r: Replica, saved: dict[str, Any]) -> State:
+    def resharded(self, r: Replica, saved: dict[str, Any]) -> _DecoupledState:
         """Keep the global model and momentum; with a quorum they are in windows, and restart."""
         return super().resharded(r, saved if self.quorum is None else {})
 
-    def _report(self, r: Replica, s: State, weight: float) -> State:
+    def _report(self, r: Replica, s: _DecoupledState, weight: float) -> _DecoupledState:
         """Report a pseudo-gradient, step if that completes a quorum, and fetch the global model."""
         d = s.start  # the round is over, so its start serves as scratch memory
         by_pieces(lambda d, x: d.sub_(x).mul_(weight), d, r.position(s.start))

@@ -13,6 +13,7 @@ import torch
 from dectool._utils._checks import check_int, check_real
 from dectool.algorithms import State
 from dectool.communicator import Communicator
+from dectool.communicator.arrays._buckets import Buckets
 from dectool.optim._params._parameters import view_like
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_RANKS, Kinds, Strategy, Tolerance
@@ -20,9 +21,13 @@ from dectool.optim.strategies._options import check_options
 from dectool.optim.strategies._tiles import Tiles
 
 
+class _DeMoState(State):
+    delta: Buckets
+
+
 @final
 @dataclass(frozen=True)
-class DeMo(Strategy):
+class DeMo(Strategy[_DeMoState]):
     r"""DeMo: each rank keeps a local momentum, and sends its top-k frequency components.
 
     .. math:: \delta_i \leftarrow \beta \delta_i + \eta \nabla f_i(x), \qquad
@@ -67,15 +72,15 @@ class DeMo(Strategy):
         """Raise unless the optimizer is plain SGD."""
         check_options(self.name, optimizer, torch.optim.SGD, ("lr", "weight_decay"))
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> _DeMoState:
         """Begin with zero momentum."""
-        return State(delta=r.zeros())
+        return _DeMoState(delta=r.zeros())
 
     def replica_group(self, r: Replica) -> Communicator:
         """All ranks apply the same update."""
         return r.comm
 
-    def step(self, r: Replica, s: State) -> State:
+    def step(self, r: Replica, s: _DeMoState) -> _DeMoState:
         """Exchange the top-k components of the momentum, and take a sign descent step."""
         r.compute()
         beta, groups, chunks, sent = self.decay, r.groups, [], []

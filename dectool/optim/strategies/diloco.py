@@ -15,6 +15,7 @@ from dectool.optim._replica import Replica
 from dectool.optim._strategy import (
     NEEDS_ALL_MESSAGES,
     Kinds,
+    OuterState,
     Tolerance,
     change,
     common_start,
@@ -27,7 +28,7 @@ from dectool.topology import Schedule, Topology
 
 @final
 @dataclass(frozen=True)
-class DiLoCo(OuterSteps):
+class DiLoCo(OuterSteps[OuterState]):
     r"""DiLoCo: H local steps, then an outer step with Nesterov momentum.
 
     .. math:: d_i = x_i^0 - \sum_j W_{ij} x_j^H, \qquad
@@ -81,16 +82,16 @@ class DiLoCo(OuterSteps):
         """A compressed model on a graph has no substitute."""
         return Tolerance() if None in (self.topology, self.compressor) else NEEDS_ALL_MESSAGES
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> OuterState:
         """Begin a round at x, with zero momentum."""
         device = "cpu" if self.offload and r.on_device else None
         m = _flat.zeros(r.x, device)
         if self.compressor is not None and self.topology is None:
-            return self._offload_state(r, common_start(r, State(m=m, **init_errors(r))))
+            return self._offload_state(r, OuterState(m=m, **init_errors(r), start=common_start(r)))
         check_accurate(self.name, resolved(self.compressor))
-        return State(start=_flat.copy(r.x, device), m=m)
+        return OuterState(start=_flat.copy(r.x, device), m=m)
 
-    def outer(self, r: Replica, s: State) -> State:
+    def outer(self, r: Replica, s: OuterState) -> OuterState:
         """Average, and take the outer step."""
         x, W, C = r.position(s.start), self.topology, resolved(self.compressor)
         if W is None and C is not None:
@@ -106,19 +107,19 @@ class DiLoCo(OuterSteps):
         r.x = s.start
         return s
 
-    def restored(self, r: Replica, saved: dict[str, Any]) -> State:
+    def restored(self, r: Replica, saved: dict[str, Any]) -> OuterState:
         """Return the saved state."""
-        return self._offload_state(r, restore_errors(r, saved))
+        return self._offload_state(r, OuterState(**restore_errors(r, saved)))
 
-    def resharded(self, r: Replica, saved: dict[str, Any]) -> State:
+    def resharded(self, r: Replica, saved: dict[str, Any]) -> OuterState:
         """Keep the start of the round and the momentum."""
         return self._offload_state(r, super().resharded(r, saved))
 
-    def take_over(self, r: Replica, s: State, given: dict[str, Any]) -> State:
+    def take_over(self, r: Replica, s: OuterState, given: dict[str, Any]) -> OuterState:
         """Continue a peer's round."""
         return self._offload_state(r, super().take_over(r, s, given))
 
-    def _offload_state(self, r: Replica, s: State) -> State:
+    def _offload_state(self, r: Replica, s: OuterState) -> OuterState:
         if not (self.offload and r.on_device):
             return s
         return s.replace(start=_flat.copy(s.start, "cpu"), m=_flat.copy(s.m, "cpu"))

@@ -7,16 +7,19 @@ from typing import Any, ClassVar, final
 
 import torch
 
-from dectool.algorithms import State
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import Kinds, PendingAllReduce, change, nesterov
+from dectool.optim._strategy import Kinds, OuterState, PendingAllReduce, change, nesterov
 from dectool.optim.strategies._base import OuterSteps
+
+
+class _EagerState(OuterState):
+    flight: PendingAllReduce | None
 
 
 @final
 @dataclass(frozen=True)
-class EagerDiLoCo(OuterSteps):
+class EagerDiLoCo(OuterSteps[_EagerState]):
     r"""DiLoCo with eager updates: other ranks' pseudo-gradients are applied one round late.
 
     .. math:: d_i^t = x_i^0 - x_i^H, \qquad
@@ -43,11 +46,11 @@ class EagerDiLoCo(OuterSteps):
 
     kinds: ClassVar[Kinds] = {"start": "anchor", "m": "shared", "flight": "local"}
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> _EagerState:
         """Begin a round at x, with zero momentum and nothing in flight."""
-        return State(start=r.snapshot(), m=r.zeros(), flight=None)
+        return _EagerState(start=r.snapshot(), m=r.zeros(), flight=None)
 
-    def outer(self, r: Replica, s: State) -> State:
+    def outer(self, r: Replica, s: _EagerState) -> _EagerState:
         """Take the outer step, and send the pseudo-gradient."""
         d = change(s.start, r.position(s.start))
         # e is the mean of the last pseudo-gradients, including this rank's.
@@ -63,8 +66,8 @@ class EagerDiLoCo(OuterSteps):
         r.x = s.start
         return s.replace(flight=PendingAllReduce(r, last, e))
 
-    def restored(self, r: Replica, saved: dict[str, Any]) -> State:
+    def restored(self, r: Replica, saved: dict[str, Any]) -> _EagerState:
         """Resend the pseudo-gradient that was in flight."""
         last = saved["flight"]
         flight = None if last is None else PendingAllReduce(r, last, r.zeros())
-        return State(**{**saved, "flight": flight})
+        return _EagerState(**{**saved, "flight": flight})

@@ -5,18 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
-from dectool.algorithms import State
 from dectool.compression import Compressor
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._pipeline._mean import ERRORS, average, init_errors, restore_errors
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import Kinds, Periodic, change, common_start
+from dectool.optim._strategy import Kinds, Periodic, RoundState, change, common_start
 from dectool.optim.strategies._options import as_compressor, resolved
 
 
 @final
 @dataclass(frozen=True)
-class LocalSGD(Periodic):
+class LocalSGD(Periodic[RoundState]):
     r"""Local SGD (federated averaging): H local steps, then the exact mean of the models.
 
     .. math:: x_i^{k+1/2} = \mathrm{step}(x_i^k, \nabla f_i(x_i^k)), \qquad
@@ -44,11 +43,13 @@ class LocalSGD(Periodic):
         super().__post_init__()
         object.__setattr__(self, "compressor", as_compressor(self.name, self.compressor))
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> RoundState:
         """Begin a round at x, which only a compressor needs to know."""
-        return State() if self.compressor is None else common_start(r, init_errors(r))
+        if self.compressor is None:
+            return RoundState()
+        return RoundState(**init_errors(r), start=common_start(r))
 
-    def outer(self, r: Replica, s: State) -> State:
+    def outer(self, r: Replica, s: RoundState) -> RoundState:
         """Average over all ranks."""
         if self.compressor is None:
             average(r, r.x)
@@ -60,6 +61,6 @@ class LocalSGD(Periodic):
         r.x = s.start
         return s
 
-    def restored(self, r: Replica, saved: dict[str, Any]) -> State:
+    def restored(self, r: Replica, saved: dict[str, Any]) -> RoundState:
         """Return the saved state."""
-        return restore_errors(r, saved)
+        return RoundState(**restore_errors(r, saved))

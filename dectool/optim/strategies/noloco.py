@@ -8,17 +8,16 @@ from typing import Any, ClassVar, final
 
 import numpy as np
 
-from dectool.algorithms import State
 from dectool.communicator._request import Request, combine_requests
 from dectool.optim._pipeline._exchange import Exchange
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import Kinds, change
+from dectool.optim._strategy import Kinds, OuterState, change
 from dectool.optim.strategies._base import OuterSteps
 
 
 @final
 @dataclass(frozen=True)
-class NoLoCo(OuterSteps):
+class NoLoCo(OuterSteps[OuterState]):
     r"""NoLoCo: each outer step averages with one random partner, without any collective.
 
     .. math:: d_i = x_i^0 - x_i^H, \qquad
@@ -49,11 +48,11 @@ class NoLoCo(OuterSteps):
 
     kinds: ClassVar[Kinds] = {"start": "anchor", "m": "local"}
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> OuterState:
         """Begin a round at x, with zero momentum."""
-        return State(start=r.snapshot(), m=r.zeros())
+        return OuterState(start=r.snapshot(), m=r.zeros())
 
-    def outer(self, r: Replica, s: State) -> State:
+    def outer(self, r: Replica, s: OuterState) -> OuterState:
         """Take the outer step with this round's partner."""
         peer = self._partners(r.k // self.every, r.comm.size)[r.comm.rank]
         _PairStep(self, r, s, peer).wait()
@@ -77,7 +76,7 @@ class NoLoCo(OuterSteps):
 class _PairStep(Exchange):
     """The outer step with one partner, bucket by bucket."""
 
-    def __init__(self, strategy: NoLoCo, r: Replica, s: State, peer: int) -> None:
+    def __init__(self, strategy: NoLoCo, r: Replica, s: OuterState, peer: int) -> None:
         super().__init__(r.spans, blocking=not r.concurrent)
         self._strategy, self._comm, self._s, self._peer = strategy, r.comm, s, peer
         self._d = change(s.start, r.position(s.start))

@@ -8,11 +8,10 @@ from typing import Any, ClassVar, final
 import numpy as np
 import torch
 
-from dectool.algorithms import State
 from dectool.optim._params._pieces import pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds
-from dectool.optim.strategies._base import FrozenAdam
+from dectool.optim.strategies._base import AdamState, FrozenAdam
 from dectool.optim.strategies._sign_mean import server_error, sign_mean
 
 
@@ -60,16 +59,16 @@ class OneBitAdam(FrozenAdam):
         "server_error": "local",
     }
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> AdamState:
         """Begin with moments and errors at zero."""
         m, v, error = (r.zeros() for _ in range(3))
         blocks = [server_error(r.comm, z) for z in error.views]
-        return State(m=m, v=v, error=error, server_error=blocks, steps=[0] * len(blocks))
+        return AdamState(m=m, v=v, error=error, server_error=blocks, steps=[0] * len(blocks))
 
     def _bias_corrections(self, betas: tuple[float, float], t: int) -> tuple[float, float]:
         return 1.0, 1.0
 
-    def _average_momentum(self, r: Replica, s: State, tensors: list[int]) -> None:
+    def _average_momentum(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
         m, v, z, groups = s.m.views, s.v.views, s.error.views, r.groups
         for i in () if r.trained[0].is_meta else tensors:
             if s.steps[i] == self.warmup:
@@ -79,11 +78,11 @@ class OneBitAdam(FrozenAdam):
                 error.add_(momentum, alpha=b1).add_(g, alpha=1 - b1)
         sign_mean(r.comm, *([field[i] for i in tensors] for field in (z, s.server_error, m)))
 
-    def restored(self, r: Replica, saved: dict[str, Any]) -> State:
+    def restored(self, r: Replica, saved: dict[str, Any]) -> AdamState:
         """Return the saved state; convert that of checkpoint format 1."""
         if "mean_error" not in saved:
             device = r.trained[0].device
-            return State(**saved).replace(
+            return AdamState(**saved).replace(
                 server_error=[e.to(device) for e in saved["server_error"]]
             )
         s = self.init(r).replace(**{name: saved[name] for name in ("m", "v", "error")})

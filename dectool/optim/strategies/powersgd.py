@@ -12,6 +12,7 @@ import torch
 
 from dectool._utils._checks import check_int
 from dectool.algorithms import State
+from dectool.communicator.arrays._buckets import Buckets
 from dectool.compression._lowrank import orthonormal
 from dectool.optim._params._parameters import view_like
 from dectool.optim._params._pieces import PIECE
@@ -19,9 +20,15 @@ from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_RANKS, Kinds, Strategy, Tolerance
 
 
+class _PowerState(State):
+    error: Buckets
+    right: list[torch.Tensor]  # Q of each matrix
+    since: int  # the step at which the warm-up began
+
+
 @final
 @dataclass(frozen=True)
-class PowerSGD(Strategy):
+class PowerSGD(Strategy[_PowerState]):
     r"""PowerSGD: all-reduce of rank-r gradient approximations, with error feedback.
 
     For the gradient of each weight, as a matrix :math:`M_i = \nabla f_i + e_i` with one row for
@@ -66,12 +73,12 @@ class PowerSGD(Strategy):
         """It needs every rank."""
         return NEEDS_ALL_RANKS
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> _PowerState:
         """Initialize the error feedback to zero."""
         right = [self._first(p) for p in r.trained if self._fits(p)]
-        return State(error=r.zeros(), right=right, since=r.k)
+        return _PowerState(error=r.zeros(), right=right, since=r.k)
 
-    def synchronize(self, r: Replica, s: State) -> State:
+    def synchronize(self, r: Replica, s: _PowerState) -> _PowerState:
         """Replace the gradients by the low-rank approximation of their mean."""
         r.compute()
         if self.warmup and r.k < s.since + self.warmup:
@@ -103,15 +110,15 @@ class PowerSGD(Strategy):
         r.set_gradients(gradients, used)
         return s.replace(error=error, right=[self._reinitialize_zeros(q) for q in right])
 
-    def step(self, r: Replica, s: State) -> State:
+    def step(self, r: Replica, s: _PowerState) -> _PowerState:
         """Descend along the mean gradient."""
         r.descend()
         return s
 
-    def restored(self, r: Replica, saved: dict[str, Any]) -> State:
+    def restored(self, r: Replica, saved: dict[str, Any]) -> _PowerState:
         """Return the saved state; checkpoint format 1 has no warm-up."""
         right = [q.to(r.trained[0].device) for q in saved["right"]]
-        return State(**{"since": 0, **saved, "right": right})
+        return _PowerState(**{"since": 0, **saved, "right": right})
 
     def _fits(self, p: torch.nn.Parameter) -> bool:
         """Return whether the factors of a parameter are smaller than itself."""

@@ -6,12 +6,11 @@ from dataclasses import dataclass, field
 from typing import ClassVar, final
 
 from dectool._utils._checks import check_flag
-from dectool.algorithms import State
 from dectool.compression import Compressor
 from dectool.optim._pipeline._mean import average
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds
-from dectool.optim.strategies._base import FrozenAdam
+from dectool.optim.strategies._base import AdamState, FrozenAdam
 from dectool.optim.strategies._options import as_compressor, resolved
 
 
@@ -57,18 +56,18 @@ class QAdam(FrozenAdam):
         object.__setattr__(self, "compressor", compressor)
         check_flag(f"{self.name}: drop_last", self.drop_last)
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> AdamState:
         """Begin with moments at zero."""
-        return State(m=r.zeros(), v=r.zeros(), steps=[0] * len(r.trained))
+        return AdamState(m=r.zeros(), v=r.zeros(), steps=[0] * len(r.trained))
 
-    def _exact_moments(self, r: Replica, s: State, tensors: list[int]) -> None:
+    def _exact_moments(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
         if used := [i for i in tensors if s.steps[i] + self.drop_last < self.warmup]:
             super()._exact_moments(r, s, used)
 
     def _bias_corrections(self, betas: tuple[float, float], t: int) -> tuple[float, float]:
         return 1 - float(betas[0]) ** t, 1 - float(betas[1]) ** t
 
-    def _average_momentum(self, r: Replica, s: State, tensors: list[int]) -> None:
+    def _average_momentum(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
         m, groups = s.m.views, r.groups
         others = {i: m[i].clone() for i in set(range(len(m))).difference(tensors)}
         for i in () if r.trained[0].is_meta else tensors:

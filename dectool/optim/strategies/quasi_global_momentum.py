@@ -9,14 +9,19 @@ import torch
 
 from dectool._utils._checks import check_real
 from dectool.algorithms import Needs, State
+from dectool.communicator.arrays._buckets import Buckets
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy
 from dectool.optim.strategies._options import check_options
 
 
+class _MomentumState(State):
+    m: Buckets
+
+
 @final
 @dataclass(frozen=True)
-class QuasiGlobalMomentum(Strategy):
+class QuasiGlobalMomentum(Strategy[_MomentumState]):
     r"""Nesterov momentum estimated from successive averaged models (QG-DSGDm-N).
 
     .. math:: x^{k+1} = W \big(x^k - \eta (g + \mu (\mu m^k + g))\big), \qquad
@@ -51,11 +56,11 @@ class QuasiGlobalMomentum(Strategy):
         """Raise unless the optimizer is plain SGD."""
         check_options(self.name, optimizer, torch.optim.SGD, ("lr", "weight_decay"))
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> _MomentumState:
         """Begin with zero momentum."""
-        return State(m=r.zeros())
+        return _MomentumState(m=r.zeros())
 
-    def step(self, r: Replica, s: State) -> State:
+    def step(self, r: Replica, s: _MomentumState) -> _MomentumState:
         """Descend along gradient and momentum, average, and update the momentum."""
         r.compute()
         mu, groups, before = self.momentum, r.groups, r.x.copy()

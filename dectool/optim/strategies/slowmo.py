@@ -7,16 +7,20 @@ from typing import ClassVar, final
 
 from dectool._utils._aliases import aliases
 from dectool._utils._checks import check_real
-from dectool.algorithms import State
+from dectool.communicator.arrays._buckets import Buckets
 from dectool.optim._pipeline._mean import average
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import Kinds, Periodic, change
+from dectool.optim._strategy import Kinds, Periodic, RoundState, change
+
+
+class _SlowMoState(RoundState):
+    u: Buckets  # the slow momentum
 
 
 @final
 @aliases(outer_lr="lr", period="every", beta="momentum", slow_lr="lr")
 @dataclass(frozen=True)
-class SlowMo(Periodic):
+class SlowMo(Periodic[_SlowMoState]):
     r"""SlowMo: slow (outer) momentum over rounds of H local steps.
 
     From the start :math:`x_0` of a round, H steps lead to the exact mean :math:`\bar x`. Then
@@ -54,11 +58,11 @@ class SlowMo(Periodic):
         check_real(f"{self.name}: momentum", self.momentum, least=0, below=1)
         check_real(f"{self.name}: lr", self.lr, above=0)
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> _SlowMoState:
         """Begin a round at x, with zero momentum."""
-        return State(start=r.snapshot(), u=r.zeros())
+        return _SlowMoState(start=r.snapshot(), u=r.zeros())
 
-    def outer(self, r: Replica, s: State) -> State:
+    def outer(self, r: Replica, s: _SlowMoState) -> _SlowMoState:
         """Average over all ranks, and move along the slow momentum."""
         x = r.position(s.start)
         average(r, x)

@@ -11,22 +11,26 @@ from torch import Tensor
 
 from dectool import compression, topology
 from dectool._utils._checks import check_int, check_real
-from dectool.algorithms import State
+from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError
 from dectool.optim._params._parameters import view_like
 from dectool.optim._params._pieces import pieces
 from dectool.optim._pipeline._codecs import pack, unpack
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import NEEDS_ALL_MESSAGES, Kinds, Periodic, Tolerance
+from dectool.optim._strategy import NEEDS_ALL_MESSAGES, Kinds, Periodic, RoundState, Tolerance
 from dectool.optim.strategies._tiles import Tiles
 
 _Sparse = tuple[Tensor, Tensor]
 """Indices in the flattened tensor, and their values."""
 
 
+class _SparseState(RoundState):
+    error: Buckets
+
+
 @final
 @dataclass(frozen=True)
-class SparseLoCo(Periodic):
+class SparseLoCo(Periodic[_SparseState]):
     r"""SparseLoCo: ranks exchange top-k entries of their pseudo-gradients, with error feedback.
 
     .. math:: e_i \leftarrow \beta e_i + x^0 - x_i^H, \qquad q_i = Q(e_i), \qquad
@@ -95,11 +99,11 @@ class SparseLoCo(Periodic):
         largest = compression.BlockTopK(self.keep, self.chunk)
         return largest if self.bits == 32 else largest | compression.TwoBit()
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> _SparseState:
         """Begin a round at x, with zero error feedback."""
-        return State(start=r.snapshot(), error=r.zeros())
+        return _SparseState(start=r.snapshot(), error=r.zeros())
 
-    def outer(self, r: Replica, s: State) -> State:
+    def outer(self, r: Replica, s: _SparseState) -> _SparseState:
         """Exchange the largest entries, and take the outer step."""
         tensors, message = [], []
         for x, *flats in zip(r.trained, r.x.views, s.start.views, s.error.views, strict=True):

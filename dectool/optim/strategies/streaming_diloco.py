@@ -19,9 +19,15 @@ from dectool.optim.strategies._base import OuterSteps
 from dectool.optim.strategies._options import as_compressor
 
 
+class _StreamingState(State):
+    common: Buckets  # the global model
+    m: Buckets
+    flight: PendingAllReduce | None
+
+
 @final
 @dataclass(frozen=True)
-class StreamingDiLoCo(OuterSteps):
+class StreamingDiLoCo(OuterSteps[_StreamingState]):
     r"""Streaming DiLoCo: one fragment after the other, sent τ steps before it is applied.
 
     Each of P fragments of the model has its turn every H steps. In a turn of H/P steps
@@ -83,11 +89,11 @@ class StreamingDiLoCo(OuterSteps):
     def _turn(self) -> int:
         return self.every // self.fragments
 
-    def init(self, r: Replica) -> State:
+    def init(self, r: Replica) -> _StreamingState:
         """Begin with x as the global model, zero momentum and nothing in flight."""
-        return State(common=r.snapshot(), m=r.zeros(), flight=None)
+        return _StreamingState(common=r.snapshot(), m=r.zeros(), flight=None)
 
-    def step(self, r: Replica, s: State) -> State:
+    def step(self, r: Replica, s: _StreamingState) -> _StreamingState:
         """Descend; send a fragment, or take its outer step, if it is time."""
         r.descend()
         p, place = divmod(r.k % self.every, self._turn)
@@ -98,7 +104,7 @@ class StreamingDiLoCo(OuterSteps):
             s = s.replace(flight=self._start_allreduce(r, d))
         return self.outer(r, s) if place + 1 == self._turn else s
 
-    def outer(self, r: Replica, s: State) -> State:
+    def outer(self, r: Replica, s: _StreamingState) -> _StreamingState:
         """Take the outer step of the fragment whose turn ends."""
         if s.flight is None:  # the state was reset, resized or resharded during this turn
             return s
@@ -113,12 +119,12 @@ class StreamingDiLoCo(OuterSteps):
         r.changed()
         return s.replace(flight=None)
 
-    def restored(self, r: Replica, saved: dict[str, Any]) -> State:
+    def restored(self, r: Replica, saved: dict[str, Any]) -> _StreamingState:
         """Send again what was in flight."""
         last = saved["flight"]
         if last is not None:
             last = _flat.as_buckets([_flat.read(bucket) for bucket in last])
-        return State(
+        return _StreamingState(
             **{**saved, "flight": None if last is None else self._start_allreduce(r, last)}
         )
 

@@ -17,8 +17,9 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool import compression, topology
+from dectool import topology
 from dectool._utils._optional import require
+from dectool.algorithms._compressed import plain_compressor
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.planning.calibration._records import Record, Series, Speeds, Throughput
@@ -182,7 +183,7 @@ class _Bench:
             sums = rate(partial(comm.mix, x[None].copy(), _shift(comm), x))
         codecs = {}
         for name in COMPRESSORS:
-            compressor: Any = compression.get(name)
+            compressor = plain_compressor("calibrate", name)
             compress = partial(compressor.compress, x, comm.rng("calibration"))
             decompress = partial(compressor.decompress, compress())
             codecs[compressor_name(compressor)] = Codec(rate(compress), rate(decompress))

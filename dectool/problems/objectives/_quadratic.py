@@ -91,8 +91,8 @@ class Quadratic(Problem):
         check_memory(40 * n * d, f"Quadratic.random: d={d} on {n} ranks", "use a smaller d")
         rng = np.random.default_rng(seed)
         mean = np.geomspace(1.0, kappa, d)
-        h = mean * (1.0 + _centered(rng.uniform(-0.5, 0.5, (n, d))))
-        g = _centered(rng.standard_normal((n, d)))
+        h = mean * (1.0 + _center(rng.uniform(-0.5, 0.5, (n, d))))
+        g = _center(rng.standard_normal((n, d)))
         if n > 1:
             g *= np.sqrt(spread / np.mean(np.sum(g * g, axis=1)))
         return cls(h=h, b=h * rng.standard_normal(d) - g)
@@ -202,7 +202,7 @@ def _eigenvalues(H: NDArray[np.float64]) -> NDArray[np.float64]:
     return np.where(np.abs(values) <= rounding, 0.0, values)
 
 
-def _centered(a: NDArray[np.float64]) -> NDArray[np.float64]:
+def _center(a: NDArray[np.float64]) -> NDArray[np.float64]:
     return np.asarray(a - a.mean(axis=0))
 
 

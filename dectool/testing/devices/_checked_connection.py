@@ -143,7 +143,7 @@ class CheckedConnection(Connection):
             if call.name == "broadcast":
                 into()[:] = rows[call.root]
             else:
-                into()[:] = rows.ravel() if call.name == "all_gather" else _reduced(rows, call)
+                into()[:] = rows.ravel() if call.name == "all_gather" else _reduce(rows, call)
 
         sizes = [(rank, x.nbytes) for rank in others]
         self._call(call.name, call, stream, [(rank, mine) for rank in others], sizes, store)
@@ -226,7 +226,7 @@ class CheckedConnection(Connection):
 
 
 @np.errstate(all="ignore")
-def _reduced(rows: Bytes, call: Collective) -> Bytes:
+def _reduce(rows: Bytes, call: Collective) -> Bytes:
     """Reduce as NCCL does: in the dtype, and in an order of its own."""
     total: Any = 0.0
     for row in rows[::-1]:

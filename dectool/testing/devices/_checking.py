@@ -35,7 +35,7 @@ from dectool.backends.devices._device import (
     Bytes,
     Connection,
     Device,
-    Identity,
+    DeviceInfo,
     Kernel,
     Memory,
     Ranks,
@@ -313,11 +313,11 @@ class CheckingDevice(Device):
 
     # -- other ranks -------------------------------------------------------------------------------
 
-    def identity(self) -> Identity:
+    def identity(self) -> DeviceInfo:
         """Return the number of the device; it has no versions."""
         bus = self.initialize()[self._current] if self._number is None else str(self._number)
-        offered = _choice.offered() if self._number is None else 1
-        return Identity(bus, "checking device", 0, 0, offered=offered)
+        offered = _choice.count_candidates() if self._number is None else 1
+        return DeviceInfo(bus, "checking device", 0, 0, offered=offered)
 
     def connect(self, ranks: Ranks, members: Sequence[int]) -> Connection:
         """Send by the processes."""

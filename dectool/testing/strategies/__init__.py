@@ -16,12 +16,8 @@ from dectool._utils._optional import require as _require
 _require("torch", extra="torch", purpose="dectool.testing.strategies")
 
 # ruff: noqa: E402
-from dectool.testing.strategies._case import StrategyCase as StrategyCase
-from dectool.testing.strategies._random_events import check_random_events as check_random_events
-from dectool.testing.strategies._suite import (
-    CHECKS as CHECKS,
-    builtin_cases as builtin_cases,
-    check_strategy as check_strategy,
-)
+from dectool.testing.strategies._case import StrategyCase
+from dectool.testing.strategies._random_events import check_random_events
+from dectool.testing.strategies._suite import CHECKS, builtin_cases, check_strategy
 
 __all__ = ["CHECKS", "StrategyCase", "builtin_cases", "check_random_events", "check_strategy"]

@@ -39,14 +39,14 @@ def batch(rank: int, k: int, size: int = BATCH) -> Tensor:
     return torch.tensor(np.random.default_rng([rank, k]).normal(size=(size, 5)))
 
 
-def serialized(value: Any) -> bytes:
+def serialize(value: Any) -> bytes:
     """Return what ``torch.save`` writes."""
     torch.save(value, file := io.BytesIO())
     return file.getvalue()
 
 
-def deserialized(content: bytes) -> Any:
-    """Read the result of :func:`serialized` without executing code."""
+def deserialize(content: bytes) -> Any:
+    """Read the result of :func:`serialize` without executing code."""
     return torch.load(io.BytesIO(content), weights_only=True)
 
 

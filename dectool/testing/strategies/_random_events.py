@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool import optim
 from dectool.testing.strategies._case import StrategyCase
-from dectool.testing.strategies._loop import MLP, TrainingLoop, deserialized, serialized
+from dectool.testing.strategies._loop import MLP, TrainingLoop, deserialize, serialize
 
 _TRAINING = ("step", "step", "step", "accumulate", "clip", "clamp", "load", "freeze", "unfreeze")
 _INTERRUPTIONS = ("skip", "evaluate", "state_dict", "checkpoint")
@@ -84,14 +84,14 @@ def _interrupt(loop: TrainingLoop, event: str, sync: str, directory: str) -> Non
         loop.test_loss()
     elif event == "checkpoint":
         optim.save(directory, loop.optimizer)
-        optim.load(directory, _restarted(loop, sync).optimizer)
+        optim.load(directory, _restart(loop, sync).optimizer)
     else:
-        saved = deserialized(serialized((loop.model.state_dict(), loop.optimizer.state_dict())))
-        _restarted(loop, sync).model.load_state_dict(saved[0])
+        saved = deserialize(serialize((loop.model.state_dict(), loop.optimizer.state_dict())))
+        _restart(loop, sync).model.load_state_dict(saved[0])
         loop.optimizer.load_state_dict(saved[1])
 
 
-def _restarted(loop: TrainingLoop, sync: str) -> TrainingLoop:
+def _restart(loop: TrainingLoop, sync: str) -> TrainingLoop:
     """Replace the model and the optimizer by new ones with the same frozen parameters."""
     old, loop.model = loop.model, MLP(1)
     for new, previous in zip(loop.model.parameters(), old.parameters(), strict=True):

@@ -11,7 +11,7 @@ import torch
 
 from dectool import optim
 from dectool.testing.strategies._case import CaseRunner
-from dectool.testing.strategies._loop import MLP, TrainingLoop, deserialized, serialized
+from dectool.testing.strategies._loop import MLP, TrainingLoop, deserialize, serialize
 
 
 def state_dict_resumes_exactly(t: CaseRunner) -> None:
@@ -19,10 +19,10 @@ def state_dict_resumes_exactly(t: CaseRunner) -> None:
 
     def save(loop: TrainingLoop, steps: int) -> bytes:
         loop.wrap().train(steps)
-        return serialized((loop.model.state_dict(), loop.optimizer.state_dict(), loop.k))
+        return serialize((loop.model.state_dict(), loop.optimizer.state_dict(), loop.k))
 
     def resume(loop: TrainingLoop, saved: list[bytes], steps: int, order: int) -> Any:
-        *dicts, loop.k = deserialized(saved[loop.comm.rank])
+        *dicts, loop.k = deserialize(saved[loop.comm.rank])
         loop.model = MLP(1)
         for target, state in [*zip((loop.model, loop.wrap().optimizer), dicts, strict=True)][
             ::order

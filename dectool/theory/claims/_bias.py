@@ -212,11 +212,13 @@ def bias_is_proportional_to_heterogeneity(
         raise ArgumentError("scales is empty; pass one or more factors above 0")
     checks, curves = [], []
     for name, formula in _LIMITS.items():
-        one = _scaled(graph.size, 1.0)
+        one = _rescale(graph.size, 1.0)
         unit = _bias_of(one, formula(check_positive("lr", lr), blocks(one, graph)))
         size = float(np.linalg.norm(one.optimum) * np.sqrt(graph.size))
         found = [
-            _run(algorithms.get(name, lr=lr), _scaled(graph.size, s), graph, steps).last["distance"]
+            _run(algorithms.get(name, lr=lr), _rescale(graph.size, s), graph, steps).last[
+                "distance"
+            ]
             for s in factors
         ]
         checks += [
@@ -231,7 +233,7 @@ def bias_is_proportional_to_heterogeneity(
         ]
         curves.append(Curve(name, np.array(factors), np.array(found), np.array(factors) * unit))
     most = max(factors)
-    hardest = _scaled(graph.size, most)
+    hardest = _rescale(graph.size, most)
     reach = float(np.linalg.norm(hardest.optimum) * np.sqrt(graph.size))
     for algorithm, where in _exact_methods(lr, graph):
         bias = _run(algorithm, hardest, where, steps).last["distance"]
@@ -364,7 +366,7 @@ def _slope(x: Any, y: Any) -> float:
     return float(np.polyfit(np.log(x), np.log(y), 1)[0])
 
 
-def _scaled(size: int, scale: float) -> Quadratic:
+def _rescale(size: int, scale: float) -> Quadratic:
     """Return quadratics with optimum 1, where the local gradients are scaled by ``scale``."""
     h = np.resize(CURVATURES, size)
     g = np.cos(1.0 + np.arange(size))

@@ -18,7 +18,7 @@ from dectool.compat.bagua.torch_api.distributed import BaguaModule as BaguaModul
 from dectool.compat.bagua.torch_api.env import *
 from dectool.compat.bagua.torch_api.tensor import BaguaTensor as BaguaTensor
 
-__all__ = _common.exported(globals())
+__all__ = _common.find_exports(globals())
 
 _MOE = "DeepSpeed's deepspeed.moe, from which BAGUA's mixture of experts derives"
 __getattr__ = _common.left_out(

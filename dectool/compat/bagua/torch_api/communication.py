@@ -141,7 +141,7 @@ _OPERATORS = {"SUM": "sum", "AVG": "mean", "MAX": "max", "MIN": "min", "PRODUCT"
 _BITWISE = {"BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bitwise_xor}
 
 
-def _reduced(comm: Communicator, x: Tensor, op: ReduceOp, *, scattered: bool = False) -> Any:
+def _reduce(comm: Communicator, x: Tensor, op: ReduceOp, *, scattered: bool = False) -> Any:
     name = ReduceOp(op).name
     if name in _BITWISE:
         rows = comm.alltoall(x) if scattered else comm.allgather(x)
@@ -209,7 +209,7 @@ def allreduce(
     send_tensor: Tensor, recv_tensor: Tensor, op: ReduceOp = ReduceOp.SUM, comm: Any = None
 ) -> None:
     """Reduce over all ranks."""
-    _write(recv_tensor, _reduced(comm, send_tensor, op))
+    _write(recv_tensor, _reduce(comm, send_tensor, op))
 
 
 def allreduce_inplace(tensor: Tensor, op: ReduceOp = ReduceOp.SUM, comm: Any = None) -> None:
@@ -234,7 +234,7 @@ def reduce(
     comm: Any = None,
 ) -> None:
     """Reduce to ``dst``."""
-    result = _reduced(comm, send_tensor, op)
+    result = _reduce(comm, send_tensor, op)
     if comm.rank == dst:
         _write(recv_tensor, result)
 
@@ -287,7 +287,7 @@ def reduce_scatter(
     send_tensor: Tensor, recv_tensor: Tensor, op: ReduceOp = ReduceOp.SUM, comm: Any = None
 ) -> None:
     """Reduce part j to rank j."""
-    _write(recv_tensor, _reduced(comm, _rows(send_tensor, comm), op, scattered=True))
+    _write(recv_tensor, _reduce(comm, _rows(send_tensor, comm), op, scattered=True))
 
 
 @_primitive

@@ -12,4 +12,4 @@ from dectool.compat.bluefog.torch.optimizers import *
 from dectool.compat.bluefog.torch.topology_util import *
 from dectool.compat.bluefog.torch.utility import *
 
-__all__ = _common.exported(globals())
+__all__ = _common.find_exports(globals())

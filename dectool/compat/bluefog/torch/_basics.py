@@ -14,7 +14,7 @@ from dectool._runtime._init import init as _join
 from dectool.compat import _common
 from dectool.compat.bluefog.common.topology_util import ExponentialGraph
 from dectool.compat.bluefog.torch import _session
-from dectool.compat.bluefog.torch._session import Graph as _Graph, current as _current
+from dectool.compat.bluefog.torch._session import BlueFogGraph as _Graph, current as _current
 from dectool.errors import ArgumentError
 
 
@@ -25,7 +25,7 @@ def init(topology_fn: Callable[[int], Any] | None = None, is_weighted: bool = Fa
         raise ArgumentError(f"BLUEFOG_NODES_PER_MACHINE={text} must be a positive integer")
     sessions = _session.sessions()
     if "bluefog" not in sessions or sessions["bluefog"].comm is not comm:
-        sessions["bluefog"] = _session.Session(comm)
+        sessions["bluefog"] = _session.BlueFogSession(comm)
     s, each = _current(), int(text) if text else None
     if each != s.ranks_per_machine:
         s.machines = _common.by_machines(comm, f"machines of {each}", each)

@@ -12,7 +12,7 @@ from dectool.compat.bluefog.torch._session import current
 from dectool.errors import ArgumentError, ContractError
 
 
-class Call(NamedTuple):
+class BlueFogCall(NamedTuple):
     """A method of a communicator with its arguments, and what to do with the result."""
 
     comm: Communicator
@@ -43,7 +43,7 @@ def check_edges(comm: Communicator, sources: Any, destinations: Any) -> None:
         )
 
 
-def neighbor_average(x: Any, own: Any, sources: Any, destinations: Any, check: bool) -> Call:
+def neighbor_average(x: Any, own: Any, sources: Any, destinations: Any, check: bool) -> BlueFogCall:
     """Return the call of an average with the static or the given weights."""
     s = current()
     if (own is None) != (sources is None) or (own is None and destinations is not None):
@@ -62,10 +62,10 @@ def neighbor_average(x: Any, own: Any, sources: Any, destinations: Any, check: b
         elif check:
             check_edges(s.comm, sources, destinations)
         weights = {"self_weight": own, "src_weights": sources, "dst_weights": destinations}
-    return Call(s.comm, "neighbor_allreduce", (x, s.graph.topology), weights)
+    return BlueFogCall(s.comm, "neighbor_allreduce", (x, s.graph.topology), weights)
 
 
-def machine_average(x: Any, own: Any, sources: Any, destinations: Any, check: bool) -> Call:
+def machine_average(x: Any, own: Any, sources: Any, destinations: Any, check: bool) -> BlueFogCall:
     """Return the call of a hierarchical average; with given weights, only of its last stage."""
     s = current()
     comm, graph = s.machines, s.machine_graph
@@ -78,7 +78,7 @@ def machine_average(x: Any, own: Any, sources: Any, destinations: Any, check: bo
                 "them after bf.set_machine_topology"
             )
         if not graph.weights:
-            return Call(comm, "hierarchical_neighbor_allreduce", (x, graph.topology))
+            return BlueFogCall(comm, "hierarchical_neighbor_allreduce", (x, graph.topology))
         weights = {**graph.weights, "dst_weights": graph.destinations}
     if comm.size % comm.local_size:
         raise ArgumentError(f"{comm.size} ranks do not fill machines of {comm.local_size}")
@@ -87,4 +87,4 @@ def machine_average(x: Any, own: Any, sources: Any, destinations: Any, check: bo
     x = comm.node.allreduce(x)
     if comm.local_rank == 0:
         x = comm.peers_across_nodes.neighbor_allreduce(x, **weights)
-    return Call(comm.node, "broadcast", (x,))
+    return BlueFogCall(comm.node, "broadcast", (x,))

@@ -11,8 +11,8 @@ from torch import Tensor
 
 from dectool.compat.bluefog.torch import _calls
 from dectool.compat.bluefog.torch._basics import timeline_context
-from dectool.compat.bluefog.torch._calls import Call as _Call
-from dectool.compat.bluefog.torch._session import Pending as _Pending, current as _current
+from dectool.compat.bluefog.torch._calls import BlueFogCall as _Call
+from dectool.compat.bluefog.torch._session import PendingHandle as _Pending, current as _current
 from dectool.errors import ArgumentError, ArgumentTypeError, ContractError
 
 _P = ParamSpec("_P")

@@ -18,7 +18,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology import TOLERANCE, Topology
 
 
-class Graph:
+class BlueFogGraph:
     """One of BlueFog's graphs, as a rank or a machine sees it.
 
     Attributes:
@@ -53,7 +53,7 @@ class Graph:
         self.destinations = self.topology.out_neighbors(rank)
 
 
-class Pending(NamedTuple):
+class PendingHandle(NamedTuple):
     """A non-blocking operation, and the function that makes BlueFog's result of its own."""
 
     request: Request[Any]
@@ -61,7 +61,7 @@ class Pending(NamedTuple):
     name: str | None = None
 
 
-class Session:
+class BlueFogSession:
     """The state of one rank.
 
     Attributes:
@@ -70,21 +70,21 @@ class Session:
         cycle: Least duration of a one-sided transfer [s].
     """
 
-    graph: Graph
+    graph: BlueFogGraph
 
     def __init__(self, comm: Communicator) -> None:
         self.comm = self.machines = comm
         self.ranks_per_machine: int | None = 0
-        self.machine_graph: Graph | None = None
+        self.machine_graph: BlueFogGraph | None = None
         self.windows: dict[str, Any] = {}
-        self.pending: dict[int, Pending] = {}
+        self.pending: dict[int, PendingHandle] = {}
         self.with_p = self.skips_negotiation = False
         self.cycle = float(os.environ.get("BLUEFOG_CYCLE_TIME") or 0.5) / 1e3
         self.timeline: str | None = None
         self._handles = itertools.count()
         self._threads: dict[int, int] = {}
 
-    def handle(self, pending: Pending) -> int:
+    def handle(self, pending: PendingHandle) -> int:
         """Return a new handle of an operation."""
         self.pending[handle := next(self._handles)] = pending
         return handle
@@ -116,7 +116,7 @@ class Session:
 
 _writing = threading.Lock()
 
-_script: dict[str, Session] = {}
+_script: dict[str, BlueFogSession] = {}
 
 
 def sessions() -> dict[str, Any]:
@@ -128,9 +128,9 @@ def sessions() -> dict[str, Any]:
     return _script if comm is None or (script and script.comm is comm) else vars(comm)
 
 
-def current() -> Session:
+def current() -> BlueFogSession:
     """Return the state of this rank, or raise a ``ValueError`` before ``init``."""
-    active: Session | None = sessions().get("bluefog")
+    active: BlueFogSession | None = sessions().get("bluefog")
     if active is None:
         raise ArgumentError("BlueFog has not been initialized; call bf.init() first")
     return active

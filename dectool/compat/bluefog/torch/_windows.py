@@ -16,7 +16,7 @@ from torch import Tensor
 from dectool.communicator import Request
 from dectool.compat.bluefog.torch._basics import timeline_context
 from dectool.compat.bluefog.torch._collectives import poll, synchronize
-from dectool.compat.bluefog.torch._session import Pending as _Pending, current as _current
+from dectool.compat.bluefog.torch._session import PendingHandle as _Pending, current as _current
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 

@@ -55,7 +55,7 @@ class CommunicationType(enum.Enum):
     empty = "empty"
 
 
-def _joined(model: _Models) -> Module:
+def _join_models(model: _Models) -> Module:
     return torch.nn.ModuleList(model) if isinstance(model, list) else model
 
 
@@ -67,7 +67,7 @@ class _Cadence:
             raise ArgumentError(f"num_steps_per_communication={every!r} must be a positive integer")
         self.every, self._passes = every, Counter[int]()
         if every > 1 and backward:
-            for parameter in filter(lambda p: p.requires_grad, _joined(model).parameters()):
+            for parameter in filter(lambda p: p.requires_grad, _join_models(model).parameters()):
                 parameter.register_post_accumulate_grad_hook(self._count)  # type: ignore[no-untyped-call]
         elif every > 1:
             for one in model if isinstance(model, list) else [model]:
@@ -265,7 +265,7 @@ def _no_step_function(function: Any) -> None:
     )
 
 
-def _wrapped(
+def _wrap(
     optimizer: Optimizer, model: _Models, strategy: Any, sync: Any = "step", **attributes: Any
 ) -> optim.DistributedOptimizer:
     common = {"enable_topo_check": False, "skip_synchronize": nullcontext}
@@ -273,7 +273,7 @@ def _wrapped(
     common |= dict.fromkeys(("turn_on_timeline", "turn_off_timeline"), lambda: None)
     vars(optimizer).update({**dict.fromkeys(_WEIGHTS + _RENAMED), **common, **attributes})
     return _Optimizer(
-        optimizer, _current().comm, strategy, _joined(model), broadcast=False, sync=sync
+        optimizer, _current().comm, strategy, _join_models(model), broadcast=False, sync=sync
     )
 
 
@@ -282,7 +282,7 @@ def DistributedGradientAllreduceOptimizer(
 ) -> optim.DistributedOptimizer:
     """Average the gradients that have accumulated before each step."""
     sync = "backward" if num_steps_per_communication == 1 else "step"
-    return _wrapped(optimizer, model, optim.AllReduce(), sync)
+    return _wrap(optimizer, model, optim.AllReduce(), sync)
 
 
 def DistributedAdaptThenCombineOptimizer(
@@ -293,7 +293,7 @@ def DistributedAdaptThenCombineOptimizer(
 ) -> optim.DistributedOptimizer:
     """Take the optimizer's step, and then average the parameters."""
     strategy = _Combine(optim.ATC(), _Cadence(model, num_steps_per_communication, backward=True))
-    return _wrapped(optimizer, model, strategy, communication_type=communication_type)
+    return _wrap(optimizer, model, strategy, communication_type=communication_type)
 
 
 def DistributedAdaptWithCombineOptimizer(
@@ -304,7 +304,7 @@ def DistributedAdaptWithCombineOptimizer(
 ) -> optim.DistributedOptimizer:
     """Average the parameters while the gradients are computed, and then take the step."""
     strategy = _Combine(optim.AWC(), _Cadence(model, num_steps_per_communication, backward=False))
-    return _wrapped(optimizer, model, strategy, communication_type=communication_type)
+    return _wrap(optimizer, model, strategy, communication_type=communication_type)
 
 
 def _awc(
@@ -330,7 +330,7 @@ def _one_sided(
         peers = _current().graph.destinations
         share = 1 / (len(peers) + 1)
         attributes |= {"self_weight": share, "dst_weights": dict.fromkeys(peers, share)}
-    return _wrapped(optimizer, model, strategy, **attributes)
+    return _wrap(optimizer, model, strategy, **attributes)
 
 
 def _factory(function: Any, first: Any) -> Any:

@@ -9,7 +9,7 @@ import numpy as np
 from dectool.compat.bluefog.torch._session import current as _current
 
 
-def _inferred(ranks: list[int], with_matrix: bool, *, are_sources: bool) -> Any:
+def _infer_ranks(ranks: list[int], with_matrix: bool, *, are_sources: bool) -> Any:
     comm = _current().comm
     others = set(range(comm.size)) - {comm.rank}
     assert len(others.intersection(ranks)) == len(ranks), f"{ranks} must be distinct other ranks"
@@ -23,11 +23,11 @@ def InferSourceFromDestinationRanks(
     dst_ranks: list[int], construct_adjacency_matrix: bool = False
 ) -> Any:
     """Return the ranks that send to this one, and optionally the matrix of uniform weights."""
-    return _inferred(dst_ranks, construct_adjacency_matrix, are_sources=False)
+    return _infer_ranks(dst_ranks, construct_adjacency_matrix, are_sources=False)
 
 
 def InferDestinationFromSourceRanks(
     src_ranks: list[int], construct_adjacency_matrix: bool = False
 ) -> Any:
     """Return the ranks that receive from this one, and optionally the matrix of uniform weights."""
-    return _inferred(src_ranks, construct_adjacency_matrix, are_sources=True)
+    return _infer_ranks(src_ranks, construct_adjacency_matrix, are_sources=True)

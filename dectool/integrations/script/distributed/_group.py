@@ -19,9 +19,9 @@ from dectool.integrations.script import _clock, _state
 from dectool.integrations.script._lines import calling_line
 from dectool.integrations.script.distributed._replay import replay_broadcast
 from dectool.integrations.script.distributed._work import (
+    ScriptWork,
     Started,
-    Work,
-    counted,
+    count_time,
     finish_collectives,
     in_flight,
 )
@@ -50,14 +50,16 @@ def _check_all_ranks_stay(comm: Communicator) -> None:
         )
 
 
-def _operation(method: Callable[..., Started], *, collective: bool = True) -> Callable[..., Work]:
+def _operation(
+    method: Callable[..., Started], *, collective: bool = True
+) -> Callable[..., ScriptWork]:
     """Make a counted operation of a method that starts one.
 
     It always runs in the background, since one rank may pass ``async_op`` and another not.
     """
 
     @functools.wraps(method)
-    def call(group: Group, *args: Any, **named: Any) -> Work:
+    def call(group: ScriptProcessGroup, *args: Any, **named: Any) -> ScriptWork:
         rank, name, tensors = _state.current(), method.__name__, [*_tensors(args)]
         waits = collective and not getattr(named.get("opts", args[-1:] and args[-1]), "asyncOp", 1)
         overlaps = collective and not waits and in_backward_node()
@@ -71,8 +73,8 @@ def _operation(method: Callable[..., Started], *, collective: bool = True) -> Ca
         elif _clock.active is not None:
             _clock.active.settle()
         rank.count_call(site := (name, calling_line()))
-        with counted(site), torch.no_grad():
-            work = Work(method(group, *args, **named), site, group)
+        with count_time(site), torch.no_grad():
+            work = ScriptWork(method(group, *args, **named), site, group)
         if collective:
             in_flight.append(work)
         if waits and in_backward_node():  # gradients stay in flight
@@ -101,7 +103,7 @@ def _operator(opts: Any) -> tuple[str, Any]:
 
 
 @final
-class Group(dist.ProcessGroup):
+class ScriptProcessGroup(dist.ProcessGroup):
     """A process group of some ranks of the script's communicator.
 
     Args:
@@ -123,7 +125,7 @@ class Group(dist.ProcessGroup):
         self.comm = world._group(ops.subgroup(members, (*ops.context, "torch", self._name, number)))
         self.requested: Any = NAME
         self._posted: defaultdict[tuple[int, int], deque[Any]] = defaultdict(deque)
-        self._coalesced_from: list[Work] = []
+        self._coalesced_from: list[ScriptWork] = []
 
     @property
     def group_name(self) -> Any:
@@ -328,10 +330,10 @@ class Group(dist.ProcessGroup):
     def _start_coalescing(self, device: Any) -> None:
         self._coalesced_from = list(in_flight)
 
-    def _end_coalescing(self, device: Any) -> Work:
+    def _end_coalescing(self, device: Any) -> ScriptWork:
         works = [work for work in in_flight if work not in self._coalesced_from]
         self._coalesced_from = []
-        return Work(Started([], [*map(_AsRequest, works)], lambda results: []), None, self)
+        return ScriptWork(Started([], [*map(_AsRequest, works)], lambda results: []), None, self)
 
     # PyTorch's other names for these, some of which only older versions use.
     alltoall_base = all_to_all_single
@@ -343,7 +345,7 @@ class Group(dist.ProcessGroup):
 
 @final
 class _AsRequest:
-    def __init__(self, work: Work) -> None:
+    def __init__(self, work: ScriptWork) -> None:
         self.wait, self.test = work.wait, work.is_completed
 
 
@@ -355,7 +357,7 @@ class _FromAnyone:
         source: The sender, once a message has arrived.
     """
 
-    def __init__(self, group: Group, tag: int) -> None:
+    def __init__(self, group: ScriptProcessGroup, tag: int) -> None:
         self._group, self._tag = group, tag
         self._request: Any = None
         self.source: int | None = None

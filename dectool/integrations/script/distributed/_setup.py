@@ -16,7 +16,7 @@ from dectool.errors import ArgumentError
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import package
 from dectool.integrations.script.distributed import _store
-from dectool.integrations.script.distributed._group import NAME, Group
+from dectool.integrations.script.distributed._group import NAME, ScriptProcessGroup
 from dectool.integrations.script.distributed._work import finish_collectives
 
 _c10d: Any = dist.distributed_c10d
@@ -50,7 +50,7 @@ def install(options: _state.Options) -> None:
     """Replace the functions that create and describe process groups."""
     on_gpus = has_device() and not (options.simulated or options.cuda_is_cpu)
     devices = ["cpu", "cuda"] if on_gpus else ["cpu"]
-    dist.Backend.register_backend(NAME, Group, extended_api=True, devices=devices)
+    dist.Backend.register_backend(NAME, ScriptProcessGroup, extended_api=True, devices=devices)
     init, new_group, get_backend = dist.init_process_group, dist.new_group, dist.get_backend
     destroy = dist.destroy_process_group
     generation = 0
@@ -61,7 +61,7 @@ def install(options: _state.Options) -> None:
         given = inspect.signature(init).bind(*args, **named).arguments
         _check_ranks(given)
         comm, generation = _state.current().comm, generation + 1
-        store = _store.Store(f"world {generation}", given.get("timeout"))
+        store = _store.ScriptStore(f"world {generation}", given.get("timeout"))
         init(NAME, store=store, rank=comm.rank, world_size=comm.size)
         world: Any = dist.group.WORLD
         world.requested = given.get("backend") or ("nccl" if options.cuda_is_cpu else "gloo")
@@ -72,7 +72,7 @@ def install(options: _state.Options) -> None:
         requested = given.get("backend") or getattr(dist.group.WORLD, "requested", NAME)
         given.pop("device_id", None)
         group = new_group(**{**given, "backend": NAME, "pg_options": None})
-        if isinstance(group, Group):
+        if isinstance(group, ScriptProcessGroup):
             group.requested = requested
         return group
 

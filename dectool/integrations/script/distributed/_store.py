@@ -45,11 +45,11 @@ class _Client:
         return getattr(self._connect(), name)
 
 
-_stores: list[Store] = []
+_stores: list[ScriptStore] = []
 """PyTorch's references to a store do not keep its Python part alive."""
 
 
-class Store(_dist.Store):  # type: ignore[misc]
+class ScriptStore(_dist.Store):  # type: ignore[misc]
     """A namespace of the job's store, in which waiting takes time on the script's clock.
 
     Args:
@@ -106,7 +106,7 @@ class Store(_dist.Store):  # type: ignore[misc]
 
     deleteKey, getNumKeys = delete_key, num_keys  # the names that C++ calls
 
-    def clone(self) -> Store:
+    def clone(self) -> ScriptStore:
         """Return this store, which any thread may use."""
         return self
 
@@ -124,14 +124,14 @@ class Store(_dist.Store):  # type: ignore[misc]
 def replace_stores() -> None:
     """Put the script's own stores into the job's; a real wait would stop all simulated ranks."""
 
-    class TCPStore(Store):
+    class TCPStore(ScriptStore):
         def __init__(self, *args: Any, **named: Any) -> None:
             names = ("host_name", "port", "world_size", "is_master", "timeout")
             given = dict(zip(names, args, strict=False)) | named
             super().__init__(f"port {given['port']}", given.get("timeout"))
             self.host, self.port = given["host_name"], given["port"]
 
-    class FileStore(Store):
+    class FileStore(ScriptStore):
         def __init__(self, file_name: str, world_size: int = -1) -> None:
             super().__init__(f"file {os.path.abspath(file_name)}")
             self.path = file_name

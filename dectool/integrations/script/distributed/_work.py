@@ -28,12 +28,12 @@ class Started(NamedTuple):
     finish: Callable[[list[Any]], Any] = lambda results: results
 
 
-in_flight: list[Work] = []
+in_flight: list[ScriptWork] = []
 """The collectives that have not been waited for, oldest first."""
 
 
 @contextmanager
-def counted(site: tuple[str, str]) -> Iterator[None]:
+def count_time(site: tuple[str, str]) -> Iterator[None]:
     """Add the time of a block to that of an operation and a line."""
     rank, clock = _state.current(), _clock.active
     now = rank.comm.now if clock is None else clock.clock.peek
@@ -42,7 +42,7 @@ def counted(site: tuple[str, str]) -> Iterator[None]:
     rank.waited[site] = rank.waited.get(site, 0.0) + now() - start
 
 
-def finish_collectives(chosen: Callable[[Work], bool] = lambda work: True) -> None:
+def finish_collectives(chosen: Callable[[ScriptWork], bool] = lambda work: True) -> None:
     """Wait for the collectives in flight, or for some of them."""
     while (work := next(filter(chosen, in_flight), None)) is not None:
         work.wait()
@@ -56,7 +56,7 @@ def _span(x: Tensor) -> range:
 
 
 @final
-class Work(dist.Work):
+class ScriptWork(dist.Work):
     """An operation whose outputs are written when it is waited for.
 
     Args:
@@ -90,7 +90,7 @@ class Work(dist.Work):
         outputs, requests, finish = self._started
         if _clock.active is not None and not (self._site and _state.GRADIENTS in self._site):
             _clock.active.settle()
-        with counted(self._site) if self._site else nullcontext(), torch.no_grad():
+        with count_time(self._site) if self._site else nullcontext(), torch.no_grad():
             values = finish([request.wait() for request in requests])
             for output, value in zip(outputs, values, strict=True):
                 with torch.inference_mode(output.is_inference()):
@@ -143,9 +143,9 @@ class Work(dist.Work):
 class _Future(torch.futures.Future):  # type: ignore[type-arg]
     """A future that completes its operation when Python code waits for it."""
 
-    def __init__(self, work: Work) -> None:
+    def __init__(self, work: ScriptWork) -> None:
         super().__init__()
-        self._work: Work | None = work
+        self._work: ScriptWork | None = work
 
     def set_result(self, result: Any) -> None:
         self._work = None

@@ -16,7 +16,7 @@ from dectool.compat.bagua.torch_api.env import get_default_bucket_size
 class _Sum(optim.Strategy):
     """An all-reduce without state whose result is the sum of the gradients."""
 
-    mean: optim.Strategy
+    mean: optim.Strategy[State]
 
     kinds: ClassVar[Any] = {}
 

@@ -53,7 +53,7 @@ class _Coupled(optim.Strategy):
     def replica_group(self, r: optim.Replica) -> Communicator:
         return r.comm
 
-    def step(self, r: optim.Replica, s: State) -> State:
+    def step(self, r: optim.Replica, s: Any) -> State:
         for parameter, group in zip(r.trained, r.groups, strict=True):
             if parameter.grad is not None and group["weight_decay"]:
                 parameter.grad = parameter.grad.add(parameter, alpha=group["weight_decay"])
