@@ -14,8 +14,6 @@ from functools import lru_cache
 from math import lcm
 from typing import Any, ClassVar, Self, final
 
-import networkx as nx
-
 from dectool.algorithms._algorithm import Algorithm, Curved, Gradient, State, StepSize
 from dectool.algorithms._edges import ipush, push
 from dectool.algorithms._graph_weights import column_stochastic, row_stochastic, tracking_step
@@ -296,6 +294,8 @@ def _update_tracker(s: State, x: Any, Cy: Request[Any], grad: Gradient) -> State
 @lru_cache(maxsize=128)
 def _roots(topology: Topology, *, to_all: bool) -> frozenset[int]:
     """Return the ranks with a path to every rank, or else those with a path from every rank."""
+    import networkx as nx  # slow to import
+
     parts = nx.condensation(nx.DiGraph(topology.graph))
     degrees = parts.in_degree if to_all else parts.out_degree
     ends = [part for part in parts if degrees[part] == 0]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dectool import theory
+import dectool
 from dectool._utils._text import format_size, nearest
 from dectool.cli import _options as options, _specs as specs
 from dectool.cli._errors import print_message
@@ -109,7 +109,7 @@ def topology(
     for graph in graphs:
         row = measure(graph, numbers, to)
         if model is not None:
-            seconds = theory.seconds_per_round(graph, model, numbers * ITEM)
+            seconds = dectool.theory.seconds_per_round(graph, model, numbers * ITEM)
             row = row._replace(seconds_per_round=seconds, seconds=seconds * row.rounds)
         found.append((graph, row))
     if column is not None:

@@ -72,13 +72,14 @@ def test_the_installed_script_refuses_in_one_paragraph():
 
 
 @pytest.mark.slow
-def test_help_imports_nothing_optional():
+def test_help_imports_nothing_optional_or_slow():
     code = (
         "import sys\n"
         "from dectool.cli import app\n"
         "app(['--help'], standalone_mode=False)\n"
         "optional = {'torch', 'sklearn', 'matplotlib', 'pandas', 'mpi4py'}\n"
-        "print('imported:', sorted(optional & set(sys.modules)))\n"
+        "slow = {'networkx', 'scipy.optimize', 'scipy.stats'}\n"
+        "print('imported:', sorted((optional | slow) & set(sys.modules)))\n"
     )
     done = python("-c", code)
     assert done.stdout.splitlines()[-1] == "imported: []", done.stderr
