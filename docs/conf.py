@@ -44,6 +44,7 @@ toc_object_entries_show_parents = "hide"
 autodoc_typehints = "description"
 # Defaults and aliases stay as the source spells them.
 autodoc_preserve_defaults = True
+autodoc_type_aliases = {name: name for name in ("ArrayLike", "DTypeLike")}
 python_use_unqualified_type_names = True
 napoleon_numpy_docstring = False
 napoleon_use_ivar = True

@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from dectool._utils._text import format_size
+from dectool._utils._text import format_size, format_table
 from dectool.cli._output import check_target, console, format_number, new_figure, save_figure
 from dectool.cli._tables import TABLES, save_table
 from dectool.errors import ArgumentError, ContractError
@@ -73,4 +73,5 @@ def show(report: ScriptReport, title: str) -> None:
         kinds = ", ".join(f"{count} {name}" for name, count in calls.most_common())
         waited = mean(rank.collective_seconds for rank in report.ranks)
         rows["torch.distributed calls"] = f"{calls.total()} ({kinds}), {waited:.4g} s of waiting"
-    console().print("\n".join([title, *(f"  {k:<25}{v}" for k, v in rows.items())]), soft_wrap=True)
+    lines = format_table([*rows.items()], widths=[23])
+    console().print("\n  ".join([title, *lines]), soft_wrap=True)

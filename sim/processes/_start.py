@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, final
 
 from dectool._utils._memory import available_bytes, resident_bytes
+from dectool._utils._text import format_size
 from dectool.communicator import (
     Clock,
     Communicator,
@@ -91,8 +92,8 @@ def _most_restarts(settings: Settings) -> int:
 def _check_memory(size: int, each: int, available: float) -> None:
     if size * each > available:
         raise ArgumentError(
-            f"n={size} does not fit in memory: a rank needs at least {each / 1e6:,.0f} MB, and "
-            f"{available / 1e6:,.0f} MB are available; use at most {int(available // each)} ranks, "
+            f"n={size} does not fit in memory: a rank needs at least {format_size(each)}, and "
+            f"{format_size(available)} are available; use at most {int(available // each)} ranks, "
             "a smaller model, or meta tensors with backend='sim'"
         )
 

@@ -232,7 +232,7 @@ def global_averages_help_up_to_one_over_the_gap(
     expected = alone * (1.0 - decay ** (np.array(counts) - 1.0))
     worst = int(np.argmax(np.abs(found / expected - 1.0)))
     checks = [
-        Check.equal("gossip alone: disagreement at the end", gossip, alone, tolerance=1e-6),
+        Check.equal("gossip only: disagreement at the end", gossip, alone, tolerance=1e-6),
         Check.equal(
             f"largest disagreement of a round (worst of {len(counts)}: H = {counts[worst]})",
             float(found[worst]),
@@ -243,10 +243,10 @@ def global_averages_help_up_to_one_over_the_gap(
     memory = 1.0 / (1.0 - decay)
     for period, share in zip(counts, found / alone, strict=True):
         if period <= memory:
-            name = f"H = {period}, up to 1 / (1 - rho): share of gossip alone"
+            name = f"H = {period}, up to 1 / (1 - rho): share of gossip only"
             checks.append(Check.at_most(name, float(share), 1.0 - float(np.exp(-1.0))))
         elif period - 1 >= 5.0 * memory:
-            name = f"H = {period}, five times 1 / (1 - rho) or more: share of gossip alone"
+            name = f"H = {period}, five times 1 / (1 - rho) or more: share of gossip only"
             checks.append(Check.at_least(name, float(share), 1.0 - float(np.exp(-5.0))))
     return Evidence(
         f"on {graph.name} exact averages help for periods up to about 1 / (1 - rho) = "
@@ -254,7 +254,7 @@ def global_averages_help_up_to_one_over_the_gap(
         tuple(checks),
         (
             Curve("Gossip-PGA", np.array(counts, float), found, expected),
-            Curve("gossip alone", np.array(counts, float), None, np.full(len(counts), alone)),
+            Curve("gossip only", np.array(counts, float), None, np.full(len(counts), alone)),
         ),
         x="period H",
         y="largest disagreement",
