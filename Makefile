@@ -29,7 +29,7 @@ INSTALL_NVRTC := $(PIP) --only-binary :all: nvidia-cuda-nvrtc-cu12 2> /dev/null 
 # Tests compare the calls of CuPy with its wheel, which is kept off the path.
 INSTALL_CUPY := $(PIP) --only-binary :all: --no-deps --upgrade --target $(VENV)/cupy-wheel cupy-cuda13x cuda-pathfinder \
   2> /dev/null || echo "no wheel of cupy-cuda13x installs here: the tests of its signatures are skipped"
-# Makes garbage collection rare, also in subprocesses. Benchmarks run without it.
+# Makes garbage collection rare, also in subprocesses. Benchmarks and test-all run without it.
 STARTUP := PYTHONPATH=$(CURDIR)/tests/startup
 # $(call tests,NAME,MARKERS) runs pytest and records durations in build/tests/NAME.xml.
 # Tests run on all cores, where BLAS threads would only compete with each other.
@@ -79,6 +79,7 @@ test-slow: $(VENV)/.dev  ## the remaining tests, with a sample of the largest ma
 	$(TIMED)
 
 test-all: SAMPLE = all
+test-all: STARTUP =
 test-all: export DECTOOL_TEST_CRASHES = all
 test-all: test-parallel test-timed  ## both tiers, with every case
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import os
 import weakref
 
 import pytest
@@ -19,9 +18,6 @@ _shared: weakref.WeakSet[dectool.Cluster] = weakref.WeakSet()
 def shared_cluster(**env: str) -> dectool.Cluster:
     """Return a cluster for many tests, with additional environment variables."""
     pytest.importorskip("mpi4py", reason="needs the extra mpi: pip install '.[mpi]'")
-    if "PYTEST_XDIST_WORKER" in os.environ:
-        # All cores are in use, so MPICH's busy waiting would take CPU time from other work.
-        env["MPIR_CVAR_ENABLE_HEAVY_YIELD"] = "1"
     cluster = dectool.Cluster(n=8, backend="mpi", env={"PYTHONWARNINGS": "ignore", **env})
     _shared.add(cluster)
     return cluster

@@ -23,6 +23,10 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "repeatable"))
 
 collect_ignore = ["startup"]
 
+if "PYTEST_XDIST_WORKER" in os.environ:
+    # All cores are in use, so MPICH's busy waiting would take CPU time from other work.
+    os.environ["MPIR_CVAR_ENABLE_HEAVY_YIELD"] = "1"
+
 _FOLDERS = tuple(Path(__file__).parent / name for name in ("mpi", "hosts", "devices", "elastic"))
 """Each has processes that its tests share."""
 

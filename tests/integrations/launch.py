@@ -9,7 +9,7 @@ from pathlib import Path
 SCRIPTS = Path(__file__).parent / "scripts"
 DECTOOL = [sys.executable, "-m", "dectool", "run"]
 ENV = {**os.environ, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
-ENV["PYTHONPATH"] = f"{Path(__file__).parents[2]}:{Path(__file__).parents[1] / 'startup'}"
+ENV["PYTHONPATH"] = f"{Path(__file__).parents[2]}:{ENV.get('PYTHONPATH', '')}".rstrip(":")
 
 
 def torchrun(n, *options):
