@@ -242,7 +242,7 @@ from dectool.testing.devices import _checked_connection
 from dectool.cli import _app, _cluster_check
 _cluster_check._LARGEST = 0
 if {bool(fault)}:
-    _checked_connection._reduced = lambda rows, call: rows[0]
+    _checked_connection._reduce = lambda rows, call: rows[0]
 sys.argv[1:] = ["doctor", "--cluster", "--json"]
 _app.main()
 """
