@@ -208,10 +208,14 @@ def _own_modules() -> Iterator[tuple[str, ModuleType]]:
 
 
 @cache
-def _is_installed(file: str) -> bool:
+def _package_roots() -> tuple[str, ...]:
     roots = {*sysconfig.get_paths().values(), *site.getsitepackages(), site.getusersitepackages()}
-    path = Path(file).resolve()
-    return any(Path(root).resolve() in path.parents for root in roots)
+    return tuple(os.path.join(os.path.realpath(root), "") for root in roots)
+
+
+@cache
+def _is_installed(file: str) -> bool:
+    return os.path.realpath(file).startswith(_package_roots())
 
 
 def _contents(module: ModuleType) -> Iterator[tuple[Place, Any]]:
