@@ -9,15 +9,20 @@ from __future__ import annotations
 
 import abc
 import dataclasses
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, ClassVar, Literal, Protocol, Self
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, ClassVar, Literal, Protocol, Self, TypeVar
 
 import numpy as np
 
 from dectool._utils._checks import check_real
+from dectool._utils._text import nearest
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
+from dectool.errors import ArgumentError
 from dectool.topology import Schedule, Topology
+
+_S = TypeVar("_S", bound="State")
 
 
 class Gradient(Protocol):
@@ -99,20 +104,36 @@ class State(Mapping[str, Any]):
         return len(self._values)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _state, (self._values,)
+        return _state, (self._values, type(self))
 
     def __repr__(self) -> str:
         return f"State({', '.join(f'{k}={v!r}' for k, v in self._values.items())})"
 
     def replace(self, **values: Any) -> Self:
-        """Return a state with some values replaced."""
-        new = object.__new__(type(self))
-        object.__setattr__(new, "_values", self._values | values)
-        return new
+        """Return a state with some values replaced.
+
+        Raises:
+            ArgumentError: A name is new, and a subclass with annotated fields does not have it.
+        """
+        merged = self._values | values
+        if len(merged) > len(self._values):
+            check_fields(type(self), values.keys() - self._values.keys(), "replace")
+        return _state(merged, type(self))
 
 
-def _state(values: dict[str, Any]) -> State:
-    return State(**values)
+def _state(values: dict[str, Any], kind: type[_S] = State) -> _S:  # type: ignore[assignment]
+    state = object.__new__(kind)
+    object.__setattr__(state, "_values", values)
+    return state
+
+
+def check_fields(kind: type[State], names: Iterable[str], where: str) -> None:
+    """Raise an ``ArgumentError`` if a subclass of ``State`` annotates fields, but not these."""
+    fields = {name for base in kind.__mro__ for name in inspect.get_annotations(base)} - {"_values"}
+    for name in names:
+        if fields and name not in fields:
+            hint = nearest(name, fields)
+            raise ArgumentError(f"{where}: {kind.__name__} has no field {name!r}; {hint}")
 
 
 @dataclasses.dataclass(frozen=True)

@@ -28,6 +28,7 @@ from typing_extensions import TypeVar
 
 from dectool._utils._checks import check_int
 from dectool.algorithms import Needs, State
+from dectool.algorithms._algorithm import check_fields
 from dectool.communicator import Communicator
 from dectool.communicator._request import Waitable
 from dectool.communicator.arrays._buckets import Buckets
@@ -49,6 +50,9 @@ class RoundState(State):
     """State of a strategy that works in rounds."""
 
     start: Buckets  # the model at the start of the round
+    error: Buckets  # this and the next two only with error feedback
+    mean_error: list[torch.Tensor | None]
+    draws: int
 
 
 class OuterState(RoundState):
@@ -84,8 +88,9 @@ class Strategy(abc.ABC, Generic[S]):
 
     A strategy is immutable, so one object can serve all ranks. Its state is a
     :class:`dectool.algorithms.State` that is passed in and returned. :meth:`step` may modify the
-    arrays of the state in place. For type checkers, annotate the fields in a subclass of ``State``
-    and derive from ``Strategy[MyState]``. The kind of each field decides what happens to it:
+    arrays of the state in place. To give the fields types, and to have ``replace`` and
+    :attr:`kinds` reject other names, annotate them in a subclass of ``State`` and derive from
+    ``Strategy[MyState]``. The kind of each field decides what happens to it:
 
     ============= ====================== ================== ================ ================
     kind          example                weights are loaded parameters added other world size
@@ -149,7 +154,7 @@ class Strategy(abc.ABC, Generic[S]):
 
     def init(self, r: Replica) -> S:
         """Return the first state; by default an empty one."""
-        return cast(S, State())
+        return _state_class(self)()
 
     def replica_group(self, r: Replica) -> Communicator | None:
         """Return the ranks that apply the same update as this one in every step, if any.
@@ -233,7 +238,7 @@ class Strategy(abc.ABC, Generic[S]):
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> S:
         """Return the state that :meth:`saved` returned, and resend what was in flight."""
-        return cast(S, State(**saved))
+        return _state_class(self)(**saved)
 
 
 @dataclass(frozen=True)
@@ -322,8 +327,16 @@ def averages_gradients(strategy: Strategy) -> bool:
     return type(strategy).synchronize is not Strategy.synchronize
 
 
+def _state_class(strategy: Strategy[S]) -> type[S]:
+    """Return the type argument of ``Strategy[...]`` or ``Periodic[...]``; by default ``State``."""
+    bases = (base for cls in type(strategy).__mro__ for base in vars(cls).get("__orig_bases__", ()))
+    kinds = (kind for base in bases for kind in get_args(base) if isinstance(kind, type))
+    return cast("type[S]", next((kind for kind in kinds if issubclass(kind, State)), State))
+
+
 def check_kinds(strategy: Strategy) -> None:
-    """Raise an ``ArgumentError`` if a strategy declares an unknown kind of state."""
+    """Raise an ``ArgumentError`` if a strategy declares an unknown field or kind of state."""
+    check_fields(_state_class(strategy), strategy.kinds or (), f"{strategy.name}.kinds")
     for name, kind in (strategy.kinds or {}).items():
         if kind not in get_args(Kind):
             raise ArgumentError(

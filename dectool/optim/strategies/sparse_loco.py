@@ -11,7 +11,6 @@ from torch import Tensor
 
 from dectool import compression, topology
 from dectool._utils._checks import check_int, check_real
-from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError
 from dectool.optim._params._parameters import view_like
 from dectool.optim._params._pieces import pieces
@@ -24,13 +23,9 @@ _Sparse = tuple[Tensor, Tensor]
 """Indices in the flattened tensor, and their values."""
 
 
-class _SparseState(RoundState):
-    error: Buckets
-
-
 @final
 @dataclass(frozen=True)
-class SparseLoCo(Periodic[_SparseState]):
+class SparseLoCo(Periodic[RoundState]):
     r"""SparseLoCo: ranks exchange top-k entries of their pseudo-gradients, with error feedback.
 
     .. math:: e_i \leftarrow \beta e_i + x^0 - x_i^H, \qquad q_i = Q(e_i), \qquad
@@ -99,11 +94,11 @@ class SparseLoCo(Periodic[_SparseState]):
         largest = compression.BlockTopK(self.keep, self.chunk)
         return largest if self.bits == 32 else largest | compression.TwoBit()
 
-    def init(self, r: Replica) -> _SparseState:
+    def init(self, r: Replica) -> RoundState:
         """Begin a round at x, with zero error feedback."""
-        return _SparseState(start=r.snapshot(), error=r.zeros())
+        return RoundState(start=r.snapshot(), error=r.zeros())
 
-    def outer(self, r: Replica, s: _SparseState) -> _SparseState:
+    def outer(self, r: Replica, s: RoundState) -> RoundState:
         """Exchange the largest entries, and take the outer step."""
         tensors, message = [], []
         for x, *flats in zip(r.trained, r.x.views, s.start.views, s.error.views, strict=True):
