@@ -40,8 +40,10 @@ autodoc_default_options = {
     "member-order": "bysource",
     "show-inheritance": True,
 }
+default_role = "py:obj"
 toc_object_entries_show_parents = "hide"
 autodoc_typehints = "description"
+autodoc_typehints_description_target = "documented_params"
 # Defaults and aliases stay as the source spells them.
 autodoc_preserve_defaults = True
 autodoc_type_aliases = {name: name for name in ("ArrayLike", "DTypeLike")}

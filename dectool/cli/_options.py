@@ -95,7 +95,8 @@ Compute = Annotated[
     typer.Option(
         metavar="SPEC",
         help="Compute-time model, such as exponential:mean=1ms or "
-        "per_rank:3=10,base=constant:1e-3 (seconds); default: computation takes no time.",
+        "per_rank:3=10,base=constant:1e-3 (seconds); default: no time, or the measured time for a "
+        "script.",
         show_default=False,
     ),
 ]
@@ -130,7 +131,7 @@ RanksPerNode = Annotated[
     int | None,
     typer.Option(
         metavar="N",
-        help="Ranks per node; default: 1, or auto-detected on mpi.",
+        help="Ranks per node; default: 1, all for a simulated script, or auto-detected on mpi.",
         show_default=False,
     ),
 ]

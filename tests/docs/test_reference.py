@@ -137,4 +137,4 @@ def test_the_page_that_compares_strategies_has_all():
         for name, value in vars(optim).items()
         if inspect.isclass(value) and issubclass(value, optim.Strategy)
     }
-    assert known - compared == {"Strategy", "Periodic", "PerNode"}
+    assert known - compared == {"Strategy", "Periodic"}
