@@ -59,4 +59,4 @@ def test_a_step_takes_the_time_of_its_products(options, device, tmp_path):
     assert done.stderr.count(f"evaluated {device} 0.05") == 2
     report = json.loads(done.stdout)
     assert report["values"][0]["step_seconds"] == pytest.approx(0.1, rel=0.01)
-    assert report["time"] == pytest.approx(0.45, rel=0.01)
+    assert report["time"] == pytest.approx(0.45, rel=0.001)

@@ -59,6 +59,7 @@ def start(model: ComputeModel, comm: Communicator) -> None:
     counter, stopwatch = _Counter(model, comm), comm._clock.stopwatch  # type: ignore[attr-defined]
     with stopwatch.paused():
         stopwatch.read = lambda: float(counter.seconds)
+        stopwatch.owed = 0.0  # the host's time until here, which varies from run to run
     register_optimizer_step_pre_hook(counter.begin_step)
     register_optimizer_step_post_hook(counter.end_step)
     meter = Meter(counter.add)
