@@ -10,10 +10,11 @@ from __future__ import annotations
 import abc
 from collections.abc import Mapping
 from dataclasses import dataclass
+from types import GenericAlias
 from typing import (
+    TYPE_CHECKING,
     Any,
     ClassVar,
-    Generic,
     Literal,
     NamedTuple,
     Self,
@@ -38,6 +39,16 @@ from dectool.optim._params._collectives import allreduce_survivors, find_differi
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._pipeline._mean import start_average
 from dectool.optim._replica import Replica
+
+if TYPE_CHECKING:
+    from typing import Generic
+else:
+    # With typing's own, `class Own(Generic[T], Strategy)` would have no method resolution order.
+    class Generic:
+        """Accepts type arguments, as in ``Strategy[MyState]``."""
+
+        __class_getitem__ = classmethod(GenericAlias)
+
 
 Kind: TypeAlias = Literal["anchor", "shared", "local", "statistic", "counter"]
 Kinds: TypeAlias = Mapping[str, Kind] | None

@@ -2,7 +2,7 @@
 
 import copy
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Generic, TypeVar
 
 import pytest
 import torch
@@ -61,3 +61,13 @@ def test_kinds_accepts_only_annotated_fields():
 
     with pytest.raises(ArgumentError, match=r"Misspelled\.kinds: Round has no field 'strat'"):
         dectool.run(program, n=2)
+
+
+def test_a_strategy_may_list_generic_as_its_first_base():
+    T = TypeVar("T")
+
+    class Own(Generic[T], optim.Strategy):
+        def step(self, r, s):
+            return s
+
+    assert type(Own[int]().init(None)) is State
