@@ -11,7 +11,7 @@ import pytest
 from tests.released.surface import arguments, surface
 
 RELEASED = Path(__file__).with_name("surface.txt").read_text().splitlines()
-"""The public surface of commits 3d4aa6b, 84492e4 and 9b0b9dd; see ``tests.released.surface``."""
+"""The public surface of commits 3d4aa6b, 84492e4, 9b0b9dd and 97f494b; see ``surface.py``."""
 
 
 def lost(then: str, now: str, *, named: bool = False) -> str:
@@ -70,7 +70,7 @@ def test_released_names_and_arguments_are_there(module: str) -> None:
 
 def test_released_flags_are_there() -> None:
     flags = {line for line in RELEASED if re.match(r"dectool\.cli:\w+ ", line)}
-    assert len(flags) == 132
+    assert len(flags) == 186
     assert not flags - surface().keys()
 
 
