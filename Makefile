@@ -3,7 +3,7 @@
 # MPI=openmpi uses Open MPI instead of MPICH, in .venv-openmpi: both install an mpiexec, so they
 # cannot share an environment.
 
-PYTHON ?= $(firstword $(foreach p,python3 python3.13 python3.12 python3.11 python,\
+PYTHON ?= $(firstword $(foreach p,python3 python3.14 python3.13 python3.12 python3.11 python,\
   $(if $(shell $(p) -c "import sys; print(sys.version_info >= (3, 11) or '')" 2>/dev/null),$(p))))
 MPI ?= mpich
 ifeq ($(MPI),mpich)
@@ -59,7 +59,7 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo test test-slow test-all test-parallel test-timed test-manual etcd oldest oldest-torch lint docs bench gpu clean
+.PHONY: help demo test test-slow test-all test-parallel test-timed test-manual etcd resolve oldest oldest-torch lint docs bench gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
@@ -96,6 +96,9 @@ test-manual: $(VENV)/.dev docs
 
 etcd:  ## install etcd into .etcd for the tests that need it, unless it is on the PATH
 	.ci/etcd
+
+resolve: $(VENV)/.dev  ## check that the pins and each extra install on every claimed platform
+	$(BIN)/python .ci/resolve.py
 
 oldest: $(OLDEST)/.tests  ## some tests with the oldest supported core, plotting and scikit-learn versions
 	$(OLDEST)/bin/python -m pytest -q -W ignore::DeprecationWarning $(OLDEST_TESTS)

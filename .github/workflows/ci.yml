@@ -22,7 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { name: lint, make: lint oldest }
+          - { name: lint, make: resolve lint oldest }
           - { name: manual, make: .venv/.ci test-manual }
           - { name: fast, make: etcd test }
           - { name: slow, make: etcd test-slow ONLY="not manual and not processes" }

@@ -21,6 +21,7 @@ jobs:
           - { name: all-cases, make: test-all }
           - { name: python-3.12, python: "3.12" }
           - { name: python-3.13, python: "3.13" }
+          - { name: python-3.14, python: "3.14" }
           - { name: open-mpi, make: test test-slow MPI=openmpi }
           # Only dectool's own training code: transformers requires a newer PyTorch.
           - name: oldest-torch
