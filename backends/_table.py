@@ -210,7 +210,7 @@ register(
 )
 register(
     "sim-processes",
-    "dectool.sim.processes._start:run_processes",
+    "dectool.backends._jobs._simulated:run_simulated",
     offers=("network", "faults", "trace", "windows"),
     why={
         "processes": "applies to real jobs, but backend 'sim-processes' is a simulation",

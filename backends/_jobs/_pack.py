@@ -54,6 +54,12 @@ def pack_job(program: Callable[..., Any], args: Sequence[Any], settings: Setting
             raise
 
 
+def unpack_job(packed: bytes) -> tuple[Callable[..., Any], Sequence[Any], Settings]:
+    """Return the arguments of :func:`pack_job`."""
+    program, args, settings = load_with_names(pickle.Unpickler(io.BytesIO(packed)))
+    return program, args, settings
+
+
 def pack_value(value: Any, rank: int) -> bytes:
     """Pickle the value that a program returned.
 

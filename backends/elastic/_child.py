@@ -7,12 +7,10 @@ from __future__ import annotations
 
 import atexit
 import gc
-import io
 import linecache
 import logging
 import mmap
 import os
-import pickle
 import struct
 import sys
 import threading
@@ -24,7 +22,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, final
 
 from dectool.backends._jobs._failure import Failure, failure_of
-from dectool.backends._jobs._pack import dumps, load_with_names, pack_value
+from dectool.backends._jobs._pack import dumps, pack_value, unpack_job
 from dectool.backends._jobs._trace import TraceRecorder
 from dectool.backends.devices._choice import assign_gpu, has_device
 from dectool.backends.elastic._events import LogEntry, logger
@@ -133,7 +131,7 @@ def run_child(connection: Connection) -> NoReturn:
     worker = None
     try:
         assign_gpu(assignment.local_rank)
-        program, args, settings = load_with_names(pickle.Unpickler(io.BytesIO(assignment.job)))
+        program, args, settings = unpack_job(assignment.job)
         rank, local_rank, options, location = assignment[:4]
         token = read_token(location)
         worker = Worker(

@@ -1,7 +1,7 @@
 """A process that has imported the libraries, and forks workers, so that a restart is fast.
 
 The launcher is not forked itself: it may have threads, or a GPU. The server kills its children
-when the launcher has gone.
+when the launcher has gone. Where a fork is not safe, it starts each worker as a new interpreter.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import final
+
+from dectool._utils._processes import build_command, start_method
 
 _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
@@ -43,12 +45,10 @@ class ForkServer:
         self._connection = Connection(os.dup(self._socket.fileno()))
         self._exits: dict[int, Callable[[int], None]] = {}
         self._count, self._sending = 0, threading.Lock()  # runs in several threads may share it
-        path = [os.path.abspath(entry) for entry in sys.path]
-        code = f"import sys; sys.path[:] = {path!r}; from {__name__} import serve; serve()"
         with theirs:
             # In a session of its own, so that Ctrl-C reaches only the launcher.
             self._process = subprocess.Popen(
-                [sys.executable, "-c", code, str(theirs.fileno())],
+                build_command(serve, theirs.fileno(), start_method() == "fork"),
                 stdin=subprocess.DEVNULL,
                 env=build_environment(env),
                 pass_fds=[theirs.fileno()],
@@ -104,11 +104,13 @@ class ForkServer:
         self._socket.close()
 
 
-def serve() -> None:
-    """Fork and signal workers until the launcher has gone."""
-    launcher = socket.socket(fileno=int(sys.argv[1]))
+def serve(channel: int, forks: bool) -> None:
+    """Start and signal workers until the launcher has gone."""
+    launcher = socket.socket(fileno=channel)
+    launcher.set_inheritable(False)
     connection = Connection(os.dup(launcher.fileno()))
-    wake_read, wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    wake_read, wake_write = os.pipe()
+    os.set_blocking(wake_write, False)
     signal.set_wakeup_fd(wake_write)
     signal.signal(signal.SIGCHLD, lambda number, frame: None)
     signal.signal(signal.SIGTERM, lambda number, frame: None)  # a scheduler sends it to everyone
@@ -129,11 +131,15 @@ def serve() -> None:
                     os.kill(pid, argument)
                 continue
             descriptors = socket.recv_fds(launcher, 1, 3)[1]
-            _preload(argument)
-            if (pid := os.fork()) == 0:
-                connection.close()
-                launcher.close()
-                _become_worker(*descriptors)
+            if forks:
+                _preload(argument)
+                if (pid := os.fork()) == 0:
+                    connection.close()
+                    launcher.close()
+                    _become_worker(*descriptors)
+            else:  # it inherits the descriptors, as received ones are not closed on exec
+                command = build_command(_become_worker, *descriptors)
+                pid = os.posix_spawn(sys.executable, command, os.environ)
             children[pid] = handle
             for descriptor in descriptors:
                 os.close(descriptor)

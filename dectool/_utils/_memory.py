@@ -1,29 +1,35 @@
-"""Memory of this machine and of its processes, where Linux reports it."""
+"""Memory of this machine and of its processes."""
 
 from __future__ import annotations
 
-import math
 import mmap
+import os
+import subprocess
 from contextlib import suppress
 from pathlib import Path
 
 
 def available_bytes() -> float:
-    """Return the memory that new processes can use, within a container's limit; else infinity."""
-    limits = [math.inf]
+    """Return the memory that new processes can use; without ``/proc``, all physical memory."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE]
     with suppress(OSError, IndexError):
         limits.append(
             1024 * int(Path("/proc/meminfo").read_text().split("MemAvailable:")[1].split()[0])
         )
-    with suppress(OSError, ValueError):  # "max" without a limit
+    with suppress(OSError, ValueError):  # a container's limit, or "max"
         limits.append(int(Path("/sys/fs/cgroup/memory.max").read_text()))
     return min(limits)
 
 
 def resident_bytes(pid: int) -> int:
-    """Return the resident memory of a process, without mapped files; 0 if unknown."""
-    try:
+    """Return the resident memory of a process; 0 if unknown.
+
+    Without ``/proc`` it includes mapped files, and the call takes milliseconds.
+    """
+    with suppress(OSError):
         _, resident, shared, *_ = map(int, Path(f"/proc/{pid}/statm").read_text().split())
-    except OSError:
-        return 0
-    return (resident - shared) * mmap.PAGESIZE
+        return (resident - shared) * mmap.PAGESIZE
+    with suppress(OSError, ValueError):
+        command = ["ps", "-o", "rss=", "-p", str(pid)]
+        return 1024 * int(subprocess.run(command, capture_output=True, check=False).stdout)
+    return 0

@@ -1,24 +1,29 @@
-"""Entry point of the backend "sim-processes": forks the ranks, and stands in for them."""
+"""Entry point of the backend "sim-processes": starts the ranks, and stands in for them."""
 
 from __future__ import annotations
 
 import atexit
 import contextlib
-import ctypes
 import gc
 import io
+import itertools
 import math
 import multiprocessing
 import os
+import pickle
 import signal
+import subprocess
 import sys
+import tempfile
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any, final
+from typing import Any, cast, final
 
 from dectool._utils._memory import available_bytes, resident_bytes
+from dectool._utils._processes import build_command, end_with_parent
 from dectool._utils._text import format_size
 from dectool.communicator import (
     Clock,
@@ -45,14 +50,26 @@ _SMALLEST = 20 << 20
 _EXIT = 30.0
 """Time that a process which has returned gets for its exit handlers [s]."""
 
-_PR_SET_PDEATHSIG = 1
+Job = tuple[Callable[..., Any], Sequence[Any], Settings]
 
 _job: tuple[RankPeer, Callable[..., Any], Sequence[Any], Settings]
-"""What a forked process inherits."""
+"""The connection and the job of a rank's process."""
 
 
-def run_processes(program: Callable[..., Any], args: Sequence[Any], settings: Settings) -> Outcome:
+def run_processes(
+    program: Callable[..., Any],
+    args: Sequence[Any],
+    settings: Settings,
+    load: Callable[[], Job] | None = None,
+) -> Outcome:
     """Run a program in one process per rank, timed by the discrete-event simulation.
+
+    Args:
+        program: The function of each rank.
+        args: Its arguments.
+        settings: Those of the run.
+        load: If given, ranks are new interpreters and not forks. Each unpickles this function, and
+            calls it to get the other three arguments.
 
     Raises:
         ArgumentError: The ranks do not fit in memory.
@@ -60,19 +77,28 @@ def run_processes(program: Callable[..., Any], args: Sequence[Any], settings: Se
     """
     available = available_bytes()
     _check_memory(settings.size, _SMALLEST, available)
-    # All are forked now, since a running simulation redirects process-wide state.
     count = settings.size + _most_restarts(settings)
     processes: list[_Process] = []
     try:
-        for _ in range(count):
-            processes.append(_Process(processes, (program, args, settings)))
-        outcome = run_sim(_StandIn(processes, settings.size, available), (), settings)
+        if load is None:
+            # All are forked now, since a running simulation redirects process-wide state.
+            for _ in range(count):
+                processes.append(_fork(processes, (program, args, settings)))
+            unused: Iterator[_Process] = iter(processes)
+        else:
+            new = _spawn(load, processes)
+            first = next(new)
+            first.wait_until_loaded()  # it shows what the others' imports will take
+            _check_memory(settings.size, first.own_bytes(), available)
+            ranks = [first, *itertools.islice(new, settings.size - 1)]
+            unused = itertools.chain(ranks, itertools.islice(new, count - settings.size))
+        outcome = run_sim(_StandIn(processes, unused, settings.size, available), (), settings)
         for process in processes:
             if process.failed:
                 process.kill()
             process.peer.connection.close()
         for process in processes:
-            process.handle.join(_EXIT)
+            process.wait(_EXIT)
         return outcome
     finally:
         for process in processes:
@@ -100,37 +126,92 @@ def _check_memory(size: int, each: int, available: float) -> None:
 
 @final
 class _Process:
-    """A forked process that waits to be given a rank."""
+    """A process that waits to be given a rank.
 
-    def __init__(self, earlier: Sequence[_Process], job: tuple[Any, ...]) -> None:
-        context = multiprocessing.get_context("fork")
-        ours, theirs = context.Pipe()
-        self.peer = Endpoint(ours, (Operations, Clock, Receipt, Store, Cell))
-        inherited = [ours, *(one.peer.connection for one in earlier)]
-        self.handle = context.Process(target=_serve, args=(theirs, inherited, job))
-        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-            self.handle.start()  # Python warns of other threads, such as those of a notebook
-        theirs.close()
+    Args:
+        connection: The simulator's end of the pipe.
+        handle: A fork, or a new interpreter.
+    """
+
+    def __init__(self, connection: Connection, handle: BaseProcess | subprocess.Popen[bytes]):
+        self.peer = Endpoint(connection, (Operations, Clock, Receipt, Store, Cell))
+        self._handle, self._pid = handle, cast(int, handle.pid)
+        self._inherited = resident_bytes(os.getpid()) if isinstance(handle, BaseProcess) else 0
+        self._loaded = isinstance(handle, BaseProcess)
         self._killed = self.failed = False
+
+    def own_bytes(self) -> int:
+        """Return the memory that it does not share with the simulator."""
+        return resident_bytes(self._pid) - self._inherited
+
+    def wait_until_loaded(self) -> None:
+        """Wait until a new interpreter has its job, or has died, which its rank will report."""
+        if not self._loaded:
+            self._loaded = True
+            with contextlib.suppress(EOFError, OSError):
+                self.peer.connection.recv_bytes()
+
+    def wait(self, timeout: float | None = None) -> int | None:
+        """Return its exit code, or ``None`` if it is still running after a time [s]."""
+        if isinstance(self._handle, BaseProcess):
+            self._handle.join(timeout)
+            return self._handle.exitcode
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._handle.wait(timeout)
+        return self._handle.returncode
 
     def kill(self) -> None:
         """End the process, and those that it has started."""
         if not self._killed:
             self._killed = True
             with contextlib.suppress(ProcessLookupError, PermissionError):
-                assert self.handle.pid
-                os.killpg(self.handle.pid, signal.SIGKILL)
-            self.handle.kill()
-            self.handle.join()
+                os.killpg(self._pid, signal.SIGKILL)
+            self._handle.kill()
+            self.wait()
             self.peer.connection.close()
+
+
+def _fork(earlier: Sequence[_Process], job: Job) -> _Process:
+    ours, theirs = multiprocessing.Pipe()
+    inherited = [ours, *(one.peer.connection for one in earlier)]
+    arguments = theirs, inherited, job, os.getpid()
+    handle = multiprocessing.get_context("fork").Process(target=_serve_forked, args=arguments)
+    with theirs, warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        handle.start()  # Python warns of other threads, such as those of a notebook
+    return _Process(ours, handle)
+
+
+def _spawn(load: Callable[[], Job], started: list[_Process]) -> Iterator[_Process]:
+    """Yield new interpreters, and add each to a list."""
+    # Those for restarts begin while the simulation redirects process-wide state.
+    env, cwd, job = dict(os.environ), os.getcwd(), pickle.dumps((sys.argv, load))
+    while True:
+        ours, theirs = multiprocessing.Pipe()
+        # A file, since writing to the pipe would wait for each process's imports in turn.
+        with theirs, tempfile.TemporaryFile() as file:
+            file.write(job)
+            file.seek(0)
+            descriptors = theirs.fileno(), file.fileno()
+            handle = subprocess.Popen(
+                build_command(_serve_spawned, *descriptors, os.getpid()),
+                stdin=subprocess.DEVNULL,
+                env=env,
+                cwd=cwd,
+                pass_fds=descriptors,
+                start_new_session=True,
+            )
+        started.append(_Process(ours, handle))
+        yield started[-1]
 
 
 @final
 class _StandIn:
     """The program of a simulated rank: it does what its process asks."""
 
-    def __init__(self, processes: Sequence[_Process], size: int, available: float) -> None:
-        self._all, self._unused = processes, iter(processes)
+    def __init__(
+        self, processes: Sequence[_Process], unused: Iterator[_Process], size: int, available: float
+    ) -> None:
+        self._all, self._unused = processes, unused
         self._size, self._available = size, available
 
     def __call__(self, comm: Communicator) -> Any:
@@ -140,14 +221,14 @@ class _StandIn:
                 f"rank {ops.rank} was left out repeatedly, so no process is left to restart "
                 "it; a restarted script must not load a later step than it is admitted at"
             )
-        peer, pid = process.peer, process.handle.pid or 0
-        inherited, checked = resident_bytes(os.getpid()), 0.0
+        process.wait_until_loaded()
+        peer, checked = process.peer, 0.0
 
         def stamp() -> float:
             nonlocal checked
             if peer.blocked > checked + 0.1:  # later ranks will need what this one does
                 checked = peer.blocked
-                _check_memory(self._size, resident_bytes(pid) - inherited, self._available)
+                _check_memory(self._size, process.own_bytes(), self._available)
             return float(ops.clock.now())
 
         peer.stamp = stamp
@@ -159,9 +240,8 @@ class _StandIn:
         try:
             return peer.apply(_run, ops, ops.clock, int(ops.rank))
         except ConnectionClosed:
-            process.handle.join(1.0)
             raise BackendError(
-                f"the process of rank {ops.rank} died with exit code {process.handle.exitcode}; "
+                f"the process of rank {ops.rank} died with exit code {process.wait(1.0)}; "
                 "-9 often means that memory ran out"
             ) from None
         except BaseException as error:  # also a simulated crash
@@ -187,26 +267,41 @@ class RemoteTraceback(Exception):  # noqa: N818 (the name in multiprocessing)
 # -- in the process of a rank ----------------------------------------------------------------------
 
 
-def _serve(connection: Connection, inherited: Sequence[Connection], job: tuple[Any, ...]) -> None:
-    global _job
+def _serve_forked(
+    connection: Connection, inherited: Sequence[Connection], job: Job, parent: int
+) -> None:
     for other in inherited:
         other.close()
     os.setsid()  # Ctrl-C reaches only the simulator, which ends the whole group
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    end_with_parent(parent)
     atexit._clear()
     gc.freeze()  # a collection would copy the pages of all inherited objects
-    if "torch" in sys.modules:  # OpenMP's threads do not survive a fork
-        sys.modules["torch"].set_num_threads(1)
-    _job = (peer := RankPeer(connection), *job)
-    peer.stamp = _flush
-    with contextlib.suppress(ConnectionClosed):
-        peer.serve()
+    _serve(connection, job)
     atexit._run_exitfuncs()
     for found in gc.get_objects():  # a forked process ends without closing its files
         if type(found) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
             with contextlib.suppress(ValueError, OSError):
                 found.flush()
+
+
+def _serve_spawned(channel: int, job_file: int, parent: int) -> None:
+    end_with_parent(parent)
+    os.set_inheritable(channel, False)
+    with open(job_file, "rb") as file:
+        sys.argv, load = pickle.load(file)
+    job, connection = load(), Connection(channel)
+    connection.send_bytes(b"loaded")
+    _serve(connection, job)
+
+
+def _serve(connection: Connection, job: Job) -> None:
+    global _job
+    if "torch" in sys.modules:  # OpenMP's threads do not survive a fork; all ranks compute alike
+        sys.modules["torch"].set_num_threads(1)
+    _job = (peer := RankPeer(connection), *job)
+    peer.stamp = _flush
+    with contextlib.suppress(ConnectionClosed):
+        peer.serve()
 
 
 def _flush() -> None:

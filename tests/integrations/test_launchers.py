@@ -52,6 +52,13 @@ def test_init_joins_the_launcher(launcher, tmp_path, request):
     assert re.findall(r"mean (\S+)", output) == (["1.0"] if launcher == "python" else ["2.0"] * 2)
 
 
+@pytest.mark.usefixtures("mpich")
+def test_init_joins_torchrun_without_a_fork(tmp_path, monkeypatch):
+    monkeypatch.setitem(ENV, "DECTOOL_START_METHOD", "spawn")
+    script = written(tmp_path, "\n    import os; del os.fork" + MINE)
+    assert re.findall(r"mean (\S+)", call(*launched("torchrun", script, "train"))) == ["2.0"] * 2
+
+
 def survivors(script):
     """Return the processes that mention a script, after giving them time to end."""
     deadline = time.monotonic() + 20

@@ -12,7 +12,8 @@ import dectool
 from dectool import optim, sim
 from dectool._runtime._nodes import Nodes
 from dectool.errors import ArgumentError
-from dectool.integrations.script import _source
+from dectool.integrations.script import _lines, _source
+from dectool.integrations.script._state import Options
 from tests.integrations.launch import DECTOOL, ENV, SCRIPTS, call, written
 
 slow = pytest.mark.slow
@@ -27,6 +28,20 @@ def _in_a_new_directory(tmp_path, monkeypatch):
 def test_a_script_sees_a_gpu():
     output = call(*DECTOOL, SCRIPTS / "virtual_gpu.py", "-n", 2, "--cuda-is-cpu")
     assert output.count("as on a GPU") == 2
+
+
+@slow
+def test_every_public_name_of_pytorch_is_served_or_excluded():
+    output = call(*DECTOOL, SCRIPTS / "public_api.py", "-n", 2, "--cuda-is-cpu")
+    assert output.count("unknown names: []") == 2, output
+
+
+@slow
+@pytest.mark.cuda_build
+def test_torchvision_trains_on_the_virtual_gpu():
+    output = call(*DECTOOL, SCRIPTS / "with_torchvision.py", "-n", 2, "--cuda-is-cpu")
+    first, second = re.findall(r"weights (\S+)", output)
+    assert first == second
 
 
 @slow
@@ -147,13 +162,32 @@ def test_local_steps_may_precede_the_wrapper(tmp_path):
 
 @slow
 @pytest.mark.parametrize("virtual", [False, True])
-def test_an_error_names_its_line_and_no_option_that_was_given(virtual, tmp_path):
+def test_an_error_names_its_line_and_no_option_that_was_given(virtual, tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     (tmp_path / "helper.py").write_text("def f():\n    raise OSError('libcudart.so is missing')\n")
     with pytest.raises(OSError, match="libcudart") as caught:
         dectool.run_script(written(tmp_path, "import helper\nhelper.f()"), 1, cuda_is_cpu=virtual)
     line, advice = caught.value.__notes__[:2]
     assert line == "helper.py, line 2: raise OSError('libcudart.so is missing')"
     assert ("--cuda-is-cpu" in advice, "needs a real GPU" in advice) == (not virtual, virtual)
+
+
+@pytest.mark.parametrize(
+    ("error", "simulated", "advised"),
+    [
+        (RuntimeError("NCCL error: unhandled cuda error"), False, False),
+        (RuntimeError("CUDA error: device-side assert triggered"), True, False),
+        (RuntimeError("Cannot re-initialize CUDA in forked subprocess"), True, True),
+    ],
+)
+def test_with_a_gpu_the_virtual_one_is_advised_only_for_simulations(
+    error, simulated, advised, monkeypatch
+):
+    monkeypatch.setattr(_lines, "has_device", lambda: True)
+    with pytest.raises(type(error)):
+        raise error
+    _lines.explain(error, Options("train.py", simulated=simulated))
+    assert any("--cuda-is-cpu" in note for note in error.__notes__) == advised
 
 
 @pytest.mark.parametrize(

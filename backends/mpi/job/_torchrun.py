@@ -18,8 +18,9 @@ import time
 import traceback
 import warnings
 from datetime import timedelta
-from typing import Any
+from typing import Any, NoReturn
 
+from dectool._utils._processes import build_command, start_method
 from dectool.errors import BackendError
 
 _LONGEST = timedelta(days=365)
@@ -64,18 +65,16 @@ def bootstrap(timeout: float, *, from_variables: bool = False) -> None:
     rank, size = int(env["RANK"]), int(env["WORLD_SIZE"])
     address = env["MASTER_ADDR"], int(env["MASTER_PORT"])
     ours, theirs = socket.socketpair()
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        child = os.fork()
-    if not child:
-        try:
+    arguments = theirs.fileno(), address, min(timeout, _LONGEST.total_seconds()), rank, size
+    if start_method() == "spawn":
+        theirs.set_inheritable(True)
+        os.posix_spawn(sys.executable, build_command(_run_server, *arguments), env)
+    else:
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            child = os.fork()
+        if not child:
             ours.close()
-            signal.signal(signal.SIGINT, signal.SIG_IGN)
-            wait = timedelta(seconds=min(timeout, _LONGEST.total_seconds()))
-            _serve(theirs, TCPStore(*address, timeout=wait), rank, size)
-        except Exception:
-            traceback.print_exc()
-        finally:
-            os._exit(0)
+            _run_server(*arguments)
     theirs.close()
     if rank == 0 and env.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
         _server = TCPStore(*address, is_master=True, wait_for_workers=False, multi_tenant=True)
@@ -85,6 +84,22 @@ def bootstrap(timeout: float, *, from_variables: bool = False) -> None:
     if under_torchrun():
         env.update(MPI_LOCALNRANKS=env["LOCAL_WORLD_SIZE"], MPI_LOCALRANKID=env["LOCAL_RANK"])
     env["DECTOOL_PMI"] = job
+
+
+def _run_server(
+    descriptor: int, address: tuple[str, int], timeout: float, rank: int, size: int
+) -> NoReturn:
+    """Answer MPI's requests on a socket, in a process of its own."""
+    try:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        from torch.distributed import TCPStore  # type: ignore[attr-defined]
+
+        store = TCPStore(*address, timeout=timedelta(seconds=timeout))
+        _serve(socket.socket(fileno=descriptor), store, rank, size)
+    except Exception:
+        traceback.print_exc()
+    finally:
+        os._exit(0)
 
 
 def _library() -> str:

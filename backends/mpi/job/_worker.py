@@ -7,7 +7,6 @@ guard dies, the kernel kills the rank too (on Linux).
 
 from __future__ import annotations
 
-import ctypes
 import faulthandler
 import io
 import linecache
@@ -21,6 +20,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from dectool._utils._processes import end_with_parent
+from dectool.backends._jobs._definitions import send_definitions_to_children
 from dectool.backends._jobs._endings import Unsettled
 from dectool.backends._jobs._failure import failure_of
 from dectool.backends._jobs._pack import dumps, load_with_names
@@ -42,7 +43,6 @@ from dectool.backends.mpi.job._pipes import (
     encode_frame,
     write_all,
 )
-from dectool.backends.mpi.job._spawn import send_definitions_to_children
 from dectool.backends.mpi.job._variables import RANK_VARIABLES
 from dectool.backends.mpi.messages._objects import broadcast
 from dectool.errors import ArgumentError
@@ -53,7 +53,6 @@ if TYPE_CHECKING:
 SIZE = struct.Struct("<I")
 """Header of a job: the number of ranks that take part."""
 
-_PR_SET_PDEATHSIG = 1
 _JOB = 7
 _PERIOD = 0.2
 """Minimum interval between progress reports [s]."""
@@ -72,13 +71,11 @@ def main(channel: int) -> NoReturn:
     # On Ctrl-C the driver ends the job.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-    _die_with_parent()
+    end_with_parent(os.getppid())
     guard = os.getpid()
     child = os.fork()
     if child == 0:
-        _die_with_parent()
-        if os.getppid() != guard:
-            os._exit(1)
+        end_with_parent(guard)
         for inner in (channel, job_pipe, *(read for read, _ in pipes.values())):
             os.close(inner)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
@@ -101,12 +98,6 @@ def main(channel: int) -> NoReturn:
         os.close(outer)
     inputs = {read: stream for stream, (read, _) in pipes.items()}
     Guard(rank, child, inputs, job_pipe, channel).watch()
-
-
-def _die_with_parent() -> None:
-    """Ask the kernel to kill this process when its parent dies (Linux)."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 class _Rank:

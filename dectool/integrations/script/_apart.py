@@ -7,7 +7,6 @@ fork of a process that has run a backward pass, such as a notebook's.
 from __future__ import annotations
 
 import codecs
-import ctypes
 import os
 import pickle
 import selectors
@@ -23,13 +22,9 @@ from typing import Any
 import cloudpickle
 
 from dectool._display._tracebacks import chain
+from dectool._utils._processes import build_command, end_with_parent
 from dectool.errors import BackendError
 
-_MAIN = (
-    "import sys; sys.path[:] = sys.argv[2:]; "
-    "from dectool.integrations.script._apart import _serve; _serve(sys.argv[1])"
-)
-_PR_SET_PDEATHSIG = 1
 _GRACE = 5.0
 """Time that an interrupted process gets to end its ranks [s]."""
 
@@ -42,7 +37,7 @@ def call_in_new_process(function: Callable[..., Any], *args: Any) -> Any:
     """
     with tempfile.TemporaryDirectory(prefix="dectool-call-") as directory:
         Path(directory, "call").write_bytes(cloudpickle.dumps((function, args)))
-        command = [sys.executable, "-c", _MAIN, directory, *map(os.path.abspath, sys.path)]
+        command = build_command(_serve, directory, os.getpid())
         pipe = subprocess.PIPE
         with subprocess.Popen(command, stdout=pipe, stderr=pipe, start_new_session=True) as process:
             try:
@@ -81,9 +76,8 @@ def _forward(process: subprocess.Popen[bytes]) -> None:
                 stream.flush()
 
 
-def _serve(directory: str) -> None:
-    if sys.platform == "linux":  # or a killed study would leave its runs running
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+def _serve(directory: str, parent: int) -> None:
+    end_with_parent(parent)  # or a killed study would leave its runs running
     value = error = cause = None
     warned, pid, show = [], os.getpid(), warnings.showwarning
 

@@ -11,13 +11,14 @@ import sys
 import threading
 import time
 import timeit
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any, final
 
 from dectool.errors import ArgumentError
 from dectool.integrations.script._lines import package
+from dectool.sim.processes._stopwatch import Stopwatch
 
 _REAL_TIME = frozenset(
     {
@@ -64,14 +65,15 @@ class ScriptClock:
 
     def forked(self) -> None:
         """Continue at the speed of real time, in a child process."""
-        self._shown, self._thread = self._look(), None
+        self._shown, self._thread = self.look(), None
         self._forked_at = _real["perf_counter"]()
 
     def is_programs_thread(self) -> bool:
         """Return whether the calling thread is the one that moves the clock."""
         return threading.get_ident() == self._thread
 
-    def _look(self) -> float:
+    def look(self) -> float:
+        """Return the time since the start [s], without moving the clock."""
         if self._forked_at is not None:
             return float(self._shown + _real["perf_counter"]() - self._forked_at)
         return max(self._shown, float(self.clock.peek()) + self._extra)
@@ -84,7 +86,7 @@ class ScriptClock:
     def read(self) -> float:
         """Return the time since the start [s]."""
         if not self.is_programs_thread():
-            return self._look()
+            return self.look()
         self.settle()
         now = self.clock.peek()
         self._ticks = self._ticks + 1 if now == self._ticked_at else 1
@@ -93,7 +95,7 @@ class ScriptClock:
         if self._ticks == _TICKS_PER_LOOP:  # other ranks must see a busy wait
             self._extra -= _TICKS_PER_LOOP * _TICK
             self.stopwatch.owed += _TICKS_PER_LOOP * _TICK
-        self._shown = self._look()
+        self._shown = self.look()
         return self._shown
 
     def sleep(self, seconds: float, caller: FrameType | None = None) -> None:
@@ -118,8 +120,10 @@ def _has_helpers() -> bool:
         return True
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except (ChildProcessError, AttributeError):
+    except ChildProcessError:
         return False
+    except AttributeError:  # macOS before Python 3.13; a needless wait costs only real time
+        pass
     return True
 
 
@@ -213,16 +217,27 @@ def _patch_datetime() -> None:
         ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
 
 
-def install() -> None:
-    """Replace the clocks, also in imported modules; they stay real until :func:`start`."""
+def read_zeros() -> dict[str, float]:
+    """Return what each clock showed when the simulation began [s]; the first call begins it."""
+    if not _zeros:
+        _zeros.update({name: _real[name]() for name in ("time", "monotonic", "perf_counter")})
+        for name in ("REALTIME", "MONOTONIC", "MONOTONIC_RAW", "BOOTTIME"):
+            if (number := _real.get(f"CLOCK_{name}")) is not None:
+                _zeros[f"clock_gettime{(number,)}"] = _real["clock_gettime"](number)
+    return _zeros
+
+
+def install(zeros: Mapping[str, float]) -> None:
+    """Replace the clocks, also in imported modules; they stay real until :func:`start`.
+
+    Args:
+        zeros: The simulator's :func:`read_zeros`, so that the clocks of all ranks agree.
+    """
+    _zeros.update(zeros)
     virtual: dict[str, Any] = {name: _calendar(name, at) for name, at in _CALENDAR.items()}
     virtual["sleep"] = lambda clock, caller, seconds: clock.sleep(seconds, caller)
     for name in ("time", "monotonic", "perf_counter", "clock_gettime"):
         virtual |= {name: _reading(name), f"{name}_ns": _reading(f"{name}_ns")}
-    _zeros.update({name: _real[name]() for name in ("time", "monotonic", "perf_counter")})
-    for name in ("REALTIME", "MONOTONIC", "MONOTONIC_RAW", "BOOTTIME"):
-        if (number := _real.get(f"CLOCK_{name}")) is not None:
-            _zeros[f"clock_gettime{(number,)}"] = _real["clock_gettime"](number)
     replaced = {id(_real[name]): _Function(_real[name], one) for name, one in virtual.items()}
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] not in _REAL_TIME and type(module) is type(time):
@@ -239,6 +254,13 @@ def start(clock: Any, *, measured: bool) -> None:
     active = ScriptClock(clock)
     os.register_at_fork(after_in_child=active.forked)
     clock.stopwatch.start(measured=measured)
+
+
+def start_in_child(now: float) -> None:
+    """Continue from a rank's time [s] as a fork of it would, in a new interpreter."""
+    start(SimpleNamespace(stopwatch=Stopwatch(), peek=lambda: now), measured=False)
+    assert active is not None
+    active.forked()
 
 
 def stop() -> None:

@@ -18,6 +18,7 @@ from dectool._runtime._elastic import Elastic
 from dectool._runtime._init import TIMEOUT
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._run import run
+from dectool._utils._processes import start_method
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.integrations.script import _source
 from dectool.integrations.script._findings import findings
@@ -131,7 +132,8 @@ def _launch_here(
         backend: Name of the backend.
         settings: Other arguments of :func:`dectool.run`.
     """
-    from dectool.integrations.script._rank import prepare, root, run_rank
+    from dectool.integrations.script._clock import read_zeros
+    from dectool.integrations.script._rank import PreparingProgram, prepare_simulated, run_rank
     from dectool.sim import ComputeModel
 
     if backend == "stacked":
@@ -157,6 +159,7 @@ def _launch_here(
         measured=compute is None or counts,
         counted=compute if counts else None,
     )
+    program: Any = run_rank
     if simulated:
         if nodes.count == 1 and not getattr(network, "node_sizes", None):
             settings["ranks_per_node"] = size
@@ -164,8 +167,11 @@ def _launch_here(
             # A network with a link for each rank says nothing about the launcher, and many
             # scripts work only under one: they spawn their workers, or take LOCAL_RANK for RANK.
             options = options._replace(nodes=Nodes.requested(size))
-        prepare(options)
-        _source.preload(file, root(options), options.compat)
+        options = options._replace(zeros=read_zeros())
+        if start_method() == "fork":
+            prepare_simulated(options, file)
+        else:
+            program = PreparingProgram(options, file)
     elif backend in ("mpi", "elastic") or isinstance(backend, Elastic):
         from dectool.backends.devices._choice import SHOW_ALL
 
@@ -177,7 +183,7 @@ def _launch_here(
     with shared as directory:
         arguments = options, directory
         backend = "sim-processes" if simulated else backend
-        result = run(run_rank, size, backend=backend, args=arguments, **settings)
+        result = run(program, size, backend=backend, args=arguments, **settings)
     report = ScriptReport(
         dataclasses.replace(result, values=[one and one.report for one in result.values]),
         tuple(findings(result.values)),
@@ -185,7 +191,7 @@ def _launch_here(
     )
     for text in report.warnings:
         warnings.warn(text, RuntimeWarning, stacklevel=3)
-    if simulated and "dectool.optim" in sys.modules:
+    if simulated and any(rank.first_batch for rank in report.ranks):
         from dectool.optim._engine._first_batch import warn_of_same_batches
 
         warn_of_same_batches([rank.first_batch for rank in report.ranks])

@@ -10,6 +10,7 @@ import traceback
 from types import FrameType
 
 from dectool._display._tracebacks import LIBRARIES as _INSTALLED
+from dectool.backends.devices import has_device
 from dectool.compat import LIBRARIES
 from dectool.errors import DectoolError
 from dectool.integrations.script._state import Options
@@ -97,5 +98,11 @@ def _advice(error: Exception, options: Options) -> str | None:
                 "turn the feature off in the script's options"
             )
     elif "memory" not in text and any(word in text.lower() for word in ("cuda", "gpu", "nccl")):
-        return "without a GPU, run a script with --cuda-is-cpu"
+        if not has_device():
+            return "without a GPU, run a script with --cuda-is-cpu"
+        if options.simulated and "CUDA in forked subprocess" in text:
+            return (
+                "simulated ranks use no real GPU: run the script unchanged with --cuda-is-cpu, or "
+                "on the GPUs with --backend mpi"
+            )
     return None

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-import multiprocessing
+import functools
+import importlib
 import os
 import runpy
 import sys
 from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import Any, final
 
 from dectool._runtime._init import torchrun_variables
 from dectool._runtime._nodes import Nodes
 from dectool.communicator import Communicator, _ambient, when_imported
 from dectool.compat import install
 from dectool.errors import BackendError, ContractError
-from dectool.integrations.script import _clock, _source, _state
+from dectool.integrations.script import _children, _clock, _source, _state
 from dectool.integrations.script._findings import Observed, Replicas
 from dectool.integrations.script._lines import explain
 from dectool.integrations.script._report import CallSite, RankReport
@@ -30,8 +33,56 @@ def prepare(options: Options, *, own_group: bool = False) -> None:
     if options.compat is not None:
         install(options.compat)
     if options.simulated:
-        _clock.install()
+        _clock.install(options.zeros)
     when_imported("torch", lambda _: _patch_torch(options, own_group))
+
+
+def prepare_simulated(options: Options, file: Path) -> Callable[..., Observed]:
+    """Patch and preload a simulated rank, or the process that forks all; return their program."""
+    prepare(options)
+    _source.preload(file, root(options), options.compat)
+    if _patched and options.cuda_is_cpu:
+        from dectool.integrations.script.gpu._runtime import memory
+
+        memory.rebase()
+    return run_rank
+
+
+@final
+class PreparingProgram:
+    """:func:`run_rank` for ranks that are new interpreters, which prepare as they unpickle it.
+
+    So their imports run side by side, before the simulation gives each its turn.
+    """
+
+    def __init__(self, options: Options, file: Path) -> None:
+        self._arguments = options, file
+
+    def __call__(self, comm: Communicator, options: Options, directory: str | None) -> Observed:
+        return prepare_simulated(*self._arguments)(comm, options, directory)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return prepare_simulated, self._arguments
+
+
+def _describe_child(options: Options, own_group: bool) -> _children.CallOnLoad:
+    now = _clock.active.look() if _clock.active else None
+    plain = options._replace(strategy=None, counted=None)
+    return _children.CallOnLoad(_prepare_child, plain, own_group, _patched, now)
+
+
+def _prepare_child(options: Options, own_group: bool, with_torch: bool, now: float | None) -> None:
+    """Give a new interpreter that the script has started what a fork would inherit."""
+    if with_torch:  # or a module of the patches may be the one that imports it, half initialized
+        importlib.import_module("torch")
+    prepare(options, own_group=own_group)
+    if now is not None:
+        _clock.start_in_child(now)
+    if (private := options.private) is not None:
+        from dectool.integrations.script import _workspace
+
+        _workspace.active = _workspace.FileWatch(private.directory, private.roots)
+    _children.install(functools.partial(_describe_child, options, own_group))
 
 
 def _patch_torch(options: Options, own_group: bool) -> None:
@@ -65,7 +116,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
 
     Args:
         comm: The rank's communicator.
-        options: How to run it; a simulation has passed them to :func:`prepare` before the fork.
+        options: How to run it; a simulation has passed them to :func:`prepare_simulated`.
         directory: A temporary directory of the simulation.
 
     Raises:
@@ -82,7 +133,6 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     sys.argv = [options.target, *options.args]
     sys.path.insert(0, root(options))
     if options.simulated:
-        multiprocessing.set_start_method(None, force=True)  # the simulator's fork has set it
         _clock.start(comm._clock, measured=options.measured)
         if options.counted is not None:
             from dectool.integrations.script import _operators
@@ -90,6 +140,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
             _operators.start(options.counted, comm)
     else:
         prepare(options, own_group=rank.own_group)
+    _children.install(functools.partial(_describe_child, options, rank.own_group))
     try:
         with ExitStack() as stack:
             if options.curve:

@@ -79,11 +79,7 @@ def parse(file: Path) -> ast.Module:
 
 def is_script(tree: ast.Module) -> bool:
     """Return whether a file is to be run as ``__main__``, rather than to provide ``program``."""
-    nodes = list(ast.walk(tree))
-    calls = {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)}
-    if not calls.isdisjoint({"init", "dectool.init"}) or any(
-        "init_process_group" in c for c in calls
-    ):
+    if _joins_job(list(ast.walk(tree))):
         return "program" not in _find_bindings(tree)
     if "*" in _find_bindings(tree) and not _imports_torch(tree):  # it may import its program
         return False
@@ -94,6 +90,27 @@ def is_script(tree: ast.Module) -> bool:
         return False
     body = tree.body[1:] if ast.get_docstring(tree) else tree.body
     return not all(isinstance(node, _DEFINITIONS) for node in body)
+
+
+def is_safe_to_import(file: Path) -> bool:
+    """Return whether a script keeps its work, and joining the job, under a main guard."""
+    if file.name == "__main__.py":  # multiprocessing never imports a package's script
+        return False
+    try:
+        body = ast.parse(file.read_bytes()).body
+    except (OSError, SyntaxError):  # it has been edited or removed since it started
+        return False
+    guards = [
+        one for one in body if isinstance(one, ast.If) and "__name__" in ast.unparse(one.test)
+    ]
+    others = [one for one in body if not isinstance(one, (ast.FunctionDef, ast.ClassDef))]
+    nodes = [node for one in others if one not in guards for node in ast.walk(one)]
+    return bool(guards) and not _joins_job(nodes)
+
+
+def _joins_job(nodes: Sequence[ast.AST]) -> bool:
+    calls = {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)}
+    return any(one in ("init", "dectool.init") or "init_process_group" in one for one in calls)
 
 
 def _find_bindings(node: ast.AST) -> set[str]:

@@ -1,6 +1,6 @@
 """The options of a script, and the rank that this process is.
 
-Patches are applied before the script's frameworks are imported and the ranks are forked, so they
+Patches are applied before the script's frameworks are imported and the ranks are known, so they
 look up the rank when they are called.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -53,6 +54,7 @@ class Options(NamedTuple):
         nodes: The nodes that the script sees; default: those of the communicator.
         curve: Whether to log the training loss of each step.
         private: Set for a run of a study.
+        zeros: What each clock showed when the simulation began [s].
     """
 
     target: str
@@ -67,6 +69,7 @@ class Options(NamedTuple):
     nodes: Nodes | None = None
     curve: bool = False
     private: Private | None = None
+    zeros: Mapping[str, float] = {}
 
 
 @dataclass

@@ -279,6 +279,19 @@ class ScriptProcessGroup(dist.ProcessGroup):
         return self._trade(into, {opts.rootRank: inputs[0]}, range(len(into)))
 
     @_operation
+    def gather_single(self, output: Tensor, x: Tensor, opts: Any) -> Started:
+        """Gather a tensor into a larger one of the root."""
+        if self.comm.rank != opts.rootRank:
+            return self._trade([], {opts.rootRank: x}, [])
+        if output.numel() != self.comm.size * x.numel():
+            raise ArgumentError(
+                f"gather_single got a gather_tensor of {output.numel()} elements; pass one of "
+                f"{self.comm.size} x {x.numel()}, for each of the group's ranks"
+            )
+        _, requests, finish = self._trade([output], {opts.rootRank: x})
+        return Started([output], requests, lambda ys: [torch.cat([*map(torch.ravel, finish(ys))])])
+
+    @_operation
     def scatter(self, outputs: list[Tensor], inputs: Any, opts: Any) -> Started:
         """Send the k-th tensor of the root's list to rank k."""
         sends = dict(enumerate(inputs[0])) if self.comm.rank == opts.rootRank else {}
@@ -336,6 +349,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         return ScriptWork(Started([], [*map(_AsRequest, works)], lambda results: []), None, self)
 
     # PyTorch's other names for these, some of which only older versions use.
+    gather_into_tensor = gather_single
     alltoall_base = all_to_all_single
     _allgather_base = all_gather_single
     _reduce_scatter_base = reduce_scatter_single

@@ -16,6 +16,8 @@ from dectool.integrations.script.gpu._patching import (
     unavailable,
 )
 
+_GRAPHS = {"CUDAGraph", "Graph", "graph", "graph_pool_handle", "make_graphed_callables"}
+
 
 def install() -> None:
     """Make each feature use its CPU version, or raise if it has none."""
@@ -24,8 +26,9 @@ def install() -> None:
     _patch_optimizers_and_loaders()
     # A compiled CPU kernel says nothing about a GPU's, and every rank would spend minutes on it.
     torch.compiler.set_stance("force_eager")
-    for name in ("CUDAGraph", "graph", "make_graphed_callables"):
-        setattr(torch.cuda, name, _refusing(getattr(torch.cuda, name), "a CUDA graph"))
+    for module in (torch.cuda, torch.accelerator):
+        for name in vars(module).keys() & _GRAPHS:
+            setattr(module, name, _refusing(getattr(module, name), "a CUDA graph"))
     when_imported("torch.utils.cpp_extension", _patch_extensions)
 
 

@@ -26,9 +26,13 @@ from dectool.integrations.script.gpu._patching import (
 _NOTHING_TO_DO = (
     *("init", "empty_cache", "empty_host_cache", "ipc_collect", "set_stream"),
     *("set_per_process_memory_fraction", "set_sync_debug_mode", "reset_accumulated_memory_stats"),
+    *("reset_accumulated_host_memory_stats", "reset_peak_host_memory_stats"),
     # The CPU's generator serves as the GPU's, and torch.manual_seed seeds it.
     *("manual_seed", "manual_seed_all", "seed", "seed_all"),
 )
+
+_DTYPES = frozenset(one for one in vars(torch).values() if isinstance(one, torch.dtype))
+"""The dtypes of tensors on the virtual GPU, which are those of the CPU."""
 
 
 @dataclass
@@ -157,18 +161,26 @@ class Stream:
     wait_stream = synchronize = wait_event
 
 
+class _StreamContext(nullcontext[None]):
+    def __init__(self, stream: Stream | None) -> None:
+        super().__init__()
+
+
 class _Memory:
     """Statistics of the GPU's memory, for which that of the rank's process stands in."""
 
     def __init__(self) -> None:
-        self.rebase()
-        os.register_at_fork(after_in_child=self.rebase)
+        self._inherited = self._peak = 0
 
     def rebase(self) -> None:
+        """Count from the memory that the process has now."""
         self._inherited, self._peak = resident_bytes(os.getpid()), 0
 
     def current(self, device: Any = None) -> int:
-        now = max(1 << 20, resident_bytes(os.getpid()) - self._inherited)
+        clock = _clock.active
+        # Without /proc a reading takes milliseconds, which a GPU's does not.
+        with clock.stopwatch.paused() if clock and clock.is_programs_thread() else nullcontext():
+            now = max(1 << 20, resident_bytes(os.getpid()) - self._inherited)
         self._peak = max(self._peak, now)
         return now
 
@@ -192,16 +204,18 @@ class _Memory:
         return f"{properties.name}: {self.current() >> 20} MiB, at most {self.peak() >> 20} MiB"
 
 
+memory = _Memory()
+
+
 def _functions() -> dict[str, Callable[..., Any]]:
     """Return the replacements of the functions that only a caller who sees a GPU calls."""
-    memory = _Memory()
     groups: dict[tuple[str, ...], Callable[..., Any]] = {
         _NOTHING_TO_DO: lambda *args, **named: None,
         ("set_device", "set_device_index", "set_device_idx"): _set_device,
         ("current_device", "current_device_index", "current_device_idx"): lambda: _index(None),
         ("synchronize",): _synchronize,
         ("current_stream", "default_stream"): lambda device=None: Stream(device),
-        ("stream",): lambda stream: nullcontext(),
+        ("stream",): _StreamContext,
         ("get_device_properties",): lambda device=None: properties,
         ("get_device_name",): lambda device=None: properties.name,
         ("get_arch_list",): lambda: [f"sm_{properties.major}{properties.minor}"],
@@ -216,9 +230,13 @@ def _functions() -> dict[str, Callable[..., Any]]:
         ("reset_max_memory_cached",): memory.reset,
         ("mem_get_info", "get_memory_info"): memory.free_and_total,
         ("memory_stats",): memory.statistics,
+        ("host_memory_stats",): lambda: defaultdict(int),  # nothing is pinned
+        ("get_allocator_backend",): lambda: "native",
+        ("get_per_process_memory_fraction",): lambda device=None: 1.0,
+        ("get_sync_debug_mode",): lambda: 0,
         ("memory_summary",): memory.summary,
         ("memory_snapshot",): lambda *args: [],
-        ("initial_seed",): torch.initial_seed,
+        ("initial_seed",): lambda device=None: torch.initial_seed(),
         ("get_rng_state",): lambda device="cuda": torch.get_rng_state(),
         ("get_rng_state_all",): lambda: [torch.get_rng_state() for _ in range(_count())],
         ("set_rng_state",): _set_rng_state,
@@ -239,9 +257,14 @@ def _forwarding(function: Callable[..., Any]) -> Callable[..., Any]:
 def install() -> None:
     """Replace the functions and classes of both modules."""
     cuda: Any = torch.cuda
-    accelerator: Any = getattr(torch, "accelerator", None)
+    accelerator: Any = torch.accelerator
+    memory.rebase()
+    os.register_at_fork(after_in_child=memory.rebase)
     functions = _functions()
-    for module in (cuda, cuda.memory, cuda.random, accelerator, getattr(accelerator, "memory", 0)):
+    parts = [
+        getattr(one, name, None) for one in (cuda, accelerator) for name in ("memory", "random")
+    ]
+    for module in (cuda, accelerator, *parts):
         for name, function in functions.items():
             replace(module, name, _forwarding(function))
     for module in (cuda, accelerator):
@@ -253,14 +276,15 @@ def install() -> None:
     answer(torch.distributed, "is_nccl_available", lambda: True, False)
     answer(torch.backends.mps, "is_available", lambda: False, False)
     replace(cuda, "get_device_capability", lambda device=None: (properties.major, properties.minor))
+    replace(accelerator, "get_device_capability", lambda device=None: {"supported_dtypes": _DTYPES})
     replace(cuda.nccl, "version", lambda: (2, 27, 3))
     for name in ("range_push", "range_pop", "range_start", "range_end", "mark"):
         replace(cuda.nvtx, name, lambda *args, **named: 0)
     for name in ("start", "stop"):
         replace(cuda.profiler, name, lambda: None)
     vars(cuda).update(Stream=Stream, Event=Event, device=_Selection, device_of=_Selection)
-    if accelerator is not None:
-        accelerator.device_index = _Selection
+    cuda.StreamContext = _StreamContext
+    accelerator.device_index = _Selection
     if torch.version.cuda is None:  # torchvision compares a CUDA build's version with its own
         attribute_by_caller(torch.version, {"cuda": lambda f, _: "12.8" if is_outside(f) else None})
     attribute_by_caller(

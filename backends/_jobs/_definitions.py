@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import pickle
 import sys
+from collections.abc import Callable
 from multiprocessing.context import get_spawning_popen
 from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
@@ -18,20 +19,27 @@ from typing import Any
 from dectool.backends._jobs._pack import dump_with_names, load_with_names, pickler_class
 
 
-def send_definitions_to_children() -> None:
-    """Make :mod:`multiprocessing` pickle by value what a new process cannot import."""
-    ForkingPickler.reducer_override = _reduce  # type: ignore[method-assign]
+def _is_missing_in_child(value: Any) -> bool:
+    has_spec = getattr(sys.modules[value.__module__], "__spec__", None) is not None
+    return get_spawning_popen() is not None and not has_spec
 
 
-def _reduce(pickler: Any, value: Any) -> Any:
-    if not isinstance(value, (type, FunctionType)) or get_spawning_popen() is None:
-        return NotImplemented
-    module = sys.modules.get(value.__module__)
-    if module is None or getattr(module, "__spec__", None) is not None:
-        return NotImplemented
-    if not hasattr(pickler, "definitions"):
-        pickler.definitions = _Sender()
-    return _Receiver.load, (pickler.definitions, pickler.definitions.dump(value))
+def send_definitions_to_children(chosen: Callable[[Any], bool] = _is_missing_in_child) -> None:
+    """Make :mod:`multiprocessing` pickle some classes and functions by value.
+
+    Args:
+        chosen: Selects them; default: those that a starting process cannot import.
+    """
+
+    def reduce(pickler: Any, value: Any) -> Any:
+        is_definition = isinstance(value, (type, FunctionType))
+        if not (is_definition and sys.modules.get(value.__module__) and chosen(value)):
+            return NotImplemented
+        if not hasattr(pickler, "definitions"):
+            pickler.definitions = _Sender()
+        return _Receiver.load, (pickler.definitions, pickler.definitions.dump(value))
+
+    ForkingPickler.reducer_override = reduce  # type: ignore[method-assign]
 
 
 class _Sender:

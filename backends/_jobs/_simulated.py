@@ -1,0 +1,21 @@
+"""Starts "sim-processes", whose ranks get their job as those of real jobs do, unless they fork."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from dectool._utils._processes import start_method
+from dectool.communicator import Outcome, Settings
+from dectool.sim.processes._start import run_processes
+
+
+def run_simulated(program: Callable[..., Any], args: Sequence[Any], settings: Settings) -> Outcome:
+    """Run a program on "sim-processes"."""
+    if start_method() == "fork":
+        return run_processes(program, args, settings)
+    from dectool.backends._jobs._pack import pack_job, unpack_job
+
+    load = functools.partial(unpack_job, pack_job(program, args, settings))
+    return run_processes(program, args, settings, load)

@@ -1,0 +1,59 @@
+"""How this system starts child processes, and ends them with their parent."""
+
+from __future__ import annotations
+
+import _thread
+import ctypes
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+
+from dectool.errors import ArgumentError
+
+_PR_SET_PDEATHSIG = 1
+_POLL = 0.2
+"""Time between two looks at the parent, where the kernel does not report its death [s]."""
+
+
+def start_method() -> str:
+    """Return "fork" if a process that has imported frameworks may fork, and else "spawn".
+
+    On macOS it may not: system libraries abort a forked child that uses them.
+
+    Raises:
+        ArgumentError: ``DECTOOL_START_METHOD`` has another value.
+    """
+    default = "spawn" if sys.platform == "darwin" else "fork"
+    if (name := os.environ.get("DECTOOL_START_METHOD") or default) not in ("fork", "spawn"):
+        raise ArgumentError(f"DECTOOL_START_METHOD={name} is unknown; choose fork or spawn")
+    return name
+
+
+def build_command(function: Callable[..., object], *args: object) -> list[str]:
+    """Return the command of a new interpreter that has this one's ``sys.path``.
+
+    Args:
+        function: The module-level function that it calls.
+        *args: Its arguments, which must be literals.
+    """
+    path, name = [os.path.abspath(entry) for entry in sys.path], function.__name__
+    call = f"from {function.__module__} import {name}; {name}(*{args!r})"
+    return [sys.executable, "-c", f"import sys; sys.path[:] = {path!r}; {call}"]
+
+
+def end_with_parent(parent: int) -> None:
+    """Have this process killed when its parent, which has this process ID, dies."""
+
+    def watch() -> None:
+        while os.getppid() == parent:
+            time.sleep(_POLL)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    if (prctl := getattr(ctypes.CDLL(None), "prctl", None)) is None:
+        _thread.start_new_thread(watch, ())  # not among the threads that a script can list
+    else:
+        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != parent:  # it died before the request
+            watch()

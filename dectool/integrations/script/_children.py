@@ -1,0 +1,62 @@
+"""The processes that a script starts with :mod:`multiprocessing`, such as a loader's workers.
+
+They are forked by default where that is safe, whatever Python's default is. One that starts as a
+new interpreter gets the rank's patches and clock. It imports the script again only if the script
+is written for that; else it receives the script's classes and functions by value.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import multiprocessing.spawn
+import sys
+from collections.abc import Callable
+from multiprocessing.context import get_spawning_popen
+from pathlib import Path
+from typing import Any, final
+
+from dectool._utils._processes import start_method
+from dectool.backends._jobs._definitions import send_definitions_to_children
+from dectool.integrations.script import _source
+
+
+@final
+class CallOnLoad:
+    """Becomes the result of a call in the process that unpickles it."""
+
+    def __init__(self, function: Callable[..., Any], *args: Any) -> None:
+        self._call = function, args
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
+
+
+def install(preparation: Callable[[], CallOnLoad]) -> None:
+    """Change how this process starts others.
+
+    Args:
+        preparation: Returns the call with which a new interpreter begins.
+    """
+    default: Any = vars(multiprocessing.context)["_default_context"]
+    default._default_context = multiprocessing.get_context(start_method())
+    default.set_start_method(None, force=True)  # the script can still choose one
+    describe = multiprocessing.spawn.get_preparation_data
+
+    def get_preparation_data(name: str) -> dict[str, Any]:
+        data = describe(name)
+        file = getattr(sys.modules["__main__"], "__file__", None)
+        imports = file is not None and _source.is_safe_to_import(Path(file))
+        if not imports:
+            data = {key: one for key, one in data.items() if not key.startswith("init_main_")}
+
+        def goes_by_value(value: Any) -> bool:
+            is_local = "<" in value.__qualname__ and get_spawning_popen() is not None
+            return is_local or (not imports and value.__module__ == "__main__")
+
+        send_definitions_to_children(goes_by_value)
+        # The child finds dectool only once it has the path.
+        find = CallOnLoad(multiprocessing.spawn.prepare, {"sys_path": data["sys_path"]})
+        return {**data, "dectool": (find, preparation())}
+
+    multiprocessing.spawn.get_preparation_data = get_preparation_data
+    multiprocessing.set_forkserver_preload([])  # the server would import the script, unpatched
