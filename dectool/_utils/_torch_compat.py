@@ -125,6 +125,7 @@ def wrap_backward(wrapper: Callable[[Callable[[], Any]], Any]) -> None:
     """Route every outermost run of the autograd engine through ``wrapper(run)``."""
     original = getattr(torch.autograd, RUN_BACKWARD)
 
+    @functools.wraps(original)
     def run_backward(*args: Any, **kwargs: Any) -> Any:
         run = functools.partial(original, *args, **kwargs)
         return wrapper(run) if graph_task_id() == -1 else run()
@@ -139,6 +140,23 @@ def roots_of_backward(run: Any) -> list[Any] | None:
     return [root for root in run.args[0] if isinstance(root, _torch.Tensor)]
 
 
+next_node_number: Callable[[], int] = _autograd._get_sequence_nr
+"""Return the number of the next autograd node that this thread creates."""
+
+
+def find_node_numbers(run: Any) -> Iterator[int]:
+    """Yield the numbers of the nodes behind the roots of a ``run`` of :func:`wrap_backward`."""
+    roots = [x.grad_fn if isinstance(x, torch.Tensor) else x.node for x in run.args[0]]
+    waiting, seen = [node for node in roots if node is not None], {None, *roots}
+    while waiting:
+        node = waiting.pop()
+        yield node._sequence_nr()
+        for following, _ in node.next_functions:
+            if following not in seen:
+                seen.add(following)
+                waiting.append(following)
+
+
 def wrap_unscaling(wrapper: Callable[[Any, Any, Callable[[], Any]], Any]) -> None:
     """Make ``GradScaler`` unscale or check gradients by ``wrapper(scaler, optimizer, unscale)``.
 
@@ -146,6 +164,7 @@ def wrap_unscaling(wrapper: Callable[[Any, Any, Callable[[], Any]], Any]) -> Non
     """
     original = torch.amp.GradScaler._unscale_grads_
 
+    @functools.wraps(original)
     def unscale_grads(scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         unscale = functools.partial(original, scaler, optimizer, *args, **kwargs)
         return wrapper(scaler, optimizer, unscale)
@@ -172,7 +191,9 @@ def report_skipped_steps(report: Callable[[Any], None]) -> None:
     """Call a function with each optimizer whose step ``GradScaler`` leaves out."""
     original = torch.amp.GradScaler._maybe_opt_step
 
-    def maybe_step(scaler: Any, optimizer: Any, state: Any, *args: Any, **kwargs: Any) -> Any:
+    # The keywords are those of the optimizer's step, and may have any name.
+    @functools.wraps(original)
+    def maybe_step(scaler: Any, optimizer: Any, state: Any, /, *args: Any, **kwargs: Any) -> Any:
         if any(flag.item() for flag in state["found_inf_per_device"].values()):
             return report(optimizer)
         return original(scaler, optimizer, state, *args, **kwargs)

@@ -13,6 +13,7 @@ import torch
 
 from dectool._utils._greenlets import create_greenlet
 from dectool.communicator import Communicator
+from dectool.optim._ddp._forwards import ForwardPasses
 from dectool.optim._engine._model import Model
 from dectool.optim._engine._module_optimizer import ModuleOptimizer
 from dectool.optim._engine._step import Stepper
@@ -24,7 +25,8 @@ class DDPEngine:
     """Runs a strategy in the backward passes and optimizer steps that a script takes itself.
 
     As in PyTorch's DDP, a forward pass of the wrapper *arms* it for the next backward pass that
-    reaches its parameters. Any other pass is local.
+    reaches its parameters. A further pass through such a forward pass arms it again, outside of
+    ``no_sync()``. Any other pass is local.
 
     Args:
         module: The module.
@@ -33,6 +35,7 @@ class DDPEngine:
         comm: The ranks that train the module.
         ignored: Names of the module's parameters and buffers that stay local.
         shares_buffers: Whether rank 0's buffers are broadcast.
+        forwards: The wrapper's forward passes.
         after_pass: Called at the end of each armed pass.
 
     Attributes:
@@ -50,10 +53,11 @@ class DDPEngine:
         *,
         ignored: Collection[str],
         shares_buffers: bool,
+        forwards: ForwardPasses,
         after_pass: Callable[[], None],
     ) -> None:
         self.local = ModuleOptimizer(parameters)
-        self._strategy, self._after_pass = strategy, after_pass
+        self._strategy, self._forwards, self._after_pass = strategy, forwards, after_pass
         buffers = "first" if shares_buffers else "own"
         model = Model(
             self.local, comm, strategy, module, broadcast=False, buffers=buffers, ignored=ignored
@@ -93,6 +97,9 @@ class DDPEngine:
         """Pass the event on, unless the pass is local."""
         if self._armed:
             self.send_early()
+        elif self._forwards.expects(self._passes.find_nodes()):
+            self.arm(synchronized=True)
+        if self._armed:
             self.stepper.on_pass_start(first)
 
     def on_gradient_ready(self, parameter: torch.Tensor, backward: object) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, final
 
 import torch
@@ -13,6 +13,7 @@ from dectool._utils._torch_compat import ignored_by_ddp
 from dectool.communicator import Communicator, _ambient
 from dectool.errors import UnsupportedOperation
 from dectool.optim._ddp._engine import DDPEngine
+from dectool.optim._ddp._forwards import ForwardPasses
 from dectool.optim._ddp._handle import OptimizerHandle
 from dectool.optim._ddp._stand_in import StandIn
 from dectool.optim._ddp._updates import UpdateWatch
@@ -50,11 +51,13 @@ class WrappedModule:
         comm: The ranks that train it.
         broadcast: Whether parameters and buffers start from those of rank 0.
         shares_buffers: Whether rank 0's buffers are broadcast during training.
+        is_synchronized: Returns whether the wrapper exists and is outside of ``no_sync()``.
 
     Attributes:
         members: The parameters that are communicated while they require a gradient.
         engines: The engines, whose parameters are disjoint.
         handles: One for each optimizer that trains the module now.
+        forward_passes: The wrapper's forward passes, from the first after a step on.
         running: The optimizer's step that is in progress, if any.
     """
 
@@ -68,6 +71,7 @@ class WrappedModule:
         *,
         broadcast: bool,
         shares_buffers: bool,
+        is_synchronized: Callable[[], bool | None],
     ) -> None:
         self.module, self.strategy, self.comm = module, strategy, comm
         self._broadcast, self._shares_buffers = broadcast, shares_buffers
@@ -76,6 +80,7 @@ class WrappedModule:
         self.handles: list[OptimizerHandle] = []
         self.running: Any = None
         self.updates = UpdateWatch(strategy)
+        self.forward_passes = ForwardPasses(is_synchronized)
         self.stand_in = StandIn(module)
         self._met: weakref.WeakKeyDictionary[torch.optim.Optimizer, OptimizerHandle]
         self._met = weakref.WeakKeyDictionary()
@@ -146,6 +151,7 @@ class WrappedModule:
                 self.comm,
                 ignored=self._ignored,
                 shares_buffers=self._shares_buffers,
+                forwards=self.forward_passes,
                 after_pass=bind_weakly(self._after_pass),
             )
         self.engines.append(engine)
@@ -187,7 +193,10 @@ class WrappedModule:
             for engine in self.engines:
                 engine.send_early()
         self._awaits_backward = synchronized and self.module.training
+        if self._forwards == self._forwards_at_step:
+            self.forward_passes.clear()
         self.arm(synchronized=synchronized)
+        self.forward_passes.begin()
 
     def arm(self, *, synchronized: bool) -> None:
         """Let the next backward pass communicate."""
@@ -227,9 +236,9 @@ class WrappedModule:
             self._warned = True
             warnings.warn(
                 f"{type(optimizer).__name__} steps with gradients that were not communicated, so "
-                "the replicas drift apart, as with PyTorch's DistributedDataParallel; call the "
-                "wrapper, not its module, before each backward(), or add the losses and call "
-                "backward() once",
+                "the replicas drift apart, as with PyTorch's DistributedDataParallel; compute "
+                "each loss by calling the wrapper, not its module, and run the last backward() "
+                "outside of no_sync()",
                 RuntimeWarning,
                 stacklevel=1,
             )

@@ -21,6 +21,7 @@ from dectool.optim._engine import _dcp, _plain_optimizers
 from dectool.optim._engine._step import Stepper
 from dectool.optim._engine._wrapping import find_innermost
 from dectool.optim._optimizer import DistributedOptimizer
+from dectool.optim._params._hooks import bind_weakly
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._params._spans import auto_bytes
 from dectool.optim._strategy import Strategy
@@ -51,8 +52,9 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
     """Wraps a model as PyTorch's class of this name does, and trains it with any strategy.
 
     The wrapper communicates the module's trainable parameters, except those that its attribute
-    ``_ddp_params_and_buffers_to_ignore`` names. All other parameters stay local. As in PyTorch, a
-    backward pass communicates only if it is the first after a forward pass of the wrapper.
+    ``_ddp_params_and_buffers_to_ignore`` names. All other parameters stay local. A backward pass
+    communicates if it is the first after a forward pass of the wrapper, as in PyTorch, or if it
+    goes through such a forward pass again, outside of ``no_sync()``.
 
     The script keeps its plain optimizers, created before or after this wrapper. ``AllReduce`` and
     ``PowerSGD`` finish in ``backward()``, and work with any optimizer or none. Other strategies
@@ -145,8 +147,12 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
             comm,
             broadcast=broadcast,
             shares_buffers=self._shares_buffers,
+            is_synchronized=bind_weakly(self._is_synchronized),
         )
         return self._wrapped
+
+    def _is_synchronized(self) -> bool:
+        return self.require_backward_grad_sync
 
     def _start_copy(self) -> WrappedModule | None:
         """Let a copy communicate once it trains; until then it may live on one rank, as an EMA."""
@@ -169,16 +175,19 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
     def forward(self, *inputs: Any, **keywords: Any) -> Any:
         """Call the model."""
         inputs, keywords = self._before_forward(inputs, keywords)
-        if self._skips_computing():
-            assert self._wrapped is not None
-            return self._wrapped.stand_in(inputs, keywords)
-        if not self._splits_graph():
-            return self._call_module(*inputs, **keywords)
-        outer = _torch_compat.set_active_ddp(self)
         try:
-            return self._call_module(*inputs, **keywords)
+            if self._skips_computing():
+                assert self._wrapped is not None
+                return self._wrapped.stand_in(inputs, keywords)
+            if not self._splits_graph():
+                return self._call_module(*inputs, **keywords)
+            outer = _torch_compat.set_active_ddp(self)
+            try:
+                return self._call_module(*inputs, **keywords)
+            finally:
+                _torch_compat.set_active_ddp(outer)
         finally:
-            _torch_compat.set_active_ddp(outer)
+            self._after_forward()
 
     def _call_module(self, *inputs: Any, **keywords: Any) -> Any:
         return self.module(*inputs, **keywords)
@@ -193,6 +202,11 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         if self.device_ids and (inputs or keywords) and torch.cuda.is_available():
             return _torch_compat.move_inputs(inputs, keywords, self.device_ids[0])
         return inputs, keywords
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _after_forward(self) -> None:
+        if self._wrapped is not None:
+            self._wrapped.forward_passes.end()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _skips_computing(self) -> bool:

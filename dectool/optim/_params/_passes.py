@@ -11,7 +11,7 @@ import itertools
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 from typing import Any, Protocol
 
@@ -102,6 +102,9 @@ _owners: weakref.WeakValueDictionary[int, BackwardPasses] = weakref.WeakValueDic
 _due: dict[int, dict[int, Callable[[], None]]] = {}
 """By thread, what to call when its backward pass has finished, by the age of the optimizer."""
 
+_running: dict[int, Callable[[], Any]] = {}
+"""By thread, its call of the autograd engine."""
+
 _numbers = itertools.count()
 
 
@@ -113,10 +116,13 @@ def _report_finished_passes() -> None:
     """
 
     def backward(run: Callable[[], Any]) -> Any:
+        thread = threading.get_ident()
+        _running[thread] = run
         try:
             result = run()
         finally:
-            due = _due.pop(threading.get_ident(), {})
+            _running.pop(thread, None)
+            due = _due.pop(thread, {})
         for number in sorted(due):
             due[number]()
         return result
@@ -215,6 +221,11 @@ class BackwardPasses:
             events.on_gradient_ready(parameter, backward)
             if self.reports_end:
                 _due.setdefault(self._program, {})[self._number] = self._end
+
+    def find_nodes(self) -> Iterator[int]:
+        """Yield the numbers of the running pass's autograd nodes; it needs ``reports_end``."""
+        if (run := _running.get(self._program)) is not None:
+            yield from _torch_compat.find_node_numbers(run)
 
     def add(self) -> None:
         """Count a pass that was not run."""

@@ -22,7 +22,7 @@ EVENTS = (
     *("evaluate", "saliency", "load weights", "reload optimizer", "export", "copy", "freeze"),
     *("new optimizer", "new wrapper"),
 )
-NONLINEAR = {"clip", "overflow", "running center", "unused", "two backwards", "overlapping"}
+NONLINEAR = {"clip", "overflow", "running center", "unused", "overlapping"}
 """With these, averaging parameters equals averaging gradients only on equal batches."""
 
 
@@ -183,6 +183,10 @@ class Training:
         twice = "two backwards" in events and not self.has("scaler")
         scale(loss).backward(retain_graph=twice)
         if twice:
+            if self.is_pytorchs:  # it averages a further pass only if it is told to expect one
+                for wrapper in self.wrappers:
+                    wrapper.reducer._rebuild_buckets()
+                    wrapper.reducer.prepare_for_backward([])
             (0.5 * loss).backward()
         if self.has("clip"):
             for optimizer in self.optimizers:
@@ -239,15 +243,18 @@ class Training:
         if "export" in events:
             model.float().double()
         # A cast replaces the autograd nodes that PyTorch's DDP has hooked.
-        is_pytorchs = type(self.wrappers[0]) is nn.parallel.DistributedDataParallel
-        if "new wrapper" in events or ("export" in events and (is_pytorchs or self.drifts)):
+        if "new wrapper" in events or ("export" in events and (self.is_pytorchs or self.drifts)):
             self.create_wrappers()
+
+    @property
+    def is_pytorchs(self):
+        return type(self.wrappers[0]) is nn.parallel.DistributedDataParallel
 
     @property
     def drifts(self):
         """Whether ranks may differ, so that it shows if only one of two runs wraps again."""
         used = self.program.modules.union(self.program.loop, *self.program.events)
-        return "two backwards" in used or {"clip", "ignored"} <= used or "running center" in used
+        return {"clip", "ignored"} <= used or "running center" in used
 
     def run(self):
         """Return the final parameters as one vector."""

@@ -26,6 +26,7 @@ class BaguaModule:
         """
         if vars(self).pop("bagua_ddp", None) is None:
             self.register_forward_pre_hook(_prepare)
+            self.register_forward_hook(_finish, always_call=True)
         ddp = DistributedDataParallel(
             self, process_group=process_group, optimizers=optimizers, algorithm=algorithm
         )
@@ -37,6 +38,10 @@ class BaguaModule:
 
 def _prepare(module: Any, inputs: Any) -> None:
     module.bagua_ddp.prepare()
+
+
+def _finish(module: Any, inputs: Any, output: Any) -> None:
+    module.bagua_ddp._after_forward()
 
 
 torch.nn.Module.with_bagua = BaguaModule.with_bagua  # type: ignore[attr-defined]

@@ -1,0 +1,58 @@
+"""Tells whether a backward pass goes through a forward pass of the wrapper."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import final
+
+from dectool._utils._torch_compat import graph_task_id, next_node_number
+
+_MOST = 4096
+"""Number of forward passes that are remembered, if no optimizer's step ends them."""
+
+
+@final
+class ForwardPasses:
+    """The autograd nodes that the wrapper's recent forward passes have created.
+
+    PyTorch numbers nodes consecutively, so a pass is a range of numbers. Unlike hooks on the
+    outputs, that costs nothing in training, and covers outputs of any type and auxiliary losses
+    that a layer keeps as attributes.
+
+    Args:
+        is_synchronized: Returns whether the wrapper exists and is outside of ``no_sync()``.
+    """
+
+    def __init__(self, is_synchronized: Callable[[], bool | None]) -> None:
+        self._is_synchronized = is_synchronized
+        self._ranges: deque[tuple[range, bool]] = deque(maxlen=_MOST)
+        self._begun: tuple[int, bool] | None = None
+
+    def begin(self) -> None:
+        """Note that a forward pass begins."""
+        synchronized = bool(self._is_synchronized())
+        # A recomputation may run on a thread of the autograd engine, which has its own numbers.
+        self._begun = (next_node_number(), synchronized) if graph_task_id() == -1 else None
+
+    def end(self) -> None:
+        """Note that the forward pass has ended, if one has begun."""
+        if self._begun is not None:
+            (first, synchronized), self._begun = self._begun, None
+            self._ranges.append((range(first, next_node_number()), synchronized))
+
+    def clear(self) -> None:
+        """Forget the passes so far."""
+        self._ranges.clear()
+
+    def expects(self, nodes: Iterable[int]) -> bool:
+        """Return whether a backward pass through the nodes with these numbers is to communicate.
+
+        It must go through a forward pass of the wrapper, and be outside of ``no_sync()``, as must
+        that forward pass or the latest.
+        """
+        if not (self._ranges and self._is_synchronized()):
+            return False
+        latest = self._ranges[-1][1]
+        ranges = [numbers for numbers, synchronized in self._ranges if synchronized or latest]
+        return any(node in numbers for node in nodes for numbers in ranges)
