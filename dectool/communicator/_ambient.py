@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -37,11 +38,13 @@ script: ScriptRank | None = None
 program: ContextVar[Communicator | None] = ContextVar("program", default=None)
 """The communicator of the running program; simulated ranks that share a process each have one."""
 
+at_end: ContextVar[ExitStack | None] = ContextVar("at_end", default=None)
+"""Takes callbacks for the end of the running program; ``None`` in a script."""
+
 
 def call(function: Callable[..., Any], comm: Communicator, args: Sequence[Any]) -> Any:
     """Return ``function(comm, *args)``, within which ``dectool.init`` returns ``comm``."""
-    token = program.set(comm)
-    try:
+    with ExitStack() as stack:
+        stack.callback(program.reset, program.set(comm))
+        stack.callback(at_end.reset, at_end.set(stack))
         return function(comm, *args)
-    finally:
-        program.reset(token)

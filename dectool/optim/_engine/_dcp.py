@@ -10,16 +10,19 @@ from __future__ import annotations
 
 import functools
 import io
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 
-from dectool.communicator import when_imported
+from dectool.communicator import _ambient, when_imported
 from dectool.errors import UnsupportedOperation
 from dectool.optim._engine._serialization import KEY
 
 _PLANNERS = "torch.distributed.checkpoint.default_planner"
+
+_differing: list[frozenset[tuple[int, ...]]] = []
+"""The shapes of the parameters of each model whose replicas differ, in the running programs."""
 
 
 def add_entry(state: dict[str, Any], entry: dict[str, Any], options: Any) -> None:
@@ -44,24 +47,47 @@ def pop_entry(state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any] | N
         first = dict(groups[0])
         entry = torch.load(io.BytesIO(first.pop(KEY)), map_location="cpu", weights_only=True)
         return {**state, "param_groups": [first, *groups[1:]]}, entry
-    if isinstance(state.get(KEY), Mapping) and "strategy" in state[KEY]:
+    if isinstance(state.get(KEY), Mapping) and {"format", "strategy"} <= state[KEY].keys():
         return {key: value for key, value in state.items() if key != KEY}, state[KEY]
     return state, None
 
 
+def save_from_lowest_rank(parameters: Iterable[torch.Tensor]) -> None:
+    """Make DCP take a model from rank 0, as ``torch.save`` does, until the running program ends.
+
+    A state dict is recognized by the shapes of its tensors, since it may hold copies: staged by
+    ``async_save``, cast, or a moving average. For tensors that are equal on all ranks, a wrong
+    match changes only which rank writes them.
+    """
+    shapes = frozenset(tuple(p.shape) for p in parameters if not torch.nn.parameter.is_lazy(p))
+    _differing.append(shapes)
+    if (stack := _ambient.at_end.get()) is not None:
+        stack.callback(_differing.remove, shapes)
+    _patch_save_planner()
+
+
+def _holds_differing(plans: Iterable[Any]) -> bool:
+    shapes = frozenset().union(*_differing)
+    tensors = (item.tensor_data for plan in plans for item in plan.items)
+    return bool(shapes) and any(one is not None and tuple(one.size) in shapes for one in tensors)
+
+
 @functools.cache
-def save_from_lowest_rank() -> None:
-    """Make DCP take every replicated tensor from rank 0, as a script's ``torch.save`` does."""
-
+def _patch_save_planner() -> None:
     def patch(planners: Any) -> None:
-        construct = planners.DefaultSavePlanner.__init__
+        create = planners.DefaultSavePlanner.create_global_plan
 
-        @functools.wraps(construct)
-        def __init__(planner: Any, *args: Any, **kwargs: Any) -> None:  # noqa: N807
-            construct(planner, *args, **kwargs)
-            planner.dedup_save_to_lowest_rank = True
+        @functools.wraps(create)
+        def create_global_plan(self: Any, all_plans: Any) -> Any:
+            if not _holds_differing(all_plans):
+                return create(self, all_plans)
+            given, self.dedup_save_to_lowest_rank = self.dedup_save_to_lowest_rank, True
+            try:
+                return create(self, all_plans)
+            finally:
+                self.dedup_save_to_lowest_rank = given
 
-        planners.DefaultSavePlanner.__init__ = __init__
+        planners.DefaultSavePlanner.create_global_plan = create_global_plan
 
     when_imported(_PLANNERS, patch)
 
@@ -77,12 +103,15 @@ def load_saved_entries() -> None:
         def set_up_planner(
             planner: Any, state_dict: Any, metadata: Any = None, *args: Any, **kwargs: Any
         ) -> Any:
-            paths = getattr(metadata, "planner_data", None) or {}
-            saved = {tuple(map(str, path)) for path in paths.values()}
+            # Another planner may have stored anything there.
+            data = getattr(metadata, "planner_data", None)
+            paths = data.values() if isinstance(data, Mapping) else ()
+            saved = {tuple(map(str, path)) for path in paths if isinstance(path, (tuple, list))}
             for path, group in _find_groups(state_dict, ()):
-                group.pop(KEY, None)
+                if isinstance(group.get(KEY), bytes):
+                    del group[KEY]
                 if (*path, KEY) in saved:
-                    group[KEY] = b""
+                    group.setdefault(KEY, b"")  # a script may have its own option of this name
             return set_up(planner, state_dict, metadata, *args, **kwargs)
 
         planners.DefaultLoadPlanner.set_up_planner = set_up_planner

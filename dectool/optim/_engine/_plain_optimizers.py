@@ -10,28 +10,34 @@ not know its schedulers, which a rejoin needs, so their attribute ``optimizer`` 
 from __future__ import annotations
 
 import functools
-import weakref
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
 from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.weak import WeakIdKeyDictionary
 
 from dectool.optim._engine import _dcp
 from dectool.optim._engine._serialization import KEY
 from dectool.optim._engine._wrapping import find_innermost
 
-created: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
+
+def _by_identity() -> MutableMapping[Any, Any]:
+    """Return a weak dictionary for objects of any class, which may define ``__eq__``."""
+    return WeakIdKeyDictionary()
+
+
+created: MutableMapping[Optimizer, None] = _by_identity()
 """The existing optimizers, the oldest first."""
 
-loaded: weakref.WeakKeyDictionary[Optimizer, dict[str, Any]] = weakref.WeakKeyDictionary()
+loaded: MutableMapping[Optimizer, dict[str, Any]] = _by_identity()
 """The strategy's state that an optimizer has loaded, until a wrapper takes it."""
 
-schedulers: weakref.WeakKeyDictionary[LRScheduler, None] = weakref.WeakKeyDictionary()
+schedulers: MutableMapping[LRScheduler, None] = _by_identity()
 """The existing learning rate schedulers, the oldest first."""
 
-_watched: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-_keeping: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+_watched: MutableMapping[Optimizer, None] = _by_identity()
+_keeping: MutableMapping[Optimizer, None] = _by_identity()
 
 
 def watch(
@@ -39,7 +45,7 @@ def watch(
 ) -> None:
     """Register hooks of ``state_dict`` and ``load_state_dict``, once for each optimizer."""
     if optimizer not in _watched:
-        _watched.add(optimizer)
+        _watched[optimizer] = None
         optimizer.register_state_dict_post_hook(after_save)
         optimizer.register_load_state_dict_post_hook(after_load)
 
@@ -74,11 +80,22 @@ def _find_owner(optimizer: Optimizer) -> Optimizer:
 
 
 class _NotesScheduler:
-    """A descriptor that is only set, since not all schedulers call ``LRScheduler.__init__``."""
+    """Acts as a plain attribute; not all schedulers call ``LRScheduler.__init__``."""
+
+    def __get__(self, scheduler: Any, kind: Any = None) -> Any:
+        if scheduler is None or "optimizer" not in vars(scheduler):
+            owner = (kind or type(scheduler)).__name__
+            raise AttributeError(f"{owner!r} object has no attribute 'optimizer'")
+        return vars(scheduler)["optimizer"]
+
+    def __delete__(self, scheduler: Any) -> None:
+        self.__get__(scheduler)
+        del vars(scheduler)["optimizer"]
+        schedulers.pop(scheduler, None)
 
     def __set__(self, scheduler: Any, optimizer: Any) -> None:
         vars(scheduler)["optimizer"] = optimizer
-        if scheduler.__hash__ is not None and hasattr(optimizer, "param_groups"):
+        if hasattr(optimizer, "param_groups"):
             schedulers[scheduler] = None
 
 
@@ -95,7 +112,7 @@ def _patch() -> None:
         return state
 
     @functools.wraps(construct)
-    def __init__(optimizer: Optimizer, *args: Any, **kwargs: Any) -> None:  # noqa: N807
+    def __init__(optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:  # noqa: N807
         construct(optimizer, *args, **kwargs)
         created[optimizer] = None
 
@@ -107,7 +124,7 @@ def _patch() -> None:
             return
         owner = _find_owner(optimizer)
         if owner not in _keeping:
-            _keeping.add(owner)
+            _keeping[owner] = None
             owner.register_state_dict_post_hook(_keep_loaded, prepend=True)
             owner.register_step_post_hook(_drop_loaded)
         loaded[owner] = entry

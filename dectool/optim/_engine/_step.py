@@ -35,6 +35,7 @@ from dectool.optim._engine._scaling import LossScale
 from dectool.optim._engine._sync import GradientSync
 from dectool.optim._params._collectives import allreduce_survivors
 from dectool.optim._params._hooks import bind_weakly
+from dectool.optim._params._parameters import parameters_of
 from dectool.optim._pipeline._deferred import finish_averages
 from dectool.optim._replica import Replica, schedule_of
 from dectool.optim._strategy import averages_gradients
@@ -112,7 +113,9 @@ class Stepper:
             assert model.module is not None
             self._splits = GraphSplits(r, model.module)
         if self.differs_between_ranks:
-            _dcp.save_from_lowest_rank()
+            # A checkpoint has the shapes of whole parameters, not of their shards.
+            whole = optimizer._inner if isinstance(optimizer, ShardOptimizer) else optimizer
+            _dcp.save_from_lowest_rank([*model.names, *parameters_of(whole)])
         # Without the other ranks, a state that only one has loaded is of no use.
         if loaded is not None and all_loaded and self.lifecycle.accepts(loaded):
             self.load_state_dict(loaded)
@@ -280,10 +283,16 @@ class Stepper:
                 return False
             r.optimizer.zero_grad()  # other ranks step, and wait for this one's messages
         elif scale is not None:
-            self.sync.scale(scale.double().reciprocal().float())
+            self._unscale_own(scale.double().reciprocal().float())
             self.sync.accept_edits()
         self.step()
         return True
+
+    def _unscale_own(self, inverse: torch.Tensor) -> None:
+        """Unscale the gradients that the step uses; another optimizer unscales those it trains."""
+        local = self.r.optimizer
+        for optimizer in local.optimizers if isinstance(local, ModuleOptimizer) else [local]:
+            self.sync.scale(inverse, optimizer)
 
     def step(self) -> None:
         """Take a step together with the other ranks; call :meth:`end_step` after it."""

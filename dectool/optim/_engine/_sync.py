@@ -93,9 +93,9 @@ class GradientSync:
         self._versions.clear()
         self._r.pipeline.discard()
 
-    def scale(self, factor: Any) -> None:
-        """Multiply the gradients by a number."""
-        for parameter in parameters_of(self._r.optimizer):
+    def scale(self, factor: Any, optimizer: torch.optim.Optimizer | None = None) -> None:
+        """Multiply the gradients of an optimizer by a number; default: the replica's."""
+        for parameter in parameters_of(optimizer or self._r.optimizer):
             if parameter.grad is not None:
                 parameter.grad.mul_(factor)
 

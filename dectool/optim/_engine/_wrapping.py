@@ -17,7 +17,8 @@ def is_sharded_optimizer(optimizer: torch.optim.Optimizer) -> bool:
 
 def find_inner(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
     """Return the optimizers that one holds as attributes."""
-    values = [value for name, value in vars(optimizer).items() if name != "param_groups"]
+    attributes = getattr(optimizer, "__dict__", {})  # GradScaler takes any object with a step
+    values = [value for name, value in attributes.items() if name != "param_groups"]
     items = (x for one in values for x in (one if type(one) in (list, tuple) else (one,)))
     return [x for x in items if isinstance(x, torch.optim.Optimizer) and x is not optimizer]
 
