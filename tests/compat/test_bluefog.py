@@ -470,6 +470,71 @@ def only_the_model_is_communicated():
         assert outside.x.grad is None
 
 
+def two_layers(value):
+    model = torch.nn.ModuleList([Point(float(value)), Point(float(value))])
+    return model, *(torch.optim.SGD(layer.parameters(), lr=1.0) for layer in model)
+
+
+def step_both(model, optimizers, gradient):
+    model.zero_grad()
+    sum(layer(gradient) for layer in model).backward()
+    for optimizer in optimizers:
+        optimizer.step()
+
+
+def parameters_of_a_plain_optimizer_are_communicated():
+    i, _ = start(bf.FullyConnectedGraph)
+    for wrap in (
+        bf.DistributedAdaptWithCombineOptimizer,
+        bf.DistributedAllreduceOptimizer,
+        bf.DistributedNeighborAllreduceOptimizer,
+        bf.DistributedWinPutOptimizer,
+        bf.optimizers.DistributedPullGetOptimizer,
+        bf.optimizers.DistributedPushSumOptimizer,
+    ):
+        model, first, second = two_layers(i)
+        first = wrap(first, model)
+        for _ in range(3):
+            step_both(model, [first, second], i)
+            same(model[1].x, model[0].x.detach())
+        bf.barrier()
+        bf.win_free()
+    model, first, second = two_layers(i)
+    step_both(model, [bf.DistributedAdaptThenCombineOptimizer(first, model), second], 0)
+    same(torch.cat([*model.parameters()]), [0.5, i])
+
+
+def two_distributed_optimizers_average_each_parameter_once():
+    i, _ = start(bf.FullyConnectedGraph)
+    model, *plain = two_layers(i)
+    both = [bf.DistributedAdaptWithCombineOptimizer(one, model) for one in plain]
+    for k in range(3):
+        step_both(model, both, i)
+        same(torch.cat([*model.parameters()]), 0.5 - 0.5 * k - i)
+
+
+def a_scaler_unscales_each_gradient_once():
+    start(bf.FullyConnectedGraph)
+    for wrap in (bf.DistributedAdaptWithCombineOptimizer, bf.DistributedGradientAllreduceOptimizer):
+        (model, first, second), outside = two_layers(0), Point(0.0)
+        first.add_param_group({"params": [outside.x]})
+        first, scaler = wrap(first, model), torch.amp.GradScaler("cpu", 8.0)
+        scaler.scale(sum(layer(1) for layer in (*model, outside))).backward()
+        scaler.step(first)
+        scaler.step(second)
+        same(torch.cat([*model.parameters(), outside.x]), -1)
+
+
+@pytest.mark.slow
+def test_optimizers_share_a_model():
+    checks = [
+        parameters_of_a_plain_optimizer_are_communicated,
+        two_distributed_optimizers_average_each_parameter_once,
+        a_scaler_unscales_each_gradient_once,
+    ]
+    run(checks, 2)
+
+
 def the_phase_of_communication_resumes():
     i, _ = start(bf.FullyConnectedGraph)
     saved, values = None, []

@@ -14,6 +14,7 @@ from scipy import sparse
 
 from dectool.communicator import Communicator, Request, _ambient
 from dectool.compat.bluefog.common.topology_util import GetRecvWeights
+from dectool.compat.bluefog.torch._claims import Claims
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology import TOLERANCE, Topology
 
@@ -68,6 +69,7 @@ class BlueFogSession:
         comm: All ranks.
         machines: All ranks, with BlueFog's machines as nodes.
         cycle: Least duration of a one-sided transfer [s].
+        claims: Which optimizer communicates each parameter.
     """
 
     graph: BlueFogGraph
@@ -81,6 +83,7 @@ class BlueFogSession:
         self.with_p = self.skips_negotiation = False
         self.cycle = float(os.environ.get("BLUEFOG_CYCLE_TIME") or 0.5) / 1e3
         self.timeline: str | None = None
+        self.claims = Claims()
         self._handles = itertools.count()
         self._threads: dict[int, int] = {}
 

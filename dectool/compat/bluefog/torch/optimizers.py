@@ -24,6 +24,7 @@ from dectool.compat.bluefog.torch import _calls, _windows
 from dectool.compat.bluefog.torch._session import current as _current
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.optim._engine._module_optimizer import ModuleOptimizer
+from dectool.optim._params._parameters import parameters_of
 
 _WEIGHTS = (
     "self_weight",
@@ -233,15 +234,30 @@ class _OneSided(optim.Strategy):
 
 
 class _ModelParameters(ModuleOptimizer):
-    """An optimizer's parameters that are in the model; for gradient all-reduce, the whole model."""
+    """An optimizer's parameters that are in the model; if ``whole``, also the model's others."""
 
     def __init__(self, optimizer: Optimizer, model: Module, *, whole: bool) -> None:
         super().__init__([])
         self._model, self._whole = model, whole
+        self._claims = claims = _current().claims
+        covered = list(model.parameters()) if whole else []
+        self._number = self._count = claims.add(parameters_of(optimizer), covered)
         self.bind(optimizer)
 
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
+        if self._count != self._claims.count:  # a newer optimizer may have taken parameters
+            self._count = self._claims.count
+            self.select(self.parameters)
+        return super().param_groups
+
     def _regroup(self, groups: list[dict[str, Any]]) -> None:
-        members = dict.fromkeys(p for p in self._model.parameters() if p.requires_grad)
+        members = dict.fromkeys(
+            p
+            for p in self._model.parameters()
+            if (p.is_floating_point() or p.is_complex())
+            and self._claims.is_left_to(self._number, p)
+        )
         known = set(self._model.parameters())
         listed = dict.fromkeys(p for group in groups for p in group["params"] if p in known)
         self.parameters = list(listed | members if self._whole else listed)
@@ -256,7 +272,9 @@ class _Optimizer(optim.DistributedOptimizer):
 
     def _select_parameters(self, optimizer: Optimizer, strategy: optim.Strategy) -> Optimizer:
         assert self._model is not None
-        return _ModelParameters(optimizer, self._model, whole=strategy.only_averages_gradients)
+        # BlueFog's ATC sends each parameter after its own update of it, so it knows no others.
+        adapts_first = isinstance(strategy, _Combine) and isinstance(strategy.static, optim.ATC)
+        return _ModelParameters(optimizer, self._model, whole=not adapts_first)
 
 
 def _no_step_function(function: Any) -> None:
