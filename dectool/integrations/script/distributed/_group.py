@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
+from types import SimpleNamespace
 from typing import Any, cast, final
 
 import torch
@@ -139,6 +140,10 @@ class ScriptProcessGroup(dist.ProcessGroup):
     def get_group_store(self) -> Any:
         """Return the group's key-value store."""
         return self._store
+
+    def _get_backend(self, device: Any) -> Any:
+        """Describe the backend; from PyTorch 2.14 on, ``batch_isend_irecv`` asks every group."""
+        return SimpleNamespace(supports_coalescing=False, supports_splitting=False)
 
     def _reduce(self, outputs: Any, inputs: Any, opts: Any, *, scatter: bool = False) -> Started:
         op, factor = _operator(opts)
