@@ -78,12 +78,12 @@ assert scaler.get_scale() == 2.0**19  # the gradient has overflowed
 assert "_orig_mod.weight" in model.state_dict()
 
 
-@torch.jit.script
 def scripted(x: torch.Tensor, device: torch.device):
     return torch.zeros(3, device=torch.device("cpu")) + torch.ones_like(x).to(device)
 
 
-assert scripted(x, x.device).sum() == 3
+if torch.__version__ < "2.16":  # that release has no torch.jit.script
+    assert torch.jit.script(scripted)(x, x.device).sum() == 3
 with pytest.raises(NotImplementedError, match="CUDA graph needs a real GPU"):
     torch.cuda.CUDAGraph()
 
