@@ -145,11 +145,15 @@ def count_candidates() -> int:
     return _offered
 
 
+def read_local_rank() -> int | None:
+    """Return the local rank that ``mpiexec`` or ``srun`` has given this process, if any."""
+    return next((int(os.environ[name]) for name in _LOCAL_RANKS if name in os.environ), None)
+
+
 def assign_before_mpi() -> None:
     """Assign a GPU by the launcher's local rank, since starting MPI may initialize CUDA."""
-    name = next((name for name in _LOCAL_RANKS if name in os.environ), None)
-    if name is not None:
-        assign_gpu(int(os.environ[name]))
+    if (local_rank := read_local_rank()) is not None:
+        assign_gpu(local_rank)
 
 
 def assign_gpu(local_rank: int) -> None:
@@ -173,6 +177,7 @@ def assign_gpu(local_rank: int) -> None:
 def select_gpu(local_rank: int) -> None:
     """Make the GPU of a local rank the current one, if the process sees several."""
     if has_device():
+        _nccl_settings.set_defaults()
         device = own_device(local_rank)
         count = device.listed() or len(visible(os.environ))
         if count > 1:

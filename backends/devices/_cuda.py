@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache, cached_property
 from typing import Any, NamedTuple, final
 
@@ -49,6 +49,18 @@ def check_same_gpu(number: int, own: int) -> None:
             f"got an array on GPU {number}, but this rank uses GPU {own}; move it there, as in "
             f"x.to('cuda:{own}')"
         )
+
+
+@contextmanager
+def use_torch_stream(stream: Any) -> Iterator[None]:
+    """Make a stream of PyTorch the current one, without opening another GPU.
+
+    On exit, ``torch.cuda.stream`` creates a context on the GPU that was current before. That is
+    GPU 0 in every new thread, and in a script that never calls ``set_device``.
+    """
+    cuda = sys.modules["torch"].cuda
+    with cuda.device(stream.device), cuda.stream(stream):
+        yield
 
 
 @final
@@ -175,7 +187,7 @@ class CudaDevice(Device):
         """Return a context in which a stream is the current one of PyTorch or CuPy."""
         if library == "torch":
             cuda = sys.modules["torch"].cuda
-            stream = cuda.stream(cuda.ExternalStream(stream.ptr, self._number))
+            return use_torch_stream(cuda.ExternalStream(stream.ptr, self._number))
         return stream  # type: ignore[no-any-return]
 
     def stream(self) -> Any:

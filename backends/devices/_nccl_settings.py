@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import os
+import sys
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 SYSTEM_FILE = Path("/etc/nccl.conf")
 
+_LAUNCH_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
+
 _DEFAULTS = {
     # Orders kernels of different communicators, the script's own included, as the host issued them.
-    "NCCL_LAUNCH_ORDER_IMPLICIT": "1",
+    _LAUNCH_ORDER: "1",
     # Connects collectives eagerly, so that the first one does not block an autograd hook.
     "NCCL_RUNTIME_CONNECT": "0",
 }
@@ -23,7 +26,9 @@ _BEFORE_2_30 = {"NCCL_NCHANNELS_PER_NET_PEER": "4"}
 
 def set_defaults() -> None:
     """Set the variables that are not configured; a variable would override NCCL's files."""
-    configured = _read_files()
+    configured = set(_read_files())
+    if _may_have_started():  # NCCL would ignore the variable, but orders_launches would trust it
+        configured.add(_LAUNCH_ORDER)
     for name, value in (_DEFAULTS | (_BEFORE_2_30 if _wheel_version() < (2, 30) else {})).items():
         if name not in configured:
             os.environ.setdefault(name, value)
@@ -34,8 +39,14 @@ def orders_launches(version: int) -> bool:
 
     Without that, communicators on different streams may deadlock. Version 0 is not NCCL.
     """
-    setting = {**_read_files(), **os.environ}.get("NCCL_LAUNCH_ORDER_IMPLICIT", "0")
+    setting = {**_read_files(), **os.environ}.get(_LAUNCH_ORDER, "0")
     return version == 0 or (version >= 22600 and setting.strip() == "1")
+
+
+def _may_have_started() -> bool:
+    """Return whether this process may have called NCCL, which reads each variable only once."""
+    cuda = sys.modules.get("torch.cuda")
+    return "cupy.cuda.nccl" in sys.modules or (cuda is not None and cuda.is_initialized())
 
 
 def _read_files() -> dict[str, str]:

@@ -23,9 +23,6 @@ from dectool.errors import BackendError
 if TYPE_CHECKING:
     from dectool.backends.devices._torch_device import TorchDevice
 
-OLDEST = "2.6"
-"""First version of PyTorch that can create and abort a process group outside its registry."""
-
 NO_TIMEOUT = timedelta(days=7)
 """Effectively infinite: dectool's watchdog enforces the timeout."""
 
@@ -44,16 +41,10 @@ class GroupConnection(Connection):
         members: The ranks to connect, including this one.
 
     Raises:
-        BackendError: PyTorch is too old, or the ranks cannot reach each other.
+        BackendError: The ranks cannot reach each other.
     """
 
     def __init__(self, device: TorchDevice, ranks: Ranks, members: Sequence[int]) -> None:
-        # A TorchVersion compares as a version, not as a string.
-        if torch.__version__ < OLDEST:
-            raise BackendError(
-                f"the torch.distributed transport needs PyTorch {OLDEST} or later, but this is "
-                f"{torch.__version__}; upgrade it, install CuPy, or set DECTOOL_TRANSPORT=staged"
-            )
         self._device = device
         self._places = {rank: place for place, rank in enumerate(members)}
         self._transfers: list[tuple[bool, Memory, int]] = []

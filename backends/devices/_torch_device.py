@@ -200,7 +200,7 @@ class TorchGpu(TorchDevice):
 
     def submit(self, stream: Any, work: Callable[[], Any]) -> None:
         """Call a function with a stream as the current one."""
-        with self.torch.cuda.stream(stream):
+        with self.as_program("torch", stream):
             work()
 
     def program(self, library: str) -> Any:
@@ -213,7 +213,7 @@ class TorchGpu(TorchDevice):
 
     def as_program(self, library: str, stream: Any) -> AbstractContextManager[Any]:
         """Return a context in which a stream is the current one."""
-        return self.torch.cuda.stream(stream)  # type: ignore[no-any-return]
+        return _cuda.use_torch_stream(stream)
 
     def record(self, stream: Any) -> Any:
         """Record an event on a stream."""
@@ -239,7 +239,7 @@ class TorchGpu(TorchDevice):
 
     def is_capturing(self, stream: Any) -> bool:
         """Return whether a stream is capturing a CUDA graph."""
-        with self.torch.cuda.stream(stream):
+        with self.as_program("torch", stream):
             return bool(self.torch.cuda.is_current_stream_capturing())
 
     def identity(self) -> DeviceInfo:

@@ -10,6 +10,7 @@ import time
 import traceback
 from typing import NoReturn, final
 
+from dectool.backends.devices._choice import read_local_rank
 from dectool.backends.elastic._events import Journal, LogEntry, logger
 from dectool.backends.elastic._options import (
     ElasticOptions,
@@ -63,7 +64,7 @@ class LaunchedWorker(WorkerProcess):
             is_hosted = not options.join and env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
             if rank == 0 and location.kind == "tcp" and not is_hosted:
                 self._store = host_store(location)
-            self._rank, local_rank = rank, int(env.get("LOCAL_RANK", "0"))
+            self._rank, local_rank = rank, int(env["LOCAL_RANK"])
             settings = settings._replace(size=size)
             self._worker = Worker(
                 rank, local_rank, options, settings, location, token, self._directory, self
@@ -150,6 +151,7 @@ def _read_rank() -> tuple[int, int]:
     if not (f"{rank}{size}".isdecimal() and int(rank) < int(size)):
         raise BackendError(f"RANK={rank} must be an integer from 0 to below WORLD_SIZE={size}")
     env.update(RANK=rank, WORLD_SIZE=size)
+    env.setdefault("LOCAL_RANK", str(read_local_rank() or 0))  # which selects the GPU
     return int(rank), int(size)
 
 

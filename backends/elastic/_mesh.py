@@ -241,7 +241,9 @@ class Mesh:
         """
         settings, waiter = self.settings, waiter or threading.Condition(self.lock)
         timeout = settings.timeout if timeout is None else timeout
-        is_program = not threading.current_thread().daemon
+        # Python takes a thread of C++ for a daemon, but autograd's runs the program's backward().
+        thread = threading.current_thread()
+        is_program = not thread.daemon or isinstance(thread, threading._DummyThread)
         if self.recorder is not None and is_program:
             check = done
             done = self.recorder.timed_wait(lambda: bool(check()), missing)

@@ -146,6 +146,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._provisional: Any = None
         if isinstance(optimizer, ShardOptimizer):
             optimizer.arrived = bind_weakly(self._replica.passes.record)
+            optimizer.before_pull = bind_weakly(self._stepper.lifecycle.overlap.wait_for_transfers)
             optimizer.publish()
         if _ambient.script is not None:
             _ambient.script.add(self)

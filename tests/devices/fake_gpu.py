@@ -21,7 +21,8 @@ aten = torch.ops.aten
 CPU = torch.DispatchKeySet(torch.DispatchKey.CPU)
 
 generator = torch.Generator()
-torch.gpu.get_rng_state, torch.gpu.set_rng_state = generator.get_state, generator.set_state
+torch.gpu.get_rng_state = lambda device=None: generator.get_state()
+torch.gpu.set_rng_state = lambda state, device=None: generator.set_state(state)
 torch.gpu.manual_seed_all = generator.manual_seed
 torch.gpu.get_amp_supported_dtype = lambda: [torch.float16, torch.bfloat16]
 

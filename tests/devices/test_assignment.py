@@ -151,6 +151,23 @@ def test_nccl_gets_defaults_that_the_user_can_override(monkeypatch, tmp_path, ve
     assert [_nccl_settings.orders_launches(one) for one in (22501, 22602)] == [False, True]
 
 
+def test_a_default_that_nccl_may_have_missed_is_not_trusted(monkeypatch, tmp_path):
+    monkeypatch.setattr(os, "environ", {"HOME": str(tmp_path)})
+    monkeypatch.setitem(sys.modules, "torch.cuda", SimpleNamespace(is_initialized=lambda: True))
+    _nccl_settings.set_defaults()
+    assert not _nccl_settings.orders_launches(23000)
+
+
+def test_an_elastic_worker_under_mpiexec_gets_its_gpu_and_the_defaults(monkeypatch, tmp_path):
+    from dectool.backends.elastic._launched import _read_rank
+
+    environment = {"PMI_RANK": "5", "PMI_SIZE": "8", "MPI_LOCALRANKID": "1", "HOME": str(tmp_path)}
+    monkeypatch.setattr(os, "environ", environment | {"DECTOOL_DEVICE": "checking"})
+    assert (_read_rank(), os.environ["LOCAL_RANK"]) == ((5, 8), "1")
+    _choice.select_gpu(1)
+    assert _nccl_settings.orders_launches(23000)
+
+
 def test_the_configuration_files_of_nccl_win_over_the_defaults(monkeypatch, tmp_path):
     (tmp_path / ".nccl.conf").write_text("# NCCL_RUNTIME_CONNECT=1\nNCCL_LAUNCH_ORDER_IMPLICIT=0\n")
     (tmp_path / "system").write_text("NCCL_NCHANNELS_PER_NET_PEER=8\nNCCL_LAUNCH_ORDER_IMPLICIT=1")

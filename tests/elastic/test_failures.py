@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import _thread
 import os
+import queue
 import signal
 import time
 
@@ -132,6 +134,20 @@ def test_a_worker_that_hangs_ends_itself(elastic, capsys):
     assert real.faults.outages[0].cause.startswith("has made no progress for")
     assert real.values[0][1] == {0: 3, 1: 3, 2: 3, 3: 2, 4: 2, 5: 2}
     assert "in strike" in capsys.readouterr().err
+
+
+def test_a_wait_in_a_foreign_thread_is_no_hang(elastic):
+    """On a GPU, the hooks of ``backward()`` run in a thread that Python has not started."""
+
+    def program(comm):
+        for _ in range(25 * bool(comm.rank)):  # ranks 1 and 2 are busy, and rank 0 waits for them
+            comm.sendrecv(np.ones(1), 3 - comm.rank, 3 - comm.rank)
+            time.sleep(0.1)
+        sums = queue.SimpleQueue()
+        _thread.start_new_thread(lambda: sums.put(comm.allreduce(1, "sum")), ())
+        return sums.get()
+
+    assert run(elastic(progress_timeout=1.5, max_restarts=0), program, n=3).values == [3, 3, 3]
 
 
 def test_a_worker_leaves_for_good_on_sigterm(elastic):

@@ -192,7 +192,8 @@ def _open_torch(torch: Any, x: Any, lead: int) -> tuple[Buffer, Leaf]:
     if x.device.type != "cpu" and not there:
         raise UnsupportedOperation(
             f"tensor on device '{x.device}'; the simulated backends accept tensors on 'cpu' or "
-            "'meta': move it with x.cpu()"
+            "'meta'. To simulate a GPU script, use dectool run --cuda-is-cpu; otherwise move it "
+            "with x.cpu()"
         )
     if x.layout != torch.strided or x.is_quantized:
         raise ArgumentTypeError(f"cannot send a {x.layout} tensor; make it dense first")

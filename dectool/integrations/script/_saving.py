@@ -56,7 +56,7 @@ def _checksum(optimizer: Any) -> int:
 def note_replica(rank: _state.Rank) -> None:
     """Record this rank's weights after its latest step."""
     # On a real GPU, reading the weights would wait for the device in every step.
-    if not rank.own_group and (optimizer := _find_watched(rank)) is not None:
+    if (optimizer := _find_watched(rank)) is not None and not optimizer._replica.on_device:
         with _clock.active.stopwatch.paused() if _clock.active else nullcontext():
             replicas.checksums[optimizer._replica.timing.steps] = _checksum(optimizer)
 

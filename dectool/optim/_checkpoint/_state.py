@@ -85,7 +85,7 @@ def _capture_rng(optimizer: DistributedOptimizer) -> _Tree:
     generators = optimizer._comm._clock._generators
     state["comm"] = {purpose: one.bit_generator.state for purpose, one in generators.items()}
     on_host = device.type in ("cpu", "meta")
-    state["device"] = None if on_host else getattr(torch, device.type).get_rng_state()
+    state["device"] = None if on_host else getattr(torch, device.type).get_rng_state(device)
     return state
 
 
@@ -96,7 +96,7 @@ def restore_rng(optimizer: DistributedOptimizer, state: _Tree) -> None:
         optimizer._comm.rng(purpose).bit_generator.state = saved
     device = optimizer._replica.trained[0].device
     if state["device"] is not None and device.type not in ("cpu", "meta"):
-        getattr(torch, device.type).set_rng_state(state["device"])
+        getattr(torch, device.type).set_rng_state(state["device"], device)
 
 
 def check(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, Any]) -> None:

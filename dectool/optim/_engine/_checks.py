@@ -66,8 +66,8 @@ def check_parameters(
         if parameter.device.type not in ("cpu", "meta") and not lives_on_device(parameter):
             raise UnsupportedOperation(
                 f"parameter {name} is on device '{parameter.device}'; models train on 'cpu', on "
-                "'meta' as a dry run, or on 'cuda' with backend='mpi': move the model with "
-                "model.cpu()"
+                "'meta' as a dry run, or on 'cuda' with backend='mpi' or 'elastic'. To simulate a "
+                "GPU script, use dectool run --cuda-is-cpu; otherwise call model.cpu()"
             )
         if parameter.requires_grad:
             devices.setdefault(lives_on_device(parameter), f"{name} on '{parameter.device}'")

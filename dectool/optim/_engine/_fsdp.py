@@ -29,7 +29,6 @@ SUPPORTED = ("AllReduce", "AWC", "LocalSGD", "DiLoCo", "EagerDiLoCo")
 
 def is_sharded(value: Any) -> bool:
     """Return whether a value is a ``DTensor``."""
-    # In PyTorch 2.4 the module exists without the class.
     kind = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", None)
     return kind is not None and isinstance(value, kind)
 
@@ -70,6 +69,7 @@ class ShardOptimizer(torch.optim.Optimizer):
         comm: The ranks that hold the same shard, one of each worker.
         module: A module of the copies and of the model's buffers.
         arrived: Called with each copy whose gradient is ready.
+        before_pull: Called before the copies are overwritten.
         caught_up: Called when the copies have received the progress of local steps.
     """
 
@@ -92,6 +92,7 @@ class ShardOptimizer(torch.optim.Optimizer):
         self._inner, self._model = inner, model
         self._copies: dict[torch.Tensor, torch.nn.Parameter] = {}
         self.arrived: Callable[[torch.Tensor], None] = lambda copy: None
+        self.before_pull: Callable[[], None] = lambda: None
         self.caught_up: Callable[[], None] = lambda: None
         self._after_step = self._skipping = self._behind = False
         hook = ModuleHook(bind_weakly(self._catch_up))
@@ -154,6 +155,7 @@ class ShardOptimizer(torch.optim.Optimizer):
 
     def pull(self) -> None:
         """Read the model's shards and gradients."""
+        self.before_pull()
         for parameter, copy in self._copies.items():
             if not self._skipping:
                 copy.data.copy_(local(parameter))

@@ -15,6 +15,7 @@ from dectool.communicator._request import Waitable
 from dectool.optim._params._checksums import ChangeGuard, sum_of_bits
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
 from dectool.optim._params._spans import auto_bytes
+from dectool.optim._pipeline._exchange import Exchange
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Strategy
 
@@ -128,6 +129,15 @@ class Overlap:
             )
             self._guard.check(self._sent, r.x.flats, lambda _: why)
         return request
+
+    def wait_for_transfers(self) -> None:
+        """On a GPU, order later work after the pending transfers, which read the parameters."""
+        pending = self._request if self._r.on_device else None
+        if isinstance(pending, Exchange):  # whose own wait would also write the results
+            for _, request in pending.in_flight:
+                request.wait()
+        elif pending is not None:
+            pending.wait()
 
     def _new_edges(self) -> set[tuple[int, int]]:
         """Return the edges of the present graph, between any ranks, that no step has used."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,6 +11,7 @@ import numpy as np
 import torch
 
 from dectool.communicator.arrays._buckets import Buckets
+from dectool.communicator.arrays._devices import lives_on_device
 from dectool.compression import Compressor
 from dectool.errors import ArgumentTypeError
 from dectool.optim._params import _flat
@@ -99,8 +101,15 @@ def from_format_1(
     }
 
 
-def encode(value: Any, path: str) -> Any:
+def copy_to_host(x: torch.Tensor) -> torch.Tensor:
+    """Return a copy in host memory, without a second one on the GPU; meta tensors stay meta."""
+    return x.detach().to("meta" if x.is_meta else "cpu", copy=True)
+
+
+def encode(value: Any, path: str, *, to_host: bool = False) -> Any:
     """Return a copy made of tensors, numbers, strings, lists, tuples and dicts.
+
+    With ``to_host`` it takes no GPU memory, and :func:`decode` moves its tensors back.
 
     Raises:
         ArgumentTypeError: The value contains an object of another type.
@@ -110,15 +119,18 @@ def encode(value: Any, path: str) -> Any:
     if isinstance(value, _PLAIN):
         return value
     if isinstance(value, torch.Tensor):
+        if to_host and lives_on_device(value):
+            return {"__device__": copy_to_host(value)}
         return value.detach().clone()
+    inner = functools.partial(encode, to_host=to_host)
     if isinstance(value, np.ndarray):
         return {"__array__": torch.from_numpy(value.copy())}
     if isinstance(value, Buckets):
-        return {"__buckets__": [encode(_flat.read(bucket), path) for bucket in value]}
+        return {"__buckets__": [inner(_flat.read(bucket), path) for bucket in value]}
     if isinstance(value, Mapping):
-        return {encode(key, path): encode(one, f"{path}.{key}") for key, one in value.items()}
+        return {inner(key, path): inner(one, f"{path}.{key}") for key, one in value.items()}
     if isinstance(value, (list, tuple)):
-        items = [encode(one, f"{path}.{index}") for index, one in enumerate(value)]
+        items = [inner(one, f"{path}.{index}") for index, one in enumerate(value)]
         return items if isinstance(value, list) else tuple(items)
     raise ArgumentTypeError(
         f"{path} has type {type(value).__name__}, which cannot be saved; convert it to tensors, "
@@ -134,9 +146,11 @@ def decode(value: Any, r: Replica) -> Any:
         return value
     if "__array__" in value:
         return value["__array__"].cpu().numpy()
+    if "__device__" in value:
+        return value["__device__"].to(r.trained[0].device)
     if "__buckets__" not in value:
         return {key: decode(one, r) for key, one in value.items()}
-    flats = value["__buckets__"]
+    flats = decode(value["__buckets__"], r)
     if [len(flat) for flat in flats] == [_flat.numel(bucket) for bucket in r.x]:
         return r.in_state_dtype(_flat.pad(flats, r.x))
     return r.in_state_dtype(_flat.as_buckets([flat.to(r.trained[0].device) for flat in flats]))

@@ -1,6 +1,7 @@
 """The state that a rank hands to one that rejoins: model, optimizers, schedulers and strategy.
 
-It travels as JSON and the bytes of each tensor, so that nothing is unpickled.
+It travels as JSON and the bytes of each tensor, so that nothing is unpickled. On both sides it
+is held in host memory, since training may leave no room for a second copy on the GPU.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def encode(state: dict[str, Any]) -> Message:
         if x.is_meta:
             buffers.append(Phantom((x.nbytes,), 1))
         else:
-            buffers.append(packed.cpu().view(-1).view(torch.uint8).numpy())
+            buffers.append(packed.view(-1).view(torch.uint8).numpy())
         dtype = str(x.dtype).removeprefix("torch.")
         return [len(buffers), dtype, packed.shape, order, x.device.type, sparse]
 
@@ -59,7 +60,7 @@ def decode(message: Message) -> dict[str, Any]:
         if isinstance(data, Phantom) or not data.size:
             x = torch.empty(shape, dtype=dtype, device=device)
         else:
-            x = torch.from_numpy(data.copy()).view(dtype).view(shape).to(device)
+            x = torch.from_numpy(data.copy()).view(dtype).view(shape)
         x = x.permute(np.argsort(order).tolist())
         return x if sparse is None else x.to_sparse(sparse)
 
@@ -112,7 +113,7 @@ def capture(stepper: Stepper) -> dict[str, Any]:
         "identity": _serialization.identity(stepper.strategy),
         "step": r.k,
         "timing": (r.timing.steps, float(r.timing.exposed)),
-        "tensors": {name: one.detach().clone() for name, one in tensors.items()},
+        "tensors": _plain(tensors),
         "frozen": [name for name, one in tensors.items() if not one.requires_grad],
         "trained": [name for name, one in tensors.items() if one in trained],
         # The next of several optimizers may step with gradients that are averaged already.
@@ -124,7 +125,7 @@ def capture(stepper: Stepper) -> dict[str, Any]:
         "scaler": None if scaler is None else scaler.state_dict(),
         "loss_scale_factor": stepper.loss_scale.factor,
         "buckets": None if buckets is None else (list(buckets.order), buckets.ordered),
-        "strategy": _serialization.encode(state, "strategy"),
+        "strategy": _serialization.encode(state, "strategy", to_host=True),
     }
 
 
@@ -160,7 +161,7 @@ def restore(stepper: Stepper, saved: Mapping[str, Any]) -> None:
     r.lay_out([p for p in parameters_of(r.optimizer) if p in trained])
     restore_model(stepper, saved)
     for name, gradient in saved["gradients"].items():
-        tensors[name].grad = gradient
+        tensors[name].grad = None if gradient is None else gradient.to(tensors[name].device)
     for optimizer, state in zip(optimizers, saved["optimizers"], strict=True):
         options = _merge(optimizer.state_dict()["param_groups"], state["param_groups"])
         del state[_serialization.KEY]
@@ -203,7 +204,7 @@ def _plain(value: Any) -> Any:
     if isinstance(value, np.generic):
         return value.item()
     if isinstance(value, torch.Tensor):
-        return value.detach().clone()
+        return _serialization.copy_to_host(value)
     if isinstance(value, Mapping):
         return {_plain(key): _plain(one) for key, one in value.items()}
     if isinstance(value, (list, tuple)):

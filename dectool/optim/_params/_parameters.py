@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from typing import NamedTuple, final
 
 import torch
@@ -131,10 +132,7 @@ class Parameters:
         self.x = Buckets(specs, bucket_bytes=None, align=self._align)._in(self._room)
         self._places = []
         for parameter, array in zip(self.trained, self.x.views, strict=True):
-            # DLPack gives each view its own storage object. safetensors and Accelerate take
-            # tensors with a common storage for tied weights, and save only one of them.
-            has_dlpack = array.device.type in ("cpu", "cuda")
-            view = view_like(from_dlpack(array) if has_dlpack else array, parameter)
+            view = view_like(_with_own_storage(array), parameter)
             view.copy_(parameter.data)
             parameter.data = view
             self._places.append(_ParameterView(parameter, view, view.data_ptr()))
@@ -153,6 +151,19 @@ class Parameters:
                     f"{self.name(other)} and {self.name(parameter)} share their memory; tie "
                     "weights by sharing one Parameter instead: b.weight = a.weight"
                 )
+
+
+def _with_own_storage(x: torch.Tensor) -> torch.Tensor:
+    """Return the same memory under a new storage object, where DLPack supports the device.
+
+    safetensors and Accelerate take tensors with a common storage for tied weights, and save only
+    one of them.
+    """
+    if x.device.type not in ("cpu", "cuda"):
+        return x
+    # DLPack exports only from the current GPU.
+    with torch.cuda.device(x.device) if x.device.type == "cuda" else nullcontext():
+        return from_dlpack(x)
 
 
 def _find_difference(a: torch.Tensor, b: torch.Tensor) -> str | None:
