@@ -51,6 +51,15 @@ OLDEST_TESTS := dectool/topology dectool/problems dectool/cli dectool/*.py decto
   --deselect dectool/problems/data/_bundled.py::dectool.problems.data._bundled.mnist \
   --ignore dectool/problems/torch $(patsubst %,--ignore dectool/_utils/_%.py,torch_compat batch_norm cuda_rules meter meta_values) \
   tests/cli/test_app.py tests/cli/test_run.py tests/test_history.py tests/test_plotting.py
+# The newest CUDA build of PyTorch, which pip chooses. It runs the tests on the CUDA stub, and those
+# that depend most on the version and build of PyTorch.
+CUDA := .venv-cuda
+CUDA_PIP := $(CUDA)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(CUDA)/constraints.txt
+CUDA_TESTS := tests/cuda tests/test_torch_compat.py tests/optim/test_ddp.py \
+  $(addprefix tests/integrations/test_scripts.py::,test_a_script_sees_a_gpu \
+    test_every_public_name_of_pytorch_is_served_or_excluded \
+    test_torchvision_trains_on_the_virtual_gpu) \
+  tests/integrations/test_launchers.py::test_torch_distributed_gives_the_results_of_gloo_and_takes_virtual_time
 # Every rank imports dectool; cached bytecode saves a third of its start-up time.
 export PYTHONDONTWRITEBYTECODE :=
 FILES := pyproject.toml constraints.txt setup.py \
@@ -59,7 +68,7 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo test test-slow test-all test-parallel test-timed test-manual etcd resolve oldest oldest-torch lint docs bench gpu clean
+.PHONY: help demo test test-slow test-all test-parallel test-timed test-manual test-cuda etcd resolve oldest oldest-torch lint docs bench gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
@@ -93,6 +102,10 @@ test-timed: $(VENV)/.dev
 # Checks the outputs of the manual's build, instead of running the same code again.
 test-manual: $(VENV)/.dev docs
 	DECTOOL_BUILT_MANUAL=$(CURDIR)/docs/_build $(call tests,manual,manual) $(call marked,manual)
+
+test-cuda: BIN = $(CUDA)/bin
+test-cuda: $(CUDA)/.tests  ## the GPU path on PyTorch's newest CUDA build, over a stub; needs no GPU
+	$(call tests,cuda,not gpu) $(or $(TESTS),$(CUDA_TESTS))
 
 etcd:  ## install etcd into .etcd for the tests that need it, unless it is on the PATH
 	.ci/etcd
@@ -163,7 +176,7 @@ gpu:  ## tests and measurements on a GPU, in the current Python environment
 	$(PYTHON) -m benchmarks.gpu --json benchmarks/results/gpu.json
 
 clean:  ## remove .venv, .venv-openmpi and everything that a target writes
-	rm -rf .venv .venv-openmpi $(OLDEST) build dist *.egg-info docs/_build docs/api/generated docs/gallery \
+	rm -rf .venv .venv-openmpi $(OLDEST) $(CUDA) build dist *.egg-info docs/_build docs/api/generated docs/gallery \
 	  demo-output .etcd
 	rm -rf .coverage .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	rm -f backends/mpi/memory/*.so dectool/kernels/*.so
@@ -191,6 +204,17 @@ $(OLDEST)/.tests: pyproject.toml constraints.txt .ci/oldest.py
 	$(OLDEST)/bin/python .ci/oldest.py $(OLDEST)
 	$(OLDEST)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile --only-binary :all: \
 	  -r $(OLDEST)/requirements.txt -c $(OLDEST)/constraints.txt
+	@touch $@
+
+# The last two are the headers that the stub needs and PyTorch does not install.
+$(CUDA)/.torch: constraints.txt
+	$(PYTHON) -m venv --clear $(CUDA)
+	grep -v '^torch==' constraints.txt > $(CUDA)/constraints.txt
+	$(CUDA_PIP) torch torchvision 'nvidia-cuda-crt==13.*' 'nvidia-cuda-cccl==13.*'
+	@touch $@
+
+$(CUDA)/.tests: $(CUDA)/.torch $(FILES)
+	$(CUDA_PIP) hypothesis pytest pytest-timeout -e '.[elastic,mpi,torch]' scikit-learn
 	@touch $@
 
 $(VENV)/.docs: $(VENV)/bin/python $(FILES)

@@ -27,7 +27,9 @@ if "PYTEST_XDIST_WORKER" in os.environ:
     # All cores are in use, so MPICH's busy waiting would take CPU time from other work.
     os.environ["MPIR_CVAR_ENABLE_HEAVY_YIELD"] = "1"
 
-_FOLDERS = tuple(Path(__file__).parent / name for name in ("mpi", "hosts", "devices", "elastic"))
+_FOLDERS = tuple(
+    Path(__file__).parent / name for name in ("mpi", "hosts", "devices", "elastic", "cuda")
+)
 """Each has processes that its tests share."""
 
 

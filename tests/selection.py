@@ -9,6 +9,7 @@ import random
 import shutil
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from importlib import metadata
 
 import pytest
 
@@ -24,7 +25,14 @@ def has_gpu() -> bool:
         return False
 
 
+def has_cuda_build() -> bool:
+    """Return whether this is the environment of ``make test-cuda``."""
+    needed = ("nvidia-nccl-cu13", "nvidia-cuda-crt", "nvidia-cuda-cccl", "torchvision")
+    return all(any(metadata.distributions(name=name)) for name in needed)
+
+
 REQUIREMENTS = {
+    "cuda_build": has_cuda_build,
     "etcd": lambda: shutil.which("etcd"),
     "gpu": has_gpu,
     "slurm": lambda: shutil.which("slurmctld") and shutil.which("munged") and os.geteuid() == 0,

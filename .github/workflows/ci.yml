@@ -24,6 +24,7 @@ jobs:
         include:
           - { name: lint, make: resolve lint oldest }
           - { name: manual, make: .venv/.ci test-manual }
+          - { name: cuda, make: test-cuda }
           - { name: fast, make: etcd test }
           - { name: slow, make: etcd test-slow ONLY="not manual and not processes" }
           - { name: processes, make: etcd test-slow ONLY="not manual and processes" }
@@ -33,3 +34,17 @@ jobs:
         with:
           name: ${{ matrix.name }}
           arguments: ${{ matrix.make }}
+
+  # Not yet observed to pass, so it does not block a merge.
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 40
+    continue-on-error: true
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.14"
+      - run: make demo
+      - run: make test
+      - run: make test-slow TESTS="tests/integrations/test_scripts.py tests/integrations/test_platforms.py tests/elastic/test_failures.py"

@@ -19,13 +19,14 @@ jobs:
       matrix:
         include:
           - { name: all-cases, make: test-all }
+          - { name: all-cuda-cases, make: test-cuda SAMPLE=all }
           - { name: python-3.12, python: "3.12" }
           - { name: python-3.13, python: "3.13" }
           - { name: python-3.14, python: "3.14" }
           - { name: open-mpi, make: test test-slow MPI=openmpi }
-          # Only dectool's own training code: transformers requires a newer PyTorch.
+          # Without the frameworks: transformers requires a newer PyTorch.
           - name: oldest-torch
-            make: oldest-torch test test-slow TESTS="tests/optim tests/problems tests/test_torch_compat.py"
+            make: oldest-torch test test-slow TESTS="tests/optim tests/problems tests/test_torch_compat.py tests/integrations/test_scripts.py"
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/make

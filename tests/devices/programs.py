@@ -33,7 +33,7 @@ def bits(x, where):
         return {name: bits(one, where) for name, one in x.items()}
     if where == "cupy":
         return x.get().tobytes()
-    assert x.device.type == where
+    assert x.device.type == torch.device(where).type
     return x.detach().cpu().numpy().tobytes()
 
 

@@ -1,4 +1,7 @@
-"""Models on a device of PyTorch that is as strict as a GPU, with the bits of the simulator."""
+"""Training on the mock device, for what the stub in ``tests/cuda`` cannot show.
+
+That is CuPy's kernels and transports, NCCL's blocking, and CUDA graphs.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,8 @@ from torch.utils.checkpoint import checkpoint
 import dectool
 from dectool import algorithms, optim, topology
 from dectool.errors import UnsupportedOperation
-from dectool.optim.strategies._from_algorithm import LINEAR
 from tests.devices.programs import drawing, train, trainer, values
-from tests.optim.test_checkpoint import ASYNCHRONOUS, EVERY_STEP, IN_ROUNDS, OWN_STEPS
+from tests.optim.test_checkpoint import ASYNCHRONOUS
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +27,6 @@ WITHOUT_THE_HOST = [
     optim.AWC(),
     optim.AWC("minmax8"),
 ]
-LEAD = algorithms.LEAD(lr=1.0, compressor="qsgd:4")
 
 
 def check_bits(devices, program, *args, **how):
@@ -47,60 +48,18 @@ def test_other_transports(devices):
         check_bits(devices, train, strategy, 4, n=4)
 
 
-def resumed(comm, where, strategy, kind, folder):
-    model, optimizer, _, step = trainer(comm, where, strategy, kind)
-    for k in range(22 if kind == "AdamW" else 15):
-        step()
-        if k == 7:
-            optim.save(f"{folder}/{where}", optimizer)
-            optim.load(f"{folder}/{where}", optimizer)
-    optimizer.state_dict()  # completes a deferred average
-    own = values(model)
-    with optimizer.averaged():
-        return own, values(model)
-
-
-@pytest.mark.sample(7)
 @pytest.mark.parametrize(
-    ("strategy", "kind"),
-    [*((one, "SGD") for one in (*EVERY_STEP, *IN_ROUNDS, LEAD)), *OWN_STEPS],
-    ids=lambda one: getattr(one, "name", one),
-)
-def test_every_strategy_with_a_checkpoint(devices, strategy, kind, tmp_path):
-    check_bits(devices, resumed, strategy, kind, str(tmp_path), n=4, ranks_per_node=2)
-
-
-@pytest.mark.sample(2)
-@pytest.mark.parametrize(
-    ("strategy", "kind"),
+    "strategy",
     [
-        (optim.AllReduce(compressor="minmax8", bucket_bytes=100), "SGD"),
-        (optim.ATC("minmax8", overlap=True), "SGD"),
-        (optim.Hierarchical(compressor="minmax8", update="awc"), "SGD"),
-        (optim.PerNode(optim.AWC()), "SGD"),
-        (optim.DiLoCo(3, compressor="minmax8", offload=True), "SGD"),
-        (optim.QAdam(warmup=3), "AdamW"),
+        optim.AllReduce(compressor="sign"),
+        optim.AWC("qsgd:127,norm=max"),
+        optim.StreamingDiLoCo(4, fragments=2, delay=1, compressor="qsgd:7,norm=max"),
+        algorithms.LEAD(lr=1.0, compressor="qsgd:4"),
     ],
-    ids=repr,
+    ids=lambda one: one.name,
 )
-def test_combinations_with_a_checkpoint(devices, strategy, kind, tmp_path):
-    check_bits(devices, resumed, strategy, kind, str(tmp_path), n=4, ranks_per_node=2)
-
-
-def test_offloaded_state_stays_on_the_host(devices):
-    def program(comm):
-        _, optimizer, _, step = trainer(comm, "gpu", optim.DiLoCo(1, offload=True))
-        step()
-        optimizer.load_state_dict(optimizer.state_dict())
-        step()
-        return {flat.device.type for field in optimizer._state.values() for flat in field.flats}
-
-    assert devices.run(program, n=2).values == [{"cpu"}] * 2
-
-
-@pytest.mark.parametrize("algorithm", LINEAR)
-def test_algorithms_whose_vectors_stay_there(devices, algorithm):
-    check_bits(devices, train, algorithm(lr=1.0), 4, n=2)
+def test_compressors_with_cuda_kernels(devices, strategy):
+    check_bits(devices, train, strategy, n=4, ranks_per_node=2)
 
 
 @pytest.mark.parametrize("strategy", ASYNCHRONOUS, ids=lambda one: one.name)
@@ -128,36 +87,6 @@ def test_a_model_of_several_pieces(devices, compressor):
         return x.detach().cpu().numpy()
 
     check_bits(devices, program, n=2)
-
-
-@pytest.mark.parametrize("strategy", [optim.DiLoCo(3), optim.GradientTracking(), LEAD], ids=repr)
-def test_a_checkpoint_goes_on_with_a_gpu_and_without(devices, strategy, tmp_path):
-    def program(comm, where, first):
-        model, optimizer, _, step = trainer(comm, where, strategy)
-        if not first:
-            optim.load(tmp_path, optimizer)
-        step()
-        step()
-        optim.save(tmp_path, optimizer)
-        return values(model)
-
-    expected = dectool.run(train, n=2, args=("cpu", strategy, 4)).values
-    for order in (1, -1):
-        for k, (run, where) in enumerate([(devices.run, "gpu"), (dectool.run, "cpu")][::order]):
-            found = run(program, n=2, args=(where, k == 0)).values
-        assert np.array_equal(found, expected)
-
-
-def test_a_checkpoint_has_the_generator_of_the_gpu(devices, tmp_path):
-    def program(comm):
-        optimizer = trainer(comm, "gpu", optim.ATC())[1]
-        before = torch.gpu.get_rng_state()
-        optim.save(tmp_path, optimizer)
-        torch.manual_seed(77)
-        optim.load(tmp_path, optimizer)
-        return torch.equal(before, torch.gpu.get_rng_state())
-
-    assert devices.run(program, n=1).values == [True]
 
 
 @pytest.mark.parametrize("strategy", [*WITHOUT_THE_HOST, optim.DiLoCo(1)], ids=repr)
@@ -211,16 +140,6 @@ def test_a_change_of_what_has_left_is_refused(devices, strategy):
 
     with pytest.raises(UnsupportedOperation, match="changed before"):
         devices.run(program, n=2)
-
-
-def test_a_model_on_two_devices_is_refused(devices):
-    def program(comm):
-        x = drawing(comm, "gpu")(3)
-        sgd = torch.optim.SGD([torch.nn.Parameter(x), torch.nn.Parameter(x.cpu())], lr=0.1)
-        optim.DistributedOptimizer(sgd, comm, optim.ATC())
-
-    with pytest.raises(UnsupportedOperation, match="0 on 'gpu:0' and 1 on 'cpu'"):
-        devices.run(program, n=1)
 
 
 def replayed(comm, strategy):

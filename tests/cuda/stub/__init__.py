@@ -1,0 +1,36 @@
+"""A stub of CUDA and NCCL, on which a CUDA 13 build of PyTorch runs without a GPU.
+
+Above the stub, everything is PyTorch's own: the caching allocator, streams, events, autograd's
+threads, DLPack, ``ProcessGroupNCCL`` and FSDP2.
+
+=============  ==========================================================
+runtime.cpp    devices, memory, streams and events, on the host
+races.h        reports accesses to GPU memory that nothing orders
+nccl.cpp       collectives, sends and receives, through files
+kernels.py     runs CUDA operators with CPU kernels, and reads the counters
+=============  ==========================================================
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import subprocess
+from pathlib import Path
+
+
+def build(folder: Path) -> dict[str, str]:
+    """Compile the stub; return the environment in which a process has four GPUs on it."""
+    (wheels,) = importlib.util.find_spec("nvidia").submodule_search_locations
+    headers = [f"-isystem{Path(wheels, name, 'include')}" for name in ("cu13", "nccl")]
+    sources = sorted(Path(__file__).parent.glob("*.cpp"))
+    library, messages = folder / "libcuda-stub.so", folder / "messages"
+    # Under this name, it also answers those who load the driver.
+    link = ["-shared", "-fPIC", "-Wl,-soname,libcuda.so.1", "-o", library]
+    flags = ["-std=c++17", "-O1", "-Wall", "-Wextra", "-Werror"]
+    subprocess.run(["c++", *flags, *headers, *sources, *link], check=True)
+    messages.mkdir()
+    return {
+        "LD_PRELOAD": str(library),
+        "CUDA_VISIBLE_DEVICES": "0,1,2,3",
+        "CUDA_STUB_MESSAGES": str(messages),
+    }

@@ -1,0 +1,153 @@
+"""Runs PyTorch's CUDA operators with its CPU kernels, and reports their accesses to the stub.
+
+A process imports this before its first CUDA operator, and only with the stub preloaded.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import warnings
+from typing import NamedTuple
+
+import torch
+
+_stub = ctypes.CDLL("libcuda.so.1")
+_stub.stub_count.restype = ctypes.c_long
+_stub.stub_wait.argtypes = [ctypes.c_void_p]
+_stub.stub_access.argtypes = [
+    *(ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_char_p)
+]
+_CPU = torch.device("cpu")
+
+_NATIVE = {
+    *("empty", "empty_strided", "resize_", "set_", "is_set_to", "record_stream"),
+    "_local_scalar_dense",
+}
+"""Operators whose CUDA implementation launches no kernel, and so runs as it is."""
+
+_SYNCHRONIZING = {"equal", "nonzero", "masked_select"}
+"""Operators for whose result the host waits."""
+
+
+class Counters(NamedTuple):
+    """What has happened in this process.
+
+    Attributes:
+        races: Pairs of conflicting accesses to GPU memory that nothing orders.
+        waits: Times that the host has waited for a GPU.
+        nccl_calls: Collectives, sends and receives.
+        skipped_kernels: Launches of CUDA kernels that this module has not replaced.
+        contexts: The visible GPUs on which the process has a context.
+    """
+
+    races: int
+    waits: int
+    nccl_calls: int
+    skipped_kernels: int
+    contexts: list[int]
+
+
+def read_counters() -> Counters:
+    """Return the counters of the stub."""
+    *counts, contexts = (
+        _stub.stub_count(name.replace("_", " ").encode()) for name in Counters._fields
+    )
+    return Counters(*counts, [k for k in range(contexts.bit_length()) if contexts >> k & 1])
+
+
+def _get_stream(device: torch.device) -> int:
+    return torch._C._cuda_getCurrentRawStream(device.index) or device.index
+
+
+def _access(x: torch.Tensor, what: str, *, writes: bool) -> torch.Tensor:
+    """Report an access on the current stream, and return a CPU tensor over the same memory."""
+    if not x.is_cuda:
+        return x
+    if not x.numel():
+        return torch.empty(x.shape, dtype=x.dtype, device=_CPU)
+    storage = x.untyped_storage()
+    if not storage.nbytes():  # as FSDP leaves it
+        raise RuntimeError(f"{what}: illegal access to a tensor whose storage was freed")
+    span = 1 + sum((n - 1) * step for n, step in zip(x.shape, x.stride(), strict=True))
+    nbytes = span * x.element_size()
+    _stub.stub_access(_get_stream(x.device), x.data_ptr(), nbytes, writes, what.encode())
+    host = torch._C._construct_storage_from_data_pointer(storage.data_ptr(), _CPU, storage.nbytes())
+    empty = torch.empty(0, dtype=x.dtype, device=_CPU)
+    return empty.set_(host, x.storage_offset(), x.shape, x.stride())
+
+
+def _copy(to: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) -> torch.Tensor:
+    _access(to, "copy_", writes=True).copy_(_access(source, "copy_", writes=False))
+    if to.is_cuda != source.is_cuda and not non_blocking:
+        _stub.stub_wait(_get_stream((to if to.is_cuda else source).device))
+    return to
+
+
+class _Call:
+    """One call of a CUDA operator: moves its arguments to the CPU, and its results back."""
+
+    def __init__(self, op: torch._ops.OpOverload) -> None:
+        self._op, self._what = op, op.name()
+        self._devices: set[torch.device] = set()
+        self._originals: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
+
+    def run(self, args: tuple, named: dict):
+        op, schema = self._op, self._op._schema.arguments
+        written = {one.name for one in schema if one.alias_info and one.alias_info.is_write}
+        given = list(zip(args, schema, strict=False))
+        args = [self._to_cpu(x, one.name in written) for x, one in given]
+        named = {name: self._to_cpu(x, name in written) for name, x in named.items()}
+        if len(self._devices) > 1 and "_foreach_copy" not in self._what:
+            raise RuntimeError(f"{self._what}: expected one device, but got {self._devices}")
+        device = next(one for one in self._devices if one.type == "cuda")
+        if op.overloadpacket.__name__ in _SYNCHRONIZING:
+            _stub.stub_wait(_get_stream(device))
+        # The dispatcher unwraps a number that stands for a tensor, which needs another overload.
+        if any(str(one.type) == "Tensor" and isinstance(x, (int, float)) for x, one in given):
+            op = op.overloadpacket
+        return self._to_gpu(op(*args, **named), device)
+
+    def _to_cpu(self, x, writes: bool):
+        if isinstance(x, (list, tuple)):
+            return [self._to_cpu(one, writes) for one in x]
+        if isinstance(x, torch.Tensor):
+            if x.is_cuda or (x.dim() and "index" not in self._what):  # scalars and indices may mix
+                self._devices.add(x.device)
+            twin = _access(x, self._what, writes=writes)
+            self._originals[id(twin)] = twin, x  # the reference keeps the id unique
+            return twin
+        if isinstance(x, torch.device):
+            self._devices.add(torch.device("cuda", torch.cuda._utils._get_device_index(x, True)))
+            return _CPU
+        return None if isinstance(x, torch.Generator) else x
+
+    def _to_gpu(self, y, device: torch.device):
+        if isinstance(y, (list, tuple)):
+            return type(y)([self._to_gpu(one, device) for one in y])
+        if not isinstance(y, torch.Tensor):
+            return y
+        _, x = self._originals.get(id(y), (None, None))
+        if x is None:
+            x = torch.empty_strided(y.shape, y.stride(), dtype=y.dtype, device=device)
+        elif x.shape == y.shape:  # in place
+            return x
+        else:  # an empty `out=`
+            x.resize_(y.shape)
+        _access(x, self._what, writes=True).copy_(y)
+        return x
+
+
+def _replace_kernels(library: torch.library.Library) -> None:
+    library.impl("copy_", _copy, "CUDA")
+    for name in torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"):
+        packet, _, overload = name.removeprefix("aten::").partition(".")
+        if name.startswith("aten::") and packet not in {*_NATIVE, "copy_"}:
+            op = getattr(getattr(torch.ops.aten, packet), overload or "default")
+            if not op.is_view:
+                library.impl(op, lambda *args, _op=op, **named: _Call(_op).run(args, named), "CUDA")
+
+
+_library = torch.library.Library("aten", "IMPL")
+with warnings.catch_warnings(action="ignore"):  # about overriding kernels
+    _replace_kernels(_library)
+torch.backends.cudnn.enabled = False

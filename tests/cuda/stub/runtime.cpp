@@ -1,0 +1,354 @@
+// The parts of the CUDA driver and runtime that PyTorch calls, on host memory.
+#include "runtime.h"
+
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include <cstdlib>
+#include <cstring>
+
+#include "races.h"
+
+namespace {
+
+constexpr size_t MEMORY = 80'000'000'000;  // of each GPU [byte]
+constexpr int PINNED = -1, PAGEABLE = -2;  // in place of a GPU's index
+constexpr Stream FIRST_STREAM = 0x1000;    // the default stream of GPU k is k
+
+// A GPU lags behind the host, so an event is pending until it has been polled this often. A count,
+// unlike a time, gives the same result on every machine.
+constexpr int POLLS = 100;
+
+struct Event {
+    Clock clock;
+    int polls = 0;
+};
+
+struct Allocation {
+    size_t size;
+    int device;
+};
+
+struct Process {
+    std::recursive_mutex lock;
+    pid_t initialized_by = 0;
+    std::vector<int> visible;
+    RaceDetector detector;
+    std::map<uintptr_t, Allocation> allocations;
+    std::map<std::string, long> counters;
+    Stream next_stream = FIRST_STREAM;
+};
+
+// Never destroyed: PyTorch calls CUDA from static destructors.
+Process &process = *new Process;
+#define LOCK std::lock_guard<std::recursive_mutex> guard(process.lock)
+
+thread_local int current_gpu = 0;
+thread_local bool has_submitted = false;
+thread_local cudaError_t last_error = cudaSuccess;
+
+// As in CUDA, the list of GPUs is read once, and a child forked after that cannot use them.
+cudaError_t initialize() {
+    LOCK;
+    if (!process.initialized_by) {
+        process.initialized_by = getpid();
+        for (const char *at = variable("CUDA_VISIBLE_DEVICES", ""); *at;) {
+            char *end;
+            process.visible.push_back(strtol(at, &end, 10));
+            at = *end ? end + 1 : end;
+        }
+    }
+    return process.initialized_by == getpid() ? cudaSuccess : cudaErrorInitializationError;
+}
+
+// Called wherever CUDA would create the primary context, which takes memory on that GPU.
+void create_context() {
+    LOCK;
+    process.counters["contexts"] |= 1 << current_gpu;
+}
+
+Stream identify(cudaStream_t stream) {
+    return (Stream)stream < FIRST_STREAM ? current_gpu : (Stream)stream;
+}
+
+void wait_on_host(const Clock &clock) {
+    LOCK;
+    increment("waits");
+    merge(process.detector.host, clock);
+}
+
+int find_device(const void *pointer) {
+    LOCK;
+    auto after = process.allocations.upper_bound((uintptr_t)pointer);
+    if (after == process.allocations.begin()) return PAGEABLE;
+    auto &[begin, allocation] = *--after;
+    return (uintptr_t)pointer < begin + allocation.size ? allocation.device : PAGEABLE;
+}
+
+cudaError_t allocate(void **out, size_t size, int device) {
+    LOCK;
+    if (auto error = initialize()) return error;
+    create_context();
+    size = std::max<size_t>(size, 1);
+    int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
+    *out = mmap(nullptr, size, PROT_READ | PROT_WRITE, flags, -1, 0);
+    if (*out == MAP_FAILED) return last_error = cudaErrorMemoryAllocation;
+    process.allocations[(uintptr_t)*out] = {size, device};
+    return cudaSuccess;
+}
+
+}  // namespace
+
+const char *variable(const char *name, const char *fallback) {
+    return getenv(name) ? getenv(name) : fallback;
+}
+
+int physical_gpu() { return process.visible.at(current_gpu); }
+
+void increment(const char *counter) {
+    LOCK;
+    process.counters[counter]++;
+}
+
+extern "C" {
+
+// -- for kernels.py --------------------------------------------------------------------------------
+
+long stub_count(const char *counter) {
+    LOCK;
+    return process.counters[counter];
+}
+
+void stub_access(Stream stream, const void *at, size_t size, int writes, const char *what) {
+    LOCK;
+    has_submitted = true;
+    process.counters["races"] += process.detector.access(stream, at, size, writes, what);
+}
+
+void stub_wait(Stream stream) {
+    LOCK;
+    wait_on_host(process.detector.streams[stream]);
+}
+
+// -- the driver ------------------------------------------------------------------------------------
+
+int cuInit(unsigned) { return initialize(); }
+
+int cuDeviceGetCount(int *count) {
+    *count = process.visible.size();
+    return process.initialized_by == getpid() ? cudaSuccess : cudaErrorInitializationError;
+}
+
+int cuDeviceGet(int *device, int index) { return *device = index, cudaSuccess; }
+
+int cuDevicePrimaryCtxGetState(int device, unsigned *flags, int *is_active) {
+    *flags = 0;
+    *is_active = stub_count("contexts") >> device & 1;
+    return cudaSuccess;
+}
+
+int cuCtxGetCurrent(void **context) { return *context = &process, cudaSuccess; }
+
+int cuThreadExchangeStreamCaptureMode(int *) { return cudaSuccess; }
+
+// -- devices ---------------------------------------------------------------------------------------
+
+cudaError_t cudaGetDeviceCount(int *count) {
+    auto error = initialize();
+    *count = error ? 0 : process.visible.size();
+    return error;
+}
+
+cudaError_t cudaGetDevice(int *device) { return *device = current_gpu, initialize(); }
+
+cudaError_t cudaSetDevice(int device) {
+    if (auto error = initialize()) return error;
+    if (device >= (int)process.visible.size()) return cudaErrorInvalidDevice;
+    current_gpu = device;
+    create_context();
+    return cudaSuccess;
+}
+
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp *properties, int device) {
+    *properties = {};
+    strcpy(properties->name, "Stub H100");
+    properties->major = 9;
+    properties->multiProcessorCount = 132;
+    properties->warpSize = 32;
+    properties->maxThreadsPerBlock = 1024;
+    properties->maxThreadsPerMultiProcessor = 2048;
+    properties->totalGlobalMem = MEMORY;
+    // As on real clusters, all nodes have the same PCI addresses.
+    properties->pciBusID = properties->uuid.bytes[0] = 16 + process.visible.at(device);
+    return cudaSuccess;
+}
+
+cudaError_t cudaDeviceGetAttribute(int *value, cudaDeviceAttr, int) { return *value = 0, cudaSuccess; }
+
+cudaError_t cudaDeviceGetPCIBusId(char *text, int size, int device) {
+    snprintf(text, size, "0000:%02X:00.0", 16 + process.visible.at(device));
+    return cudaSuccess;
+}
+
+cudaError_t cudaDriverGetVersion(int *version) { return *version = CUDART_VERSION, cudaSuccess; }
+
+cudaError_t cudaPeekAtLastError() { return last_error; }
+
+cudaError_t cudaGetLastError() {
+    auto error = last_error;
+    last_error = cudaSuccess;
+    return error;
+}
+
+cudaError_t cudaDeviceSynchronize() {
+    LOCK;
+    Clock all;
+    for (auto &[stream, clock] : process.detector.streams) merge(all, clock);
+    wait_on_host(all);
+    return cudaSuccess;
+}
+
+// -- memory ----------------------------------------------------------------------------------------
+
+cudaError_t cudaMalloc(void **out, size_t size) { return allocate(out, size, current_gpu); }
+
+cudaError_t cudaHostAlloc(void **out, size_t size, unsigned) { return allocate(out, size, PINNED); }
+
+cudaError_t cudaFree(void *at) {
+    LOCK;
+    cudaDeviceSynchronize();
+    if (auto found = process.allocations.find((uintptr_t)at); found != process.allocations.end()) {
+        munmap(at, found->second.size);
+        process.allocations.erase(found);
+    }
+    return cudaSuccess;
+}
+
+cudaError_t cudaFreeHost(void *at) { return cudaFree(at); }
+
+cudaError_t cudaMemGetInfo(size_t *free, size_t *total) {
+    LOCK;
+    *free = *total = MEMORY;
+    for (auto &[begin, one] : process.allocations) *free -= one.device == current_gpu ? one.size : 0;
+    return cudaSuccess;
+}
+
+cudaError_t cudaPointerGetAttributes(cudaPointerAttributes *attributes, const void *at) {
+    int device = attributes->device = find_device(at);
+    attributes->type = device == PAGEABLE ? cudaMemoryTypeUnregistered
+                       : device == PINNED ? cudaMemoryTypeHost
+                                          : cudaMemoryTypeDevice;
+    return cudaSuccess;
+}
+
+cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, cudaMemcpyKind,
+                            cudaStream_t stream) {
+    if (find_device(from) >= 0) note_access(stream, from, size, false, "cudaMemcpyAsync");
+    if (find_device(to) >= 0) note_access(stream, to, size, true, "cudaMemcpyAsync");
+    memmove(to, from, size);
+    return cudaSuccess;
+}
+
+cudaError_t cudaMemsetAsync(void *to, int value, size_t size, cudaStream_t stream) {
+    note_access(stream, to, size, true, "cudaMemsetAsync");
+    memset(to, value, size);
+    return cudaSuccess;
+}
+
+// -- streams ---------------------------------------------------------------------------------------
+
+cudaError_t cudaDeviceGetStreamPriorityRange(int *least, int *greatest) {
+    return *least = 0, *greatest = -5, cudaSuccess;
+}
+
+cudaError_t cudaStreamCreateWithPriority(cudaStream_t *out, unsigned, int) {
+    LOCK;
+    create_context();
+    *out = (cudaStream_t)process.next_stream++;
+    return cudaSuccess;
+}
+
+cudaError_t cudaStreamSynchronize(cudaStream_t stream) { return stub_wait(identify(stream)), cudaSuccess; }
+
+cudaError_t cudaStreamQuery(cudaStream_t stream) { return cudaStreamSynchronize(stream); }
+
+cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
+    LOCK;
+    merge(process.detector.streams[identify(stream)], ((Event *)event)->clock);
+    return cudaSuccess;
+}
+
+// CUDA graphs are not modeled: no stream is ever capturing.
+
+cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus *status) {
+    return *status = cudaStreamCaptureStatusNone, cudaSuccess;
+}
+
+cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatus *status,
+                                     unsigned long long *, cudaGraph_t *, const cudaGraphNode_t **,
+                                     const cudaGraphEdgeData **, size_t *) {
+    return cudaStreamIsCapturing(stream, status);
+}
+
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode *) { return cudaSuccess; }
+
+// -- events ----------------------------------------------------------------------------------------
+
+cudaError_t cudaEventCreateWithFlags(cudaEvent_t *out, unsigned) {
+    create_context();
+    *out = (cudaEvent_t) new Event;
+    return cudaSuccess;
+}
+
+cudaError_t cudaEventDestroy(cudaEvent_t event) {
+    delete (Event *)event;
+    return cudaSuccess;
+}
+
+cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+    LOCK;
+    *(Event *)event = {process.detector.streams[identify(stream)]};
+    return cudaSuccess;
+}
+
+cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
+    return cudaEventRecord(event, stream);
+}
+
+cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+    return wait_on_host(((Event *)event)->clock), cudaSuccess;
+}
+
+cudaError_t cudaEventQuery(cudaEvent_t handle) {
+    LOCK;
+    // A watchdog thread polls at times that vary, so what it learns must not order anything.
+    if (!has_submitted) return cudaSuccess;
+    Event &event = *(Event *)handle;
+    Clock &host = process.detector.host;
+    auto is_known = [&](auto &entry) { return entry.second <= host[entry.first]; };
+    if (!std::all_of(event.clock.begin(), event.clock.end(), is_known) && ++event.polls < POLLS)
+        return cudaErrorNotReady;
+    merge(host, event.clock);
+    return cudaSuccess;
+}
+
+cudaError_t cudaEventElapsedTime(float *milliseconds, cudaEvent_t, cudaEvent_t) {
+    return *milliseconds = 0, cudaSuccess;
+}
+
+// -- kernels ---------------------------------------------------------------------------------------
+
+cudaError_t __cudaGetKernel(void **kernel, const void *function) {
+    return *kernel = (void *)function, cudaSuccess;
+}
+
+// A nonzero result skips the launch. kernels.py replaces all kernels; the counter shows if not.
+unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, void *) {
+    return increment("skipped kernels"), 1;
+}
+
+}  // extern "C"
+
+void note_access(cudaStream_t stream, const void *at, size_t size, bool writes, const char *what) {
+    stub_access(identify(stream), at, size, writes, what);
+}

@@ -1,0 +1,206 @@
+"""Operations and training on PyTorch's CUDA stack are bitwise identical to the simulator's."""
+
+from __future__ import annotations
+
+import contextlib
+
+import numpy as np
+import pytest
+import torch
+
+import dectool
+from dectool import algorithms, optim
+from dectool.errors import UnsupportedOperation
+from dectool.optim.strategies._from_algorithm import LINEAR
+from dectool.testing.strategies import builtin_cases
+from tests.cuda.checks import checked, read_counters
+from tests.devices import programs
+from tests.devices.programs import drawing, train, trainer, values
+from tests.optim.test_checkpoint import ASYNCHRONOUS, EVERY_STEP, IN_ROUNDS, OWN_STEPS
+
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
+
+BUCKETS = optim.AllReduce(bucket_bytes=100)
+LEAD = algorithms.LEAD(lr=1.0, compressor="qsgd:4")
+COMBINATIONS = [
+    optim.AllReduce(compressor="minmax8", bucket_bytes=100),
+    optim.ATC("minmax8", overlap=True),
+    optim.Hierarchical(compressor="minmax8", update="awc"),
+    optim.PerNode(optim.AWC()),
+    optim.DiLoCo(3, compressor="minmax8", offload=True),
+]
+SYNCHRONOUS = [
+    *((one, "SGD") for one in (*EVERY_STEP, *IN_ROUNDS, *COMBINATIONS, LEAD)),
+    *OWN_STEPS,
+    (optim.QAdam(warmup=3), "AdamW"),
+]
+TWO_NODES = {"n": 4, "ranks_per_node": 2}
+
+
+def run(gpus, program, *args, **how):
+    return gpus.run(checked, args=(program, *args), timeout=60, **how)
+
+
+def check_bits(gpus, program, *args, **how):
+    real = run(gpus, program, *args, **how)
+    expected = dectool.run(program, args=("cpu", *args), **how)
+    assert np.array(real.values).tobytes() == np.array(expected.values).tobytes()
+    assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
+    assert set(real.transports.values()) == {"torch"}
+
+
+def test_every_strategy_is_listed():
+    listed = {type(one) for one, _ in SYNCHRONOUS} | {*map(type, ASYNCHRONOUS)}
+    assert {type(one.strategy) for one in builtin_cases().values()} <= listed
+
+
+@pytest.mark.parametrize("program", [programs.operations, programs.windows])
+def test_operations(gpus, program):
+    how = {"n": 2, "ranks_per_node": 1}
+    assert run(gpus, program, **how).values == dectool.run(program, args=["cpu"], **how).values
+
+
+def resumed(comm, where, strategy, kind, folder):
+    model, optimizer, _, step = trainer(comm, where, strategy, kind)
+    for k in range(22 if kind == "AdamW" else 15):
+        step()
+        if k == 7:
+            optim.save(f"{folder}/{where[:3]}", optimizer)
+            optim.load(f"{folder}/{where[:3]}", optimizer)
+    optimizer.state_dict()  # completes a deferred average
+    own = values(model)
+    with optimizer.averaged():
+        return own, values(model)
+
+
+@pytest.mark.sample(6)
+@pytest.mark.parametrize(("strategy", "kind"), SYNCHRONOUS, ids=lambda x: getattr(x, "name", x))
+def test_strategies_with_a_checkpoint(gpus, strategy, kind, tmp_path):
+    check_bits(gpus, resumed, strategy, kind, str(tmp_path), **TWO_NODES)
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("algorithm", LINEAR)
+def test_algorithms_whose_state_stays_on_the_gpu(gpus, algorithm):
+    check_bits(gpus, train, algorithm(lr=1.0), 4, n=2)
+
+
+@pytest.mark.parametrize("strategy", ASYNCHRONOUS, ids=lambda one: one.name)
+def test_asynchronous_strategies_descend(gpus, strategy):
+    def program(comm, where):
+        model, _, x, step = trainer(comm, where, strategy)
+        x.copy_(comm.broadcast(x))
+        before = model(x).square().mean().item()
+        for _ in range(14):
+            step()
+            comm.barrier()
+        return model(x).square().mean().item() / before
+
+    assert max(run(gpus, program, n=3).values) < 1
+
+
+def wrapped_training(comm, where, strategy, precision):
+    """Train as a DDP script does, with gradient accumulation and clipping."""
+    dtype = torch.bfloat16 if precision == "bfloat16" else torch.float32
+    x = drawing(comm, where)(4, 5).to(dtype)
+    torch.manual_seed(comm.rank)
+    layers = torch.nn.Linear(5, 7), torch.nn.Tanh(), torch.nn.Linear(7, 3)
+    module = torch.nn.Sequential(*layers).to(where, dtype)
+    model = optim.DistributedDataParallel(module, strategy, comm)
+    # PyTorch's default for `foreach` depends on the device, and changes the rounding of bfloat16.
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, foreach=False)
+    for _ in range(8):
+        for accumulates in (True, False):
+            with model.no_sync() if accumulates else contextlib.nullcontext():
+                with torch.autocast(x.device.type, torch.bfloat16, precision == "autocast"):
+                    y = model(x)
+                assert (y.dtype == torch.bfloat16) == (precision != "float32")
+                y.float().square().mean().backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=False)
+        optimizer.step()
+        optimizer.zero_grad()
+    return torch.cat([p.detach().cpu().float().flatten() for p in model.parameters()]).numpy()
+
+
+@pytest.mark.sample
+@pytest.mark.parametrize("precision", ["float32", "bfloat16", "autocast"])
+@pytest.mark.parametrize(
+    "strategy", [BUCKETS, optim.AWC(), optim.AWC("minmax8"), optim.DiLoCo(3)], ids=repr
+)
+def test_the_ddp_wrapper(gpus, strategy, precision):
+    check_bits(gpus, wrapped_training, strategy, precision, n=2)
+
+
+@pytest.mark.parametrize("wrapper", [False, True])
+@pytest.mark.parametrize(
+    "strategy", [BUCKETS, optim.AWC(), optim.ATC("minmax8"), optim.DiLoCo(2)], ids=repr
+)
+def test_the_host_does_not_wait_for_the_gpu(gpus, strategy, wrapper):
+    def program(comm, where):
+        x, model = drawing(comm, where)(4, 5), torch.nn.Linear(5, 3).to(where)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        if wrapper:
+            model = optim.DistributedDataParallel(model, strategy, comm)
+        else:
+            optimizer = optim.DistributedOptimizer(optimizer, comm, strategy, model)
+        waits = []
+        for _ in range(8):
+            model(x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            waits.append(read_counters().waits)
+        return waits[-1] - waits[3]
+
+    assert run(gpus, program, n=2).values == [0, 0]
+
+
+def test_offloaded_state_stays_on_the_host(gpus):
+    def program(comm, where):
+        _, optimizer, _, step = trainer(comm, where, optim.DiLoCo(1, offload=True))
+        step()
+        optimizer.load_state_dict(optimizer.state_dict())
+        step()
+        return {flat.device.type for field in optimizer._state.values() for flat in field.flats}
+
+    assert run(gpus, program, n=2).values == [{"cpu"}] * 2
+
+
+@pytest.mark.parametrize("strategy", [optim.DiLoCo(3), optim.GradientTracking(), LEAD], ids=repr)
+def test_a_checkpoint_resumes_with_or_without_a_gpu(gpus, strategy, tmp_path):
+    def program(comm, where, resumes):
+        model, optimizer, _, step = trainer(comm, where, strategy)
+        if resumes:
+            optim.load(tmp_path, optimizer)
+        step()
+        step()
+        optim.save(tmp_path, optimizer)
+        return values(model)
+
+    expected = dectool.run(train, n=2, args=("cpu", strategy, 4)).values
+    run(gpus, program, False, n=2)
+    assert np.array_equal(dectool.run(program, n=2, args=("cpu", True)).values, expected)
+    dectool.run(program, n=2, args=("cpu", False))
+    assert np.array_equal(run(gpus, program, True, n=2).values, expected)
+
+
+def test_a_checkpoint_has_the_rng_state_of_the_gpu(gpus, tmp_path):
+    def program(comm, where):
+        optimizer = trainer(comm, where, optim.ATC())[1]
+        before = torch.cuda.get_rng_state(where)
+        optim.save(tmp_path, optimizer)
+        torch.manual_seed(77)
+        assert not torch.equal(before, torch.cuda.get_rng_state(where))
+        optim.load(tmp_path, optimizer)
+        return torch.equal(before, torch.cuda.get_rng_state(where))
+
+    assert run(gpus, program, n=2).values == [True, True]
+
+
+def test_a_model_on_two_devices_is_refused(gpus):
+    def program(comm, where):
+        x = drawing(comm, where)(3)
+        sgd = torch.optim.SGD([torch.nn.Parameter(x), torch.nn.Parameter(x.cpu())], lr=0.1)
+        optim.DistributedOptimizer(sgd, comm, optim.ATC())
+
+    with pytest.raises(UnsupportedOperation, match="0 on 'cuda:0' and 1 on 'cpu'"):
+        run(gpus, program, n=1)
