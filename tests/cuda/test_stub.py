@@ -32,6 +32,14 @@ def test_a_side_stream_needs_a_wait_and_record_stream(gpus, waits, records, race
     assert gpus.run(count_races, n=1, args=[program]).values == [races]
 
 
+def test_attention_runs_on_cpu_kernels(gpus):
+    def program(comm):
+        x = torch.ones(1, 2, 8, 64, dtype=torch.bfloat16, device="cuda")
+        return torch.nn.functional.scaled_dot_product_attention(x, x, x).mean().item()
+
+    assert gpus.run(program, n=1).values == [1.0]  # a convex combination of ones
+
+
 def keep_nothing(self, library, *used, current=Streams.current):
     return current(self, library)
 

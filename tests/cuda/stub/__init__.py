@@ -27,8 +27,8 @@ def build(folder: Path) -> dict[str, str]:
     # Under this name, it also answers those who load the driver.
     link = ["-shared", "-fPIC", "-Wl,-soname,libcuda.so.1", "-o", library]
     flags = ["-std=c++17", "-O1", "-Wall", "-Wextra", "-Werror"]
+    messages.mkdir(parents=True)
     subprocess.run(["c++", *flags, *headers, *sources, *link], check=True)
-    messages.mkdir()
     return {
         "LD_PRELOAD": str(library),
         "CUDA_VISIBLE_DEVICES": "0,1,2,3",

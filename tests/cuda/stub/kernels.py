@@ -150,4 +150,8 @@ def _replace_kernels(library: torch.library.Library) -> None:
 _library = torch.library.Library("aten", "IMPL")
 with warnings.catch_warnings(action="ignore"):  # about overriding kernels
     _replace_kernels(_library)
+# The operators of cuDNN and of fused attention have no CPU kernels.
 torch.backends.cudnn.enabled = False
+torch.backends.cuda.enable_cudnn_sdp(False)
+torch.backends.cuda.enable_flash_sdp(False)
+torch.backends.cuda.enable_mem_efficient_sdp(False)
