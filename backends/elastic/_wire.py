@@ -32,6 +32,9 @@ FRAME = 1 << 17
 """Largest frame [byte]. ZeroMQ counts only a complete frame as a sign of life (libzmq #2709)."""
 
 _LARGEST_HEADER = 1 << 26
+
+_DEEPEST = 1000
+"""Nesting of a header's JSON; Python's default recursion limit."""
 _DTYPES = {np.dtype(code).str for code in "?bhilqBHILQefdgFDG"}
 
 
@@ -84,11 +87,21 @@ def decode(frames: Sequence[Any]) -> Packet:
         raise MalformedError("the header is nested too deeply") from None
 
 
+def _check_depth(header: bytearray) -> bytearray:
+    """Return a header unless it is nested too deeply; Python 3.14 would parse megabytes of it."""
+    if len(header) > _DEEPEST:
+        text = np.frombuffer(header, np.uint8) | 0x20  # which turns square brackets into braces
+        steps = (text == ord("{")).view(np.int8) - (text == ord("}")).view(np.int8)
+        if np.cumsum(steps, dtype=np.int16).max() > _DEEPEST:  # it is exceeded before it wraps
+            raise RecursionError
+    return header
+
+
 def _decode(reader: _Reader) -> Packet:
     length = int.from_bytes(reader.read(4), "little")
     if length > _LARGEST_HEADER:
         raise ValueError(f"a header of {length} bytes")
-    rank, start, kind, args, about = json.loads(reader.read(length))
+    rank, start, kind, args, about = json.loads(_check_depth(reader.read(length)))
     sequence, layout, specs = about or (0, None, [])
     if [*map(type, (rank, start, kind, args, sequence))] != [int, int, str, list, int]:
         raise TypeError("a field of the header has another type")

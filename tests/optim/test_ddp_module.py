@@ -77,7 +77,9 @@ def test_the_state_survives_a_new_optimizer_and_the_old_one_is_freed(strategy):
         first = sgd(model.parameters())
         train(comm, model, [first], range(4))
         first = weakref.ref(first)
-        assert first() is None or (gc.collect() and first() is None)
+        if first() is not None:  # outside of the assertion, which would hold a reference
+            gc.collect()
+        assert first() is None
         train(comm, model, [sgd(model.parameters())], range(4, 7))
         return weights(model)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import importlib
 import re
 from pathlib import Path
@@ -61,7 +62,8 @@ def test_released_names_and_arguments_are_there(module: str) -> None:
         except AttributeError:
             problems.append(f"{rest} is gone")
             continue
-        if given is not None and callable(value):
+        # The signature of an enumeration is Python's own, and differs between its versions.
+        if given is not None and callable(value) and not isinstance(value, enum.EnumType):
             words = lost(given, arguments(value), named=module.startswith("dectool.cli"))
             if words:
                 problems.append(f"{rest}: {words}; it is {path}{arguments(value)}")
