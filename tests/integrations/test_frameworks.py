@@ -80,7 +80,7 @@ def test_simulated_programs_have_their_own_accumulation_state_and_a_warning(tmp_
     """
     output = call(*DECTOOL, written(tmp_path, text), "-n", 2)
     assert output.count("12 steps") == 2
-    assert output.count("all 2 ranks trained on the same first batch") == 1
+    assert output.count("all 2 ranks got the same first batch") == 1
 
 
 @pytest.mark.sample(1)

@@ -157,7 +157,7 @@ def test_the_report_has_the_closed_form_times_and_warns_of_equal_batches(tmp_pat
     assert (report["steps"], report["consensus_distance"]) == (4, 0)
     assert report["exposed_seconds"] == pytest.approx(2 / 4)
     assert report["mean_step_seconds"] == pytest.approx(8 / 3)
-    assert "all 2 ranks trained on the same first batch" in output
+    assert "all 2 ranks got the same first batch" in output
 
 
 def test_a_script_has_its_arguments_and_its_unclosed_files_are_written(tmp_path):

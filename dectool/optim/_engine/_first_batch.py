@@ -35,7 +35,7 @@ def warn_of_same_batches(digests: Sequence[int]) -> None:
     """Warn if all of several ranks have the same :attr:`FirstBatch.digest`."""
     if len(digests) > 1 and len(set(digests)) == 1 and digests[0]:
         warnings.warn(
-            f"all {len(digests)} ranks trained on the same first batch; shard the data, for "
+            f"all {len(digests)} ranks got the same first batch; shard the data, for "
             "example with DistributedSampler or optim.loader. Trainer, Accelerate and Lightning do "
             "that in a script under dectool run or torchrun, but not in program(comm)",
             RuntimeWarning,
