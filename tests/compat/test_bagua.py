@@ -216,7 +216,7 @@ def norms():
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:all 2 ranks trained on the same")
+@pytest.mark.filterwarnings("ignore:all 2 ranks got the same")
 def test_norms_are_those_that_bagua_asserts_on_gpus():
     assert run(norms, 1) == [pytest.approx([2.4819390773773193], rel=1e-6)]
     expected = [2.835376262664795, 2.835047960281372, 2.835376262664795, 2.8350701332092285]
