@@ -26,13 +26,11 @@ def test_every_environment_variable_is_listed():
     assert listed == used, "add or remove a row in docs/environment.md"
 
 
-def test_the_readme_has_the_groups_and_pages_of_the_sidebar():
-    sidebar = re.findall(r":caption: (.+?)\n.*?\n\n(.*?)```", read("docs/index.md"), re.DOTALL)
-    for group, pages in sidebar:
-        (row,) = re.findall(rf"^\| {group} \|.*", read("README.md"), re.MULTILINE)
-        linked = [page.lower() for page in re.findall(r"\((?:docs/)?([\w/]+)\.md\)", row)]
-        assert linked == re.findall(r"^(?!gallery|notebooks)[\w/]+$", pages, re.MULTILINE)
-    assert len(sidebar) == read("README.md").partition("| topic |")[2].count("\n| ")
+def test_the_sidebar_has_every_page_once():
+    groups = re.findall(r":caption: .+?\n\n(.*?)```", read("docs/index.md"), re.DOTALL)
+    listed = [page for group in groups for page in group.split() if "/" not in page]
+    pages = {page.stem for page in (ROOT / "docs").glob("*.md")} - {"index"}
+    assert sorted(listed) == sorted(pages), "add or remove a page in docs/index.md"
 
 
 def test_the_citation_and_the_changelog_have_the_version():
