@@ -20,7 +20,7 @@ def test_only_one_module_uses_private_names_of_torch():
     root = Path(__file__).parents[1]
     files = [file for top in ("dectool", "sim", "backends") for file in (root / top).rglob("*.py")]
     using = {file.name for file in files if PRIVATE.search(file.read_text(encoding="utf-8"))}
-    assert using == {"_torch_compat.py"}
+    assert using == {"_torch_compat.py", "_patches.py", "_script_patches.py"}  # tables of names
 
 
 def test_saved_tensor_hooks_are_swapped_without_a_getter():

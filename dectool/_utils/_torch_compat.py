@@ -20,6 +20,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.dropout import _DropoutNd
 from torch.utils import _device, _python_dispatch, _pytree
 
+from dectool._utils import _patches, _script_patches
 from dectool.errors import UnsupportedOperation
 
 COMPILER = "torch._dynamo"
@@ -133,12 +134,10 @@ def wrap_backward(wrapper: Callable[[Callable[[], Any]], Any]) -> None:
     """Route every outermost run of the autograd engine through ``wrapper(run)``."""
     original = getattr(torch.autograd, RUN_BACKWARD)
 
-    @functools.wraps(original)
+    @_patches.BACKWARD.replace(torch.autograd, RUN_BACKWARD)
     def run_backward(*args: Any, **kwargs: Any) -> Any:
         run = functools.partial(original, *args, **kwargs)
         return wrapper(run) if graph_task_id() == -1 else run()
-
-    setattr(torch.autograd, RUN_BACKWARD, run_backward)
 
 
 def roots_of_backward(run: Any) -> list[Any] | None:
@@ -172,12 +171,10 @@ def wrap_unscaling(wrapper: Callable[[Any, Any, Callable[[], Any]], Any]) -> Non
     """
     original = torch.amp.GradScaler._unscale_grads_
 
-    @functools.wraps(original)
+    @_patches.UNSCALING.replace(torch.amp.GradScaler, "_unscale_grads_")
     def unscale_grads(scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         unscale = functools.partial(original, scaler, optimizer, *args, **kwargs)
         return wrapper(scaler, optimizer, unscale)
-
-    _torch.amp.GradScaler._unscale_grads_ = unscale_grads
 
 
 @functools.cache
@@ -200,13 +197,11 @@ def report_skipped_steps(report: Callable[[Any], None]) -> None:
     original = torch.amp.GradScaler._maybe_opt_step
 
     # The keywords are those of the optimizer's step, and may have any name.
-    @functools.wraps(original)
+    @_patches.SKIPPED_STEPS.replace(torch.amp.GradScaler, "_maybe_opt_step")
     def maybe_step(scaler: Any, optimizer: Any, state: Any, /, *args: Any, **kwargs: Any) -> Any:
         if any(flag.item() for flag in state["found_inf_per_device"].values()):
             return report(optimizer)
         return original(scaler, optimizer, state, *args, **kwargs)
-
-    _torch.amp.GradScaler._maybe_opt_step = maybe_step
 
 
 def _find_frames(module: str, function: str, limit: int = -1) -> Iterator[FrameType]:
@@ -268,7 +263,7 @@ def replace_join(kind: type) -> None:
     join: Any = Join
     construct, enter, leave = join.__init__, join.__enter__, join.__exit__
 
-    @functools.wraps(construct)
+    @_patches.JOIN.replace(join, "__init__")
     def __init__(self: Any, joinables: Any, *args: Any, **options: Any) -> None:  # noqa: N807
         if not any(isinstance(one, kind) for one in joinables):
             construct(self, joinables, *args, **options)
@@ -281,6 +276,7 @@ def replace_join(kind: type) -> None:
         options.update(zip(("enable", "throw_on_early_termination"), args, strict=False))
         self._blocks = lambda: [one.join(**options) for one in joinables]
 
+    @_patches.JOIN.replace(join, "__enter__")
     def __enter__(self: Any) -> Any:  # noqa: N807
         if "_blocks" not in vars(self):
             return enter(self)
@@ -289,10 +285,9 @@ def replace_join(kind: type) -> None:
             self._stack.enter_context(block)
         return None
 
+    @_patches.JOIN.replace(join, "__exit__")
     def __exit__(self: Any, *error: Any) -> Any:  # noqa: N807
         return self._stack.__exit__(*error) if "_blocks" in vars(self) else leave(self, *error)
-
-    join.__init__, join.__enter__, join.__exit__ = __init__, __enter__, __exit__
 
 
 def move_inputs(inputs: Any, keywords: Any, device: Any) -> tuple[Any, Any]:
@@ -309,12 +304,10 @@ def report_conversions(report: Callable[[torch.nn.Module], None]) -> None:
     """Call a function with each module that is about to be cast or moved."""
     original = torch.nn.Module._apply
 
-    @functools.wraps(original)
+    @_patches.CONVERSIONS.replace(torch.nn.Module, "_apply")
     def apply(module: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
         report(module)
         return original(module, *args, **kwargs)  # type: ignore[no-untyped-call]
-
-    _torch.nn.Module._apply = apply
 
 
 def has_forward_pre_hooks(module: torch.nn.Module, besides: type) -> bool:
@@ -397,8 +390,8 @@ def _saved_tensor_hooks(autograd: Any) -> ModeStack:
         # The mirror lacks hooks that were pushed before this module was imported.
         return mirror.pairs.pop() if mirror.pairs else None
 
-    autograd._push_saved_tensors_default_hooks = mirrored_push
-    autograd._pop_saved_tensors_default_hooks = mirrored_pop
+    _patches.SAVED_TENSOR_HOOKS.set(autograd, "_push_saved_tensors_default_hooks", mirrored_push)
+    _patches.SAVED_TENSOR_HOOKS.set(autograd, "_pop_saved_tensors_default_hooks", mirrored_pop)
     return ModeStack(lambda: len(mirror.pairs), mirrored_pop, lambda pair: mirrored_push(*pair))
 
 
@@ -479,7 +472,7 @@ def wrap_loader_workers(
         reset: Called as ``reset(iterator, run)`` to start a pass.
         fetch: Called as ``fetch(iterator, run)`` to return the next batch.
     """
-    _torch.utils.data._utils.worker._worker_loop = work
+    _script_patches.LOADER_WORKERS.set(_torch.utils.data._utils.worker, "_worker_loop", work)
     kind = _torch.utils.data.dataloader._MultiProcessingDataLoaderIter
     _wrap_iterator(kind, reset, fetch)
 
@@ -488,7 +481,8 @@ def _wrap_iterator(kind: Any, reset: Callable[..., Any], fetch: Callable[..., An
     def wrapped(method: Any, wrapper: Callable[..., Any]) -> Any:
         return lambda self, *a, **k: wrapper(self, functools.partial(method, self, *a, **k))
 
-    kind._reset, kind._next_data = wrapped(kind._reset, reset), wrapped(kind._next_data, fetch)
+    _script_patches.LOADER_ITERATORS.set(kind, "_reset", wrapped(kind._reset, reset))
+    _script_patches.LOADER_ITERATORS.set(kind, "_next_data", wrapped(kind._next_data, fetch))
 
 
 def wrap_loaders(reset: Callable[..., Any], fetch: Callable[..., Any]) -> None:
@@ -598,7 +592,9 @@ def map_default_devices(convert: Callable[[Any], Any]) -> None:
     _device._device_constructors()
     kind: Any = _device.DeviceContext
     construct = kind.__init__
-    kind.__init__ = lambda self, device: construct(self, convert(device))
+    _script_patches.DEFAULT_DEVICE.set(
+        kind, "__init__", lambda self, device: construct(self, convert(device))
+    )
 
 
 # -- FSDP --------------------------------------------------------------------------------------
@@ -656,7 +652,7 @@ def follow_fsdp_reductions(module: Any) -> Callable[[], tuple[bool, bool]]:
 def keep_flat_parameters_in_place() -> None:
     """Turn off FSDP1's ``offload_to_cpu``, which frees a tensor that is on the CPU already."""
     handle = sys.modules["torch.distributed.fsdp._flat_param"].FlatParamHandle
-    handle.to_cpu = lambda self: contextlib.nullcontext()
+    _script_patches.FSDP_OFFLOAD.set(handle, "to_cpu", lambda self: contextlib.nullcontext())
 
 
 def is_planner_of_everything(planner: Any) -> bool:
@@ -668,9 +664,7 @@ def when_pipeline_stage_is_created(stages: Any, check: Callable[[torch.nn.Module
     """Call a function with the module of each stage of ``torch.distributed.pipelining.stage``."""
     construct = stages._PipelineStageBase.__init__
 
-    @functools.wraps(construct)
+    @_script_patches.PIPELINE_STAGES.replace(stages._PipelineStageBase, "__init__")
     def create(stage: Any, submodule: Any, *args: Any, **named: Any) -> None:
         check(submodule)
         construct(stage, submodule, *args, **named)
-
-    stages._PipelineStageBase.__init__ = create

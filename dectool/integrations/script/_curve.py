@@ -16,6 +16,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from dectool._experiments.studies._logs import RankLog
+from dectool._utils._script_patches import LOSS_SCALE, SEEDS
 from dectool._utils._torch_compat import roots_of_backward, wrap_backward
 from dectool.integrations.script import _clock, _state
 from dectool.optim._params._timing import Spent, costs_of
@@ -168,23 +169,22 @@ def install(seed: int) -> None:
     scaler: Any = torch.amp.GradScaler
     scale, update = scaler.scale, scaler.update
 
-    @functools.wraps(scale)
+    @LOSS_SCALE.replace(scaler, "scale")
     def scaled(self: Any, outputs: Any) -> Any:
         if active is not None:
             active.scaling(scale, self, outputs)
         return scale(self, outputs)
 
-    @functools.wraps(update)
+    @LOSS_SCALE.replace(scaler, "update")
     def updated(self: Any, *args: Any, **named: Any) -> Any:
         stepped(None)
         return update(self, *args, **named)
 
-    scaler.scale, scaler.update = scaled, updated
     wrap_backward(backward)
     register_optimizer_step_post_hook(torch.compiler.disable(stepped))  # type: ignore[no-untyped-call]
     seeders = (torch, "manual_seed"), (torch.random, "manual_seed"), (np.random, "seed")
     for module, name in (*seeders, (random, "seed")) if seed else ():
-        setattr(module, name, _shift(getattr(module, name), _SEED_STRIDE * seed))
+        SEEDS.set(module, name, _shift(getattr(module, name), _SEED_STRIDE * seed))
 
 
 def _shift(set_seed: Callable[..., Any], shift: int) -> Callable[..., Any]:

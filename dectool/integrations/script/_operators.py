@@ -18,6 +18,7 @@ from torch.optim.optimizer import (
 
 from dectool._utils import _torch_compat
 from dectool._utils._meter import Meter
+from dectool._utils._script_patches import COMPILED_CODE, LOADER_OPERATORS
 from dectool._utils._work import Operator
 from dectool.communicator import Communicator
 from dectool.sim import ComputeModel
@@ -39,7 +40,7 @@ class _CompiledCode:
         """Follow the modules and functions that are compiled from now on."""
         compile_ = torch.compile
 
-        @functools.wraps(compile_)
+        @COMPILED_CODE.replace(torch, "compile")
         def follow(model: Any = None, **options: Any) -> Any:
             if model is None:
                 return functools.partial(follow, **options)
@@ -50,8 +51,6 @@ class _CompiledCode:
                 return self._wrap(compiled)
             compiled.forward = self._wrap(compiled.forward)
             return compiled
-
-        torch.compile = follow
 
     def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(function)
@@ -142,12 +141,10 @@ def _exclude_loaders(meter: Meter) -> None:
     kind: Any = type(iter(torch.utils.data.DataLoader(empty, generator=torch.Generator())))
     fetch = kind.__next__
 
-    @functools.wraps(fetch)
+    @LOADER_OPERATORS.replace(kind, "__next__")
     def on_host(iterator: Any) -> Any:
         before, meter.paused = meter.paused, True
         try:
             return fetch(iterator)
         finally:
             meter.paused = before
-
-    kind.__next__ = on_host

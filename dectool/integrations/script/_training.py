@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import abc
-import functools
 import inspect
 import itertools
 import sys
@@ -19,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from dectool._utils._script_patches import DDP_CLASS, TOKEN_COUNTS
 from dectool._utils._torch_compat import wrap_backward
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError, ContractError
@@ -76,7 +76,8 @@ def replace_ddp(chosen: Any) -> None:
     signature = inspect.signature(parallel.DistributedDataParallel.__init__)
     Replacement.__name__ = Replacement.__qualname__ = "DistributedDataParallel"
     Replacement.__module__ = parallel.distributed.__name__  # where pickle looks it up
-    parallel.DistributedDataParallel = parallel.distributed.DistributedDataParallel = Replacement
+    for module in (parallel, parallel.distributed):
+        DDP_CLASS.set(module, "DistributedDataParallel", Replacement)
     if not (isinstance(chosen, Strategy) and averages_gradients(chosen)):
         when_imported("transformers.trainer", _keep_token_counts_local)
 
@@ -85,12 +86,10 @@ def _keep_token_counts_local(module: Any) -> None:
     """Stop ``Trainer`` from gathering the token count in every step, for a mean of gradients."""
     construct = module.Trainer.__init__
 
-    @functools.wraps(construct)
+    @TOKEN_COUNTS.replace(module.Trainer, "__init__")
     def created(trainer: Any, *args: Any, **named: Any) -> None:
         construct(trainer, *args, **named)
         trainer.args.average_tokens_across_devices = False
-
-    module.Trainer.__init__ = created
 
 
 @final

@@ -13,6 +13,7 @@ from typing import Any, final
 import torch
 
 from dectool._utils import _torch_compat
+from dectool._utils._script_patches import ZERO_GRAD
 from dectool.communicator import _ambient
 from dectool.optim._ddp import _optimizer_hooks, _saved_state, _worker_state
 from dectool.optim._ddp._module import WrappedModule, find_modules
@@ -40,13 +41,13 @@ def _watch_zero_grad() -> None:
         if has_gradients and not _torch_compat.is_initializing_state():
             _optimizer_hooks.skip_step(optimizer)
 
-    @functools.wraps(drop)
+    @ZERO_GRAD.replace(torch.optim.Optimizer, "zero_grad")
     def zero_grad(optimizer: torch.optim.Optimizer, *args: Any, **named: Any) -> None:
         for inner in find_innermost(optimizer):
             skip_if_due(inner)
         drop(optimizer, *args, **named)
 
-    @functools.wraps(drop_of_module)
+    @ZERO_GRAD.replace(torch.nn.Module, "zero_grad")
     def zero_grad_of_module(module: torch.nn.Module, *args: Any, **named: Any) -> None:
         own = set(module.parameters())
         inner = (one for one in plain.created if find_innermost(one) == [one])
@@ -55,9 +56,6 @@ def _watch_zero_grad() -> None:
         for optimizer in newest.values():
             skip_if_due(optimizer)
         drop_of_module(module, *args, **named)
-
-    torch.optim.Optimizer.zero_grad = zero_grad  # type: ignore[assignment, method-assign]
-    torch.nn.Module.zero_grad = zero_grad_of_module  # type: ignore[assignment, method-assign]
 
 
 @final

@@ -10,7 +10,6 @@ comes back through ``_dcp.arrived``, since ``flatten_optimizer_state_dict`` woul
 from __future__ import annotations
 
 import dataclasses
-import functools
 import io
 import re
 import warnings
@@ -20,6 +19,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from dectool._utils._script_patches import WORKER_STATE
 from dectool._utils._torch_compat import is_planner_of_everything
 from dectool.communicator import when_imported
 from dectool.optim._engine import _dcp, _plain_optimizers as plain
@@ -159,7 +159,7 @@ def install(workers: Workers) -> None:
         set_up, plan = saving.set_up_planner, loading.create_local_plan
         commit = loading.commit_tensor
 
-        @functools.wraps(set_up)
+        @WORKER_STATE.replace(saving, "set_up_planner")
         def set_up_planner(planner: Any, *args: Any, **named: Any) -> None:
             set_up(planner, *args, **named)
             for group, record in _take_options(planner).items():
@@ -168,7 +168,7 @@ def install(workers: Workers) -> None:
                 planner.state_dict[key] = torch.frombuffer(bytearray(record), dtype=torch.uint8)
                 planner.mappings[key] = "dectool", key
 
-        @functools.wraps(plan)
+        @WORKER_STATE.replace(loading, "create_local_plan")
         def create_local_plan(planner: Any) -> Any:
             if is_planner_of_everything(planner):
                 return plan(planner)
@@ -181,13 +181,10 @@ def install(workers: Workers) -> None:
             own = planners.create_default_local_load_plan(wanted, planner.metadata).items
             return dataclasses.replace(given, items=[*given.items, *own])
 
-        @functools.wraps(commit)
+        @WORKER_STATE.replace(loading, "commit_tensor")
         def commit_tensor(planner: Any, read_item: Any, tensor: torch.Tensor) -> None:
             commit(planner, read_item, tensor)
             if _NAME.fullmatch(read_item.dest_index.fqn) and not is_planner_of_everything(planner):
                 _dcp.arrived.append(_dcp.read_entry(tensor.numpy().tobytes()))
-
-        saving.set_up_planner = set_up_planner
-        loading.create_local_plan, loading.commit_tensor = create_local_plan, commit_tensor
 
     when_imported(_dcp.PLANNERS, patch)

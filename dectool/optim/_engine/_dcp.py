@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from dectool._utils._patches import LOAD_PLANNER, SAVE_PLANNER
 from dectool.communicator import _ambient, when_imported
 from dectool.errors import UnsupportedOperation
 from dectool.optim._engine._serialization import KEY
@@ -96,7 +97,7 @@ def _patch_save_planner() -> None:
     def patch(planners: Any) -> None:
         create = planners.DefaultSavePlanner.create_global_plan
 
-        @functools.wraps(create)
+        @SAVE_PLANNER.replace(planners.DefaultSavePlanner, "create_global_plan")
         def create_global_plan(self: Any, all_plans: Any) -> Any:
             if not _holds_differing(all_plans):
                 return create(self, all_plans)
@@ -105,8 +106,6 @@ def _patch_save_planner() -> None:
                 return create(self, all_plans)
             finally:
                 self.dedup_save_to_lowest_rank = given
-
-        planners.DefaultSavePlanner.create_global_plan = create_global_plan
 
     when_imported(PLANNERS, patch)
 
@@ -118,7 +117,7 @@ def load_saved_entries() -> None:
     def patch(planners: Any) -> None:
         set_up = planners.DefaultLoadPlanner.set_up_planner
 
-        @functools.wraps(set_up)
+        @LOAD_PLANNER.replace(planners.DefaultLoadPlanner, "set_up_planner")
         def set_up_planner(
             planner: Any, state_dict: Any, metadata: Any = None, *args: Any, **kwargs: Any
         ) -> Any:
@@ -133,8 +132,6 @@ def load_saved_entries() -> None:
                 if (*path, KEY) in saved:
                     group.setdefault(KEY, b"")  # a script may have its own option of this name
             return set_up(planner, state_dict, metadata, *args, **kwargs)
-
-        planners.DefaultLoadPlanner.set_up_planner = set_up_planner
 
     when_imported(PLANNERS, patch)
 

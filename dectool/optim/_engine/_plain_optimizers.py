@@ -9,7 +9,6 @@ not know its schedulers, which a rejoin needs, so their attribute ``optimizer`` 
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -19,6 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.weak import WeakIdKeyDictionary
 
+from dectool._utils._patches import OPTIMIZER_REGISTRY, OPTIMIZER_STATE, SCHEDULER_REGISTRY
 from dectool.optim._engine import _dcp
 from dectool.optim._engine._serialization import KEY
 from dectool.optim._engine._wrapping import find_innermost
@@ -116,10 +116,10 @@ class _NotesScheduler:
 
 
 def _patch() -> None:
-    LRScheduler.optimizer = _NotesScheduler()  # type: ignore[assignment]
+    SCHEDULER_REGISTRY.set(LRScheduler, "optimizer", _NotesScheduler())
     construct, save, load = Optimizer.__init__, Optimizer.state_dict, Optimizer.load_state_dict
 
-    @functools.wraps(save)
+    @OPTIMIZER_STATE.replace(Optimizer, "state_dict")
     def state_dict(optimizer: Optimizer) -> dict[str, Any]:
         state: dict[str, Any] = save(optimizer)
         owner = _find_owner(optimizer) if _watched or loaded else optimizer
@@ -127,12 +127,12 @@ def _patch() -> None:
             state.update({key: one for key, one in save(owner).items() if key == KEY})
         return state
 
-    @functools.wraps(construct)
+    @OPTIMIZER_REGISTRY.replace(Optimizer, "__init__")
     def __init__(optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:  # noqa: N807
         construct(optimizer, *args, **kwargs)
         created[optimizer] = None
 
-    @functools.wraps(load)
+    @OPTIMIZER_STATE.replace(Optimizer, "load_state_dict")
     def load_state_dict(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
         state_dict, entry = _dcp.pop_entry(state_dict)
         if entry is None:
@@ -149,10 +149,6 @@ def _patch() -> None:
         except BaseException:
             loaded.pop(owner, None)
             raise
-
-    Optimizer.state_dict = state_dict  # type: ignore[assignment, method-assign]
-    Optimizer.__init__ = __init__  # type: ignore[assignment, method-assign]
-    Optimizer.load_state_dict = load_state_dict  # type: ignore[assignment, method-assign]
 
 
 _patch()

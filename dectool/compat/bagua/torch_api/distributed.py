@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from dectool._utils._patches import BAGUA
 from dectool.compat.bagua.torch_api.data_parallel.distributed import DistributedDataParallel
 
 
@@ -44,4 +45,4 @@ def _finish(module: Any, inputs: Any, output: Any) -> None:
     module.bagua_ddp._after_forward()
 
 
-torch.nn.Module.with_bagua = BaguaModule.with_bagua  # type: ignore[attr-defined]
+BAGUA.set(torch.nn.Module, "with_bagua", BaguaModule.with_bagua)

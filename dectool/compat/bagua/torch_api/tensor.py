@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from dectool._utils._patches import BAGUA
 from dectool.errors import ContractError
 
 
@@ -76,4 +77,4 @@ class _Access:
 
 for _name, _method in vars(BaguaTensor).items():
     if "bagua" in _name:
-        setattr(torch.Tensor, _name, _method)
+        BAGUA.set(torch.Tensor, _name, _method)

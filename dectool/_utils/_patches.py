@@ -1,0 +1,138 @@
+"""The table of patches: the attributes of PyTorch and other libraries that dectool replaces.
+
+Code applies a patch through its row, which refuses a name that it does not list. This module has
+the rows that can affect a user's own process. Those of ``integrations``, and others that apply only
+in the processes of a script, belong in ``_script_patches.py``. Neither module imports a target.
+``docs/patches.md`` is generated from both, so the texts are Markdown, and
+``tests/test_patch_table.py`` compares both with the installed libraries.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from typing import NamedTuple, TypeVar
+
+_F = TypeVar("_F", bound=Callable[..., object])
+
+
+class Patch(NamedTuple):
+    """Attributes that are replaced for one reason.
+
+    Attributes:
+        targets: Dotted paths of the attributes; the last part may be a pattern such as ``*``.
+        reason: What the patch does, and why.
+        trigger: What applies it.
+        undone: When it is undone; ``None`` if it lasts for the process.
+        may_be_absent: Whether a target can be missing beforehand: dectool adds it, or only some
+            versions of the library have it.
+    """
+
+    targets: tuple[str, ...]
+    reason: str
+    trigger: str
+    undone: str | None = None
+    may_be_absent: bool = False
+
+    def check(self, *names: str) -> None:
+        """Raise unless this row lists attributes; for code that cannot use :meth:`set`."""
+        for name in names:
+            if not any(fnmatchcase(name, one.rpartition(".")[2]) for one in self.targets):
+                raise AssertionError(f"{name!r} is not a target of the patch of {self.targets}")
+
+    def set(self, owner: object, name: str, value: object) -> None:
+        """Set a listed attribute of a module or class."""
+        self.check(name)
+        setattr(owner, name, value)
+
+    def replace(self, owner: object, name: str) -> Callable[[_F], _F]:
+        """Return a decorator that installs a function, with the metadata of the one it replaces."""
+
+        def install(function: _F) -> _F:
+            self.set(owner, name, functools.update_wrapper(function, getattr(owner, name)))
+            return function
+
+        return install
+
+
+_WRAPPERS = "`DistributedOptimizer` or `DistributedDataParallel`"
+_PLANNERS = "torch.distributed.checkpoint.default_planner"
+
+# -- importing dectool.optim -------------------------------------------------------------------
+
+OPTIMIZER_STATE = Patch(
+    ("torch.optim.Optimizer.load_state_dict", "torch.optim.Optimizer.state_dict"),
+    "Keeps a strategy's state in the `state_dict` of a plain optimizer. PyTorch would drop it, and "
+    "a script may load it before it wraps anything.",
+    "importing `dectool.optim`",
+)
+OPTIMIZER_REGISTRY = Patch(
+    ("torch.optim.Optimizer.__init__",),
+    "Keeps a weak reference to each optimizer, which may be older than the wrapper of its model. "
+    "`DistributedDataParallel.optimizers` and `join()` need it before its first step.",
+    "importing `dectool.optim`",
+)
+SCHEDULER_REGISTRY = Patch(
+    ("torch.optim.lr_scheduler.LRScheduler.optimizer",),
+    "Keeps a weak reference to each learning rate scheduler, whose state a rejoining rank needs. "
+    "An optimizer does not know its schedulers.",
+    "importing `dectool.optim`",
+    may_be_absent=True,
+)
+
+# -- the wrappers ------------------------------------------------------------------------------
+
+BACKWARD = Patch(
+    ("torch.autograd._engine_run_backward",),
+    "Reports the start and end of each backward pass. The autograd engine's own final callback is "
+    "too early, because simulated ranks cannot switch inside the engine.",
+    f"{_WRAPPERS}, if it acts at the end of a backward pass; any script",
+)
+UNSCALING = Patch(
+    ("torch.amp.GradScaler._unscale_grads_",),
+    "Lets the ranks agree on overflows and on the loss scale.",
+    _WRAPPERS,
+)
+SKIPPED_STEPS = Patch(
+    ("torch.amp.GradScaler._maybe_opt_step",),
+    "Runs the strategy's step when an overflow skips the optimizer's, since other ranks wait for "
+    "its messages.",
+    "`DistributedDataParallel`",
+)
+CONVERSIONS = Patch(
+    ("torch.nn.Module._apply",),
+    "Completes a pending average before a module is cast or moved.",
+    f"{_WRAPPERS}, if the strategy's average overlaps the next forward pass",
+)
+JOIN = Patch(
+    tuple(f"torch.distributed.algorithms.Join.__{name}__" for name in ("init", "enter", "exit")),
+    "Makes `Join` enter the `join()` of dectool's wrapper, which has no process group.",
+    "`DistributedDataParallel`",
+)
+SAVE_PLANNER = Patch(
+    (f"{_PLANNERS}.DefaultSavePlanner.create_global_plan",),
+    "Takes all tensors of a wrapped model from rank 0. PyTorch assumes that replicas are equal, "
+    "and would mix tensors of different ranks. Other checkpoints are planned as before.",
+    f"{_WRAPPERS}, if the strategy lets replicas differ",
+)
+LOAD_PLANNER = Patch(
+    (f"{_PLANNERS}.DefaultLoadPlanner.set_up_planner",),
+    "Loads a strategy's state if the checkpoint has one. PyTorch loads only the keys that the "
+    "receiving dict has, and fails if the checkpoint lacks one.",
+    "`DistributedDataParallel`",
+)
+
+# -- other parts of dectool --------------------------------------------------------------------
+
+SAVED_TENSOR_HOOKS = Patch(
+    tuple(f"torch._C._autograd._{name}_saved_tensors_default_hooks" for name in ("push", "pop")),
+    "Mirrors the stack of saved-tensor hooks, so that each simulated rank can have its own.",
+    "any use of dectool with PyTorch before 2.8, which cannot read that stack",
+)
+BAGUA = Patch(
+    ("torch.Tensor.*bagua*", "torch.nn.Module.with_bagua"),
+    "Adds the methods that BAGUA adds.",
+    "importing `dectool.compat.bagua.torch_api`",
+    may_be_absent=True,
+)
