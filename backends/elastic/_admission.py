@@ -221,7 +221,7 @@ class Admission:
             )
         return True
 
-    def ask(self, donors: Sequence[int], *, joins: bool) -> tuple[Ticket, Message]:
+    def request_state(self, donors: Sequence[int], *, joins: bool) -> tuple[Ticket, Message]:
         """Block until a donor has sent its state, and has admitted this worker if it joins."""
         mailbox = self._mailbox
         if not self._donors:

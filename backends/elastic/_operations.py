@@ -410,12 +410,12 @@ class FallibleOperations(ElasticOperations, Fallible):
         """Return whether the others would wait too long for this rank's dry steps."""
         return self._admission.is_behind(position)
 
-    def ask(self, joins: bool) -> tuple[Ticket, Message | None]:
+    def request_state(self, joins: bool) -> tuple[Ticket, Message | None]:
         """Block until a member sends its state; the worker ends if none is left."""
         self._arbiter.await_verdicts()
-        return self._admission.ask([*map(self.world, range(self.size))], joins=joins)
+        return self._admission.request_state([*map(self.world, range(self.size))], joins=joins)
 
-    def act_alone(self) -> None:
+    def note_solo_collective(self) -> None:
         """Do nothing: the value of a rank that never rejoins is dropped anyway."""
 
     def resume(self) -> None:

@@ -43,7 +43,7 @@ def start(
     ops = cast(Fallible, comm._operations)
     kept = Borrowed(buffers if type(buffers) is Borrowed else ops.snapshot(buffers))
     if rejoining := ops.rejoining:
-        ops.act_alone()
+        ops.note_solo_collective()
 
     def attempt(members: Fallible, ranks: Sequence[int]) -> Any:
         if rejoining and alone is not None:

@@ -83,7 +83,7 @@ class BlockTopK(Sparsifier):
         many = [self.k] * full + [min(self.k, rest)]
         return np.repeat(np.arange(full + 1) * self.block, many)
 
-    def places(self, head: Array, count: int, many: int) -> Array:
+    def decode_indices(self, head: Array, count: int, many: int) -> Array:
         """Decode the indices from the headers."""
         return self._starts(count) + unpack(head, many, self._bits(count)).astype(np.int64)
 
@@ -101,13 +101,13 @@ class BlockTopK(Sparsifier):
         codes = np.concatenate(within, axis=1)
         return pack(codes.astype(np.uint16), self._bits(count)), codes + self._starts(count)
 
-    def wrong_places(self, head: Array, count: int, many: int) -> str:
+    def header_error(self, head: Array, count: int, many: int) -> str:
         """Return an error message for invalid padding or indices, or an empty string."""
         if not many:
             return ""
         if not padding_is_zero(head, many, self._bits(count)):
             return "a bit is set after the last position"
-        found = self.places(head[None], count, many)[0]
+        found = self.decode_indices(head[None], count, many)[0]
         if found[-1] >= count:
             return f"index {found[-1]} is out of range for {count} elements"
         return "" if (np.diff(found) > 0).all() else "the indices are not ascending"

@@ -91,9 +91,9 @@ class RandomK(Sparsifier):
     def choose(self, rows: Array, draw: RandomSource) -> tuple[Rows, Rows]:
         """Draw a seed for each row, and return it with the indices derived from it."""
         heads = raw(draw.seeds()[:, None])
-        return heads, self.places(heads, rows.shape[1], self.kept(rows.shape[1]))
+        return heads, self.decode_indices(heads, rows.shape[1], self.kept(rows.shape[1]))
 
-    def places(self, head: Array, count: int, many: int) -> Array:
+    def decode_indices(self, head: Array, count: int, many: int) -> Array:
         """Return the indices derived from the seeds."""
         seeds = unraw(head, np.dtype("<u8"))[:, 0]
         out = np.empty((len(seeds), many), np.int64)

@@ -25,7 +25,18 @@ class Sparsifier(Compressor):
 
     The payload is a header that encodes the indices, followed by the kept values. :class:`Compose`
     sends the values through another compressor.
+
+    ``places`` and ``wrong_places`` are aliases of :meth:`decode_indices` and :meth:`header_error`.
+    A subclass may define either name.
     """
+
+    def __init_subclass__(cls, **kwargs: object) -> None:
+        super().__init_subclass__(**kwargs)
+        for names in (("decode_indices", "places"), ("header_error", "wrong_places")):
+            method = next(vars(b)[name] for b in cls.__mro__ for name in names if name in vars(b))
+            for name in names:
+                if getattr(cls, name, None) is not method:
+                    setattr(cls, name, method)
 
     def __or__(self, second: Compressor) -> Compressor:
         return Compose(self, second)
@@ -51,7 +62,7 @@ class Sparsifier(Compressor):
         """Return the size of the header if ``many`` of ``count`` elements are kept [byte]."""
 
     @abc.abstractmethod
-    def places(self, head: Array, count: int, many: int) -> Array:
+    def decode_indices(self, head: Array, count: int, many: int) -> Array:
         """Decode headers of shape (n, bytes) to indices of shape (n, many)."""
 
     def factor(self, count: int) -> float:
@@ -59,17 +70,19 @@ class Sparsifier(Compressor):
         del count
         return 1.0
 
-    def wrong_places(self, head: Array, count: int, many: int) -> str:
+    def header_error(self, head: Array, count: int, many: int) -> str:
         """Return an error message if the header of a row is invalid, or an empty string."""
         del head, count, many
         return ""
+
+    wrong_places = header_error  # for ``super().wrong_places``
 
     def spread(self, values: Array, head: Array, count: int) -> Array:
         """Scatter the values into dense rows of ``count`` elements, at the headers' indices."""
         out = np.zeros((len(values), count), values.dtype)
         factor = self.factor(count)
         scaled = values if factor == 1.0 else values * values.dtype.type(factor)
-        places = self.places(head, count, values.shape[1])
+        places = self.decode_indices(head, count, values.shape[1])
         if len(places) > 1:
             places = places + count * np.arange(len(places))[:, None]
         out.reshape(-1)[places.reshape(-1)] = scaled.reshape(-1)
@@ -101,7 +114,7 @@ class Sparsifier(Compressor):
         head = self.head_size(count, many)
         if many > count or head + many * ITEMSIZE[dtype] != len(row):
             return f"{len(row)} bytes do not match {many} indices and values"
-        return self.wrong_places(row[:head], count, many)
+        return self.header_error(row[:head], count, many)
 
 
 @dataclass(frozen=True)
@@ -112,12 +125,12 @@ class WithPlaces(Sparsifier):
         """Return the size of the indices [byte]."""
         return many * place_size(count)
 
-    def places(self, head: Array, count: int, many: int) -> Array:
+    def decode_indices(self, head: Array, count: int, many: int) -> Array:
         """Return the indices listed in the headers."""
         del many
         return read_places(head, count)
 
-    def wrong_places(self, head: Array, count: int, many: int) -> str:
+    def header_error(self, head: Array, count: int, many: int) -> str:
         """Return an error message if indices are out of range or unsorted, or an empty string."""
         if not many:
             return ""
@@ -265,7 +278,7 @@ class Compose(Compressor):
             want = self.second._size(many, dtype) if many else 0
             if len(row) != head + want:
                 return f"{len(row)} bytes do not match {many} indices and values"
-        fault = self.first.wrong_places(row[:head], count, many)
+        fault = self.first.header_error(row[:head], count, many)
         return fault or (self.second._wrong(row[head:], many, dtype) if many else "")
 
 

@@ -133,13 +133,13 @@ class Threshold(WithPlaces):
         """Return the size of k and the indices [byte]."""
         return place_size(count + 1) + super().head_size(count, many)
 
-    def places(self, head: Array, count: int, many: int) -> Array:
+    def decode_indices(self, head: Array, count: int, many: int) -> Array:
         """Return the indices after k."""
-        return super().places(head[:, place_size(count + 1) :], count, many)
+        return super().decode_indices(head[:, place_size(count + 1) :], count, many)
 
-    def wrong_places(self, head: Array, count: int, many: int) -> str:
+    def header_error(self, head: Array, count: int, many: int) -> str:
         """Return an error message if the indices after k are invalid, or an empty string."""
-        return super().wrong_places(head[place_size(count + 1) :], count, many)
+        return super().header_error(head[place_size(count + 1) :], count, many)
 
     def choose(self, rows: Array, draw: RandomSource) -> tuple[Rows, Rows]:
         """Return the indices of the elements with magnitude at or above the threshold."""

@@ -33,7 +33,7 @@ _HORIZON, _LONGEST = 96, 8192
 """Least and largest number of steps in which the period of a custom strategy is sought."""
 
 
-class Rhythm(NamedTuple):
+class TrafficPeriod(NamedTuple):
     """The steps before a strategy's traffic repeats, and its period; 0 if none was found."""
 
     warmup: int
@@ -52,7 +52,9 @@ def accepted_optimizer(parameters: Sequence[Any], strategy: Any, factory: Factor
     return torch.optim.AdamW(parameters)
 
 
-def find_rhythm(candidate: Candidate, fabric: sim.Fabric, factory: Factory) -> Rhythm:
+def find_traffic_period(
+    candidate: Candidate, fabric: sim.Fabric, factory: Factory
+) -> TrafficPeriod:
     """Return when the bytes that a custom strategy sends begin to repeat, and how often."""
     strategy = candidate.between
     names = (
@@ -67,21 +69,25 @@ def find_rhythm(candidate: Candidate, fabric: sim.Fabric, factory: Factory) -> R
     for period in range(1, steps // 3 + 1):
         repeats = (k + 1 for k in range(steps - period)[::-1] if sent[k] != sent[k + period])
         if (warmup := next(repeats, 0)) <= steps // 3:
-            return Rhythm(warmup, period)
-    return Rhythm(0, 0)
+            return TrafficPeriod(warmup, period)
+    return TrafficPeriod(0, 0)
 
 
 def record_arithmetic(
-    candidate: Candidate, fabric: sim.Fabric, factory: Factory, model: ModelSpec, rhythm: Rhythm
+    candidate: Candidate,
+    fabric: sim.Fabric,
+    factory: Factory,
+    model: ModelSpec,
+    traffic: TrafficPeriod,
 ) -> list[Operator]:
     """Return the strategy's own operators for the planned model, as a mean per step."""
 
     def scaled(nodes: int, weight: float) -> list[Operator]:
-        steps = rhythm.warmup + rhythm.period
-        size, found = weight * model.parameters / _ELEMENTS / rhythm.period, []
-        for one in _observe(candidate, fabric, factory, nodes, rhythm.warmup, steps)[1]:
+        steps = traffic.warmup + traffic.period
+        size, found = weight * model.parameters / _ELEMENTS / traffic.period, []
+        for one in _observe(candidate, fabric, factory, nodes, traffic.warmup, steps)[1]:
             whole = one.nbytes >= 4 * _ELEMENTS  # else there is one such kernel per tensor
-            count = (1 if whole else len(model.tensors) / (2 * _LAYERS)) * weight / rhythm.period
+            count = (1 if whole else len(model.tensors) / (2 * _LAYERS)) * weight / traffic.period
             nbytes, flops, kernels = size * one.nbytes, size * one.flops, count * one.kernels
             found.append(Operator(nbytes, flops, one.dtype, kernels, one.kind))
         return found

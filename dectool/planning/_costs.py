@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from dectool.optim._traits import ASYNCHRONY, NOTHING
-from dectool.planning._arithmetic import Rhythm, record_arithmetic
+from dectool.planning._arithmetic import TrafficPeriod, record_arithmetic
 from dectool.planning._candidates import Candidate, steps_of
 
 if TYPE_CHECKING:
@@ -27,14 +27,14 @@ class StepCosts(NamedTuple):
 NONE = StepCosts((), 1.0)
 
 
-def estimate(scenario: Scenario, candidate: Candidate, rhythm: Rhythm) -> StepCosts:
-    """Return the costs of a candidate whose work repeats in a rhythm."""
+def estimate(scenario: Scenario, candidate: Candidate, traffic: TrafficPeriod) -> StepCosts:
+    """Return the costs of a candidate whose work repeats periodically."""
     return StepCosts(
-        _arithmetic(scenario, candidate, rhythm), _waiting(scenario, candidate, rhythm)
+        _arithmetic(scenario, candidate, traffic), _waiting(scenario, candidate, traffic)
     )
 
 
-def _arithmetic(scenario: Scenario, candidate: Candidate, rhythm: Rhythm) -> list[float]:
+def _arithmetic(scenario: Scenario, candidate: Candidate, traffic: TrafficPeriod) -> list[float]:
     """Time the strategy on each GPU, or on a calibrated CPU at the speed of its sums."""
     fabric, model = scenario.simulated, scenario.model.sharded(scenario.shards)
     gpus, least = fabric._gpus(), 0.0
@@ -45,7 +45,7 @@ def _arithmetic(scenario: Scenario, candidate: Candidate, rhythm: Rhythm) -> lis
         least = model.nbytes / codec.compress + model.nbytes / codec.decompress
     if not gpus and fabric.sum_bandwidth == math.inf:
         return [least] * fabric.size
-    operators = record_arithmetic(candidate, fabric, scenario.optimizer, model, rhythm)
+    operators = record_arithmetic(candidate, fabric, scenario.optimizer, model, traffic)
     if not gpus:  # a sum reads two arrays and writes one
         seconds = sum(one.nbytes for one in operators) / (3 * float(fabric.sum_bandwidth))
         return [max(least, seconds)] * fabric.size
@@ -53,7 +53,7 @@ def _arithmetic(scenario: Scenario, candidate: Candidate, rhythm: Rhythm) -> lis
     return [times[gpu] for gpu in gpus]
 
 
-def _waiting(scenario: Scenario, candidate: Candidate, rhythm: Rhythm) -> float:
+def _waiting(scenario: Scenario, candidate: Candidate, traffic: TrafficPeriod) -> float:
     """Return the expected time of the slowest rank that one waits for, relative to the mean.
 
     The ranks of a worker wait for each other in every step. Workers wait for their partners once
@@ -69,7 +69,7 @@ def _waiting(scenario: Scenario, candidate: Candidate, rhythm: Rhythm) -> float:
     local *= scenario.shards
     within, both = _expected_maximum(local), _expected_maximum(local * partners)
     sigma = max(gpu.jitter for gpu in gpus)
-    return 1.0 + sigma * (within + (both - within) / math.sqrt(rhythm.period))
+    return 1.0 + sigma * (within + (both - within) / math.sqrt(traffic.period))
 
 
 def time_worker(scenario: Scenario) -> float:

@@ -22,7 +22,7 @@ from dectool.optim._params._spans import LARGEST
 from dectool.optim._traits import ASYNCHRONY, NOTHING, OTHER
 from dectool.optim.flops import Work
 from dectool.planning import _costs, _goodput, _memory, _ranges
-from dectool.planning._arithmetic import Rhythm, accepted_optimizer, find_rhythm
+from dectool.planning._arithmetic import TrafficPeriod, accepted_optimizer, find_traffic_period
 from dectool.planning._candidates import Candidate, steps_of
 from dectool.planning._model import ModelSpec, Source
 from dectool.planning._recipe import Factory, Recipe
@@ -180,15 +180,15 @@ class Scenario:
         steady = dataclasses.replace(candidate, strategy=_after_warmup(candidate.strategy))
         if not self.bare and _memory.is_hopeless(self):
             steady = self.coarsen(steady)
-        rhythm = self._rhythm(steady)
-        costs = _costs.NONE if self.bare else _costs.estimate(self, steady, rhythm)
+        traffic = self._find_period(steady)
+        costs = _costs.NONE if self.bare else _costs.estimate(self, steady, traffic)
         mirrored = self._is_symmetric(candidate)
         try:
-            ranks, links = self._run(steady, rhythm, costs, mirrored, tell)
+            ranks, links = self._run(steady, traffic, costs, mirrored, tell)
         except (DeadlockError, ContractError):
             if not mirrored:
                 raise
-            ranks, links = self._run(steady, rhythm, costs, False, tell)
+            ranks, links = self._run(steady, traffic, costs, False, tell)
         except (RuntimeError, TypeError) as error:
             if isinstance(error, DectoolError) or "meta" not in str(error).lower():
                 raise
@@ -251,7 +251,7 @@ class Scenario:
         if self.failures is None or self.bare:
             return prediction
         tell("failures")
-        cost = _goodput.simulate_failures(self, steady, rhythm.period)
+        cost = _goodput.simulate_failures(self, steady, traffic.period)
         efficiency, nodes = prediction.efficiency, len(self.fabric.node_sizes)
         return dataclasses.replace(
             prediction,
@@ -271,21 +271,21 @@ class Scenario:
     def _is_uneven(self) -> bool:
         return bool(self.stragglers) or len({step.seconds for step in self.alone}) > 1
 
-    def _rhythm(self, candidate: Candidate) -> Rhythm:
+    def _find_period(self, candidate: Candidate) -> TrafficPeriod:
         """Return the steps before the strategy's work repeats, and its period."""
         strategy = candidate.between
         if candidate.is_custom:
-            warmup, period = find_rhythm(candidate, self.simulated, self.optimizer)
-            return Rhythm(max(1, warmup), period or _UNKNOWN_PERIOD)
+            warmup, period = find_traffic_period(candidate, self.simulated, self.optimizer)
+            return TrafficPeriod(max(1, warmup), period or _UNKNOWN_PERIOD)
         every = int(np.max(getattr(strategy, "every", getattr(strategy, "period", 1)) or 1))
-        return Rhythm(1 if candidate.traits.settles else every, every)
+        return TrafficPeriod(1 if candidate.traits.settles else every, every)
 
     def _lengths(
-        self, candidate: Candidate, rhythm: Rhythm, mirrored: bool
+        self, candidate: Candidate, traffic: TrafficPeriod, mirrored: bool
     ) -> tuple[int, int, int]:
         """Return the warm-up, the period, and the whole periods to measure, all in steps."""
         traits, graph = candidate.traits, candidate.graph(self.simulated)
-        period = rhythm.period * (len(list(steps_of(graph))) if graph is not None else 1)
+        period = traffic.period * (len(list(steps_of(graph))) if graph is not None else 1)
         least = 1
         if self.jitter:
             least = _RANDOM_STEPS
@@ -294,7 +294,7 @@ class Scenario:
         elif not mirrored and not self.bare:  # ranks need some steps to fall into a common rhythm
             buckets = self.simulated.size * math.ceil(self.model.nbytes / self.shards / LARGEST)
             least = min(max(1, _CHEAP // buckets), _UNEVEN_STEPS)
-        warmup = max(rhythm.warmup, least // 4)
+        warmup = max(traffic.warmup, least // 4)
         plain, ready = traits.starts_steady, self.alone[0].ready
         # The first step would only learn the order of the buckets, if that is not known.
         disorder = np.max(ready - np.minimum.accumulate(ready))
@@ -327,7 +327,7 @@ class Scenario:
     def _run(
         self,
         candidate: Candidate,
-        rhythm: Rhythm,
+        traffic: TrafficPeriod,
         costs: _costs.StepCosts,
         mirrored: bool,
         tell: Callable[[str], None],
@@ -343,7 +343,7 @@ class Scenario:
         else:
             flops.ready = {str(k): share for k, share in enumerate(self.alone[0].ready)}
 
-        warmup, period, steps = self._lengths(candidate, rhythm, mirrored)
+        warmup, period, steps = self._lengths(candidate, traffic, mirrored)
         taken = [0] * fabric.size
         # Fast ranks must go on while slow ones are measured, or the network would be too idle.
         open_ended = traits.own_pace and not traits.equal_steps

@@ -164,7 +164,7 @@ class FaultyOperations(SimOperations, Fallible):
         """Return ``False``: dry steps take no simulated time."""
         return False
 
-    def ask(self, joins: bool) -> tuple[Ticket, Message | None]:
+    def request_state(self, joins: bool) -> tuple[Ticket, Message | None]:
         """Block until a member admits this rank; it ends for good if all have finished."""
         engine, life = self._world_engine, self._life
         engine.catch_up(self.task)
@@ -186,7 +186,7 @@ class FaultyOperations(SimOperations, Fallible):
         tag = Reliable("state", {donor.rank: donor.number})
         return donor.rank, life.rank, (tag, "the state of a peer", life.number)
 
-    def act_alone(self) -> None:
+    def note_solo_collective(self) -> None:
         """Note a collective before this rank has rejoined."""
         self._life.alone = True
 

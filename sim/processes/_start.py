@@ -92,7 +92,7 @@ def run_processes(
             _check_memory(settings.size, first.own_bytes(), available)
             ranks = [first, *itertools.islice(new, settings.size - 1)]
             unused = itertools.chain(ranks, itertools.islice(new, count - settings.size))
-        outcome = run_sim(_StandIn(processes, unused, settings.size, available), (), settings)
+        outcome = run_sim(_RankProxy(processes, unused, settings.size, available), (), settings)
         for process in processes:
             if process.failed:
                 process.kill()
@@ -205,7 +205,7 @@ def _spawn(load: Callable[[], Job], started: list[_Process]) -> Iterator[_Proces
 
 
 @final
-class _StandIn:
+class _RankProxy:
     """The program of a simulated rank: it does what its process asks."""
 
     def __init__(

@@ -3,10 +3,11 @@
 import dataclasses
 import pickle
 
+import numpy as np
 import pytest
 
 from dectool import compression as c
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
 
 TEXTS = {
     "identity": c.Identity(),
@@ -156,3 +157,31 @@ def test_a_missing_package_is_named(monkeypatch):
 )  # fmt: skip
 def test_names_are_short(text):
     assert c.get(text).name == text
+
+
+def test_a_sparsifier_may_use_the_released_names_of_its_methods():
+    @dataclasses.dataclass(frozen=True)
+    class First(c.Sparsifier):
+        def choose(self, rows, draw):
+            return np.zeros((len(rows), 0), np.uint8), np.zeros((len(rows), 1), np.int64)
+
+        def kept(self, count):
+            return 1
+
+        def bound(self, x):
+            return float(np.sum(x**2))
+
+        def head_size(self, count, many):
+            return 0
+
+        def places(self, head, count, many):
+            return np.zeros((len(head), 1), np.int64)
+
+        def wrong_places(self, head, count, many):
+            return super().wrong_places(head, count, many) or "always wrong"
+
+    payload = First().compress(np.array([3.0, 4.0]))
+    assert First().decompress(payload).tolist() == [3.0, 0.0]
+    with pytest.raises(DectoolError, match="always wrong"):
+        First().check(payload)
+    assert c.TopK(1).places(head=np.array([[2]], np.uint8), count=3, many=1).tolist() == [[2]]

@@ -43,7 +43,7 @@ def threads_may_call() -> bool:
 
 
 @final
-class Handed(MPIReceipt):
+class ThreadFuture(MPIReceipt):
     """A future for an operation on the progress thread; reading it re-raises any error."""
 
     __slots__ = ("_error", "_result", "_seen")
@@ -59,7 +59,7 @@ class Handed(MPIReceipt):
         return self._result is not MISSING or self._error is not None
 
     @property
-    def done_with(self) -> bool:
+    def consumed(self) -> bool:
         """Whether the operation is complete and its error, if any, was raised in the program."""
         return self.complete and (self._error is None or self._seen)
 
@@ -92,23 +92,23 @@ class Beside:
     def __init__(self, engine: MPIEngine, program: MPIEngine) -> None:
         self.engine = engine
         self._program = program
-        self._new: deque[tuple[Callable[[], Any], Handed]] = deque()
-        self._left: list[Handed] = []
+        self._new: deque[tuple[Callable[[], Any], ThreadFuture]] = deque()
+        self._left: list[ThreadFuture] = []
         self._thread: threading.Thread | None = None
         self._stop = False
         self._wake = engine.wake
         self._finished = threading.Event()
         self._urgent = False
 
-    def start(self, work: Callable[[], Any]) -> Handed:
+    def start(self, work: Callable[[], Any]) -> ThreadFuture:
         """Start an operation; return a receipt for its result."""
-        handed = Handed(self.engine.comm.rank, ("background",), BackgroundTask())
-        self._left = [one for one in self._left if not one.done_with]
-        self._left.append(handed)
-        self._new.append((work, handed))
+        future = ThreadFuture(self.engine.comm.rank, ("background",), BackgroundTask())
+        self._left = [one for one in self._left if not one.consumed]
+        self._left.append(future)
+        self._new.append((work, future))
         self._wake.set()
         self.look()
-        return handed
+        return future
 
     def look(self) -> None:
         """Start the thread if necessary; it polls for messages until :meth:`end`."""
@@ -125,14 +125,14 @@ class Beside:
         self._urgent = False
 
     @property
-    def left(self) -> list[Handed]:
+    def left(self) -> list[ThreadFuture]:
         """The operations that are not complete."""
         return [one for one in self._left if not one.complete]
 
     def check(self) -> None:
         """Raise the error of a failed operation that was never waited for."""
         for one in self._left:
-            if one.complete and not one.done_with:
+            if one.complete and not one.consumed:
                 one.content  # noqa: B018 (raises)
 
     def end(self) -> None:
@@ -164,12 +164,12 @@ class Beside:
                 self._wake.wait(rest if not awaits else _URGENT if self._urgent else _PAUSE)
         engine.drop_background()
 
-    def _begin(self, work: Callable[[], Any], handed: Handed) -> None:
+    def _begin(self, work: Callable[[], Any], future: ThreadFuture) -> None:
         def guarded() -> None:
             try:
-                handed.content = work()
+                future.content = work()
             except Exception as error:  # re-raised when the program waits
-                handed.fail(error)
+                future.fail(error)
             self._finished.set()
 
-        handed.task = self.engine.background(guarded).task
+        future.task = self.engine.background(guarded).task

@@ -36,7 +36,7 @@ from dectool.backends.bulk._streams import Streamed
 from dectool.backends.mpi.memory._rendezvous import GIVES_WAY, Rendezvous
 from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
 from dectool.backends.mpi.messages import _wire
-from dectool.backends.mpi.messages._beside import STREAMING, Handed
+from dectool.backends.mpi.messages._beside import STREAMING, ThreadFuture
 from dectool.backends.mpi.messages._incoming import Incoming, begin
 from dectool.backends.mpi.messages._receipts import (
     BackgroundTask,
@@ -298,7 +298,9 @@ class MPIEngine:
                 self._hub.switch()
         else:
             # The progress thread does the work, and spinning would compete with it for the GIL.
-            by_thread = self.beside is not None and all(type(one) is Handed for one in pending)
+            by_thread = self.beside is not None and all(
+                type(one) is ThreadFuture for one in pending
+            )
             self.block(
                 lambda: all(receipt.complete for receipt in pending),
                 lambda: messages_of(pending),

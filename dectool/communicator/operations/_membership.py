@@ -186,14 +186,14 @@ class Membership(abc.ABC):
         """Tell whether members would wait long for a rank at this :attr:`Survivors.position`."""
 
     @abc.abstractmethod
-    def ask(self, joins: bool) -> tuple[Ticket, Message | None]:
+    def request_state(self, joins: bool) -> tuple[Ticket, Message | None]:
         """Block until a member admits this rank; return its state, or ``None`` if none is left.
 
         With ``joins=False`` it is not admitted, and gets only a description of the run.
         """
 
     @abc.abstractmethod
-    def act_alone(self) -> None:
+    def note_solo_collective(self) -> None:
         """Note a collective before this rank has rejoined; it is an error if it never does."""
 
     @abc.abstractmethod
@@ -206,7 +206,7 @@ class Membership(abc.ABC):
 
     @abc.abstractmethod
     def admit(self, ticket: Ticket, state: Message) -> None:
-        """Answer the ranks that :meth:`ask`, unless another has; they join after this step."""
+        """Answer the open calls of :meth:`request_state`; those ranks join after this step."""
 
     def needs_state(self) -> bool:
         """Tell whether a rank that :meth:`admit` would answer now asks to join."""

@@ -37,9 +37,9 @@ def train(comm, method, life):
     if method == "by node":
         ops.node.fail_together(range(ops.node.size))
     if ops.rejoining:
-        ops.ask(joins=False)
+        ops.request_state(joins=False)
         life.compute(0.1)
-        ticket, message = ops.ask(joins=True)
+        ticket, message = ops.request_state(joins=True)
         ops.survivors.follow(ticket)
         state = np.concatenate(message.buffers)
         life.restore(state, ticket.donor)
