@@ -20,8 +20,11 @@ BIN := $(VENV)/bin
 TESTS ?=
 # ONLY="not processes" selects tests by a marker expression.
 ONLY ?=
-# SAMPLE=7 draws other cases of the largest test matrices, and SAMPLE=all runs every case.
-SAMPLE ?= 0
+# The seed that draws cases from the largest test matrices: the commit's hash, or 0 without git.
+# SAMPLE=7 draws other cases, and SAMPLE=all runs every case.
+SAMPLE ?= $(shell git rev-parse --verify --short=8 HEAD 2> /dev/null || echo 0)
+# NIGHTLY=1 includes the tests marked nightly.
+NIGHTLY ?=
 # --no-compile: most installed modules are never imported.
 PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile -c constraints.txt
 INSTALL_NVRTC := $(PIP) --only-binary :all: nvidia-cuda-nvrtc-cu12 2> /dev/null \
@@ -34,7 +37,8 @@ STARTUP := PYTHONPATH=$(CURDIR)/tests/startup
 # $(call tests,NAME,MARKERS) runs pytest and records durations in build/tests/NAME.xml.
 # Tests run on all cores, where BLAS threads would only compete with each other.
 tests = $(STARTUP) OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest --sample=$(SAMPLE) \
-  --durations=15 --junitxml=build/tests/$(1).xml -m "$(2) and not large$(if $(ONLY), and ($(ONLY)))"
+  --durations=15 --junitxml=build/tests/$(1).xml \
+  -m "$(2) and not large$(if $(NIGHTLY),, and not nightly)$(if $(ONLY), and ($(ONLY)))"
 PARALLEL := -n auto --maxprocesses 8 --dist loadfile
 # A subset may have no test in a tier, which pytest reports with exit status 5.
 SUBSET := $(if $(TESTS),$(TESTS) || [ $$? = 5 ])
@@ -88,9 +92,10 @@ test-slow: $(VENV)/.dev  ## the remaining tests, with a sample of the largest ma
 	$(TIMED)
 
 test-all: SAMPLE = all
+test-all: NIGHTLY = 1
 test-all: STARTUP =
 test-all: export DECTOOL_TEST_CRASHES = all
-test-all: test-parallel test-timed  ## both tiers, with every case
+test-all: test-parallel test-timed  ## both tiers with every case, and the nightly tests
 
 # Both tiers in one session, which collects the tests and starts the MPI processes once.
 test-parallel: $(VENV)/.dev

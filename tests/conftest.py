@@ -50,7 +50,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.path.parent in _FOLDERS or "cluster" in getattr(item, "fixturenames", ()):
             item.add_marker(pytest.mark.processes)
-        if item.get_closest_marker("timed"):
+        if item.get_closest_marker("timed") or item.get_closest_marker("nightly"):
             item.add_marker(pytest.mark.slow)
     if path := getattr(config, "workerinput", {}).get("process_tests"):
         groups = {item.nodeid: group for item in items if (group := _process_group(item))}

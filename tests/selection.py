@@ -56,7 +56,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     if (seed := terminalreporter.config.getoption("sample")) != "all":
-        terminalreporter.line(f"sampled with --sample={seed}; make test-all runs every case")
+        terminalreporter.line(f"sampled with SAMPLE={seed}; make test-all runs every case")
     if unavailable():
         terminalreporter.line(f"not on this machine, so deselected: {', '.join(unavailable())}")
 

@@ -1,4 +1,5 @@
 # Every case of the test matrices, and the other supported versions with a new sample each night.
+# All jobs include the tests marked nightly.
 name: Nightly
 
 on:
@@ -35,4 +36,5 @@ jobs:
           python: ${{ matrix.python || '3.11' }}
           arguments: etcd ${{ matrix.make || 'test test-slow' }}
         env:
+          NIGHTLY: 1
           SAMPLE: ${{ github.run_number }}

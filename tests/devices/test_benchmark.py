@@ -11,7 +11,7 @@ from benchmarks import _table, gpu
 from docs._ext.gpu_results import tables
 from tests.devices.programs import drawing
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 def test_the_comparison_with_ddp():
