@@ -12,7 +12,7 @@ from typing import Any, final
 
 import torch
 
-from dectool._utils._meter import find_tensors
+from dectool._utils._tensors import find_tensors
 from dectool._utils._torch_compat import DispatchMode, mutates, without_dispatch_modes
 
 _LARGEST = 1 << 20
@@ -63,7 +63,7 @@ class MetaValues(DispatchMode):
         self, op: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        inputs = [*find_tensors([*args, *kwargs.values()])]
+        inputs = find_tensors([*args, *kwargs.values()])
         if op.is_view or "empty" in op.__name__:
             return op(*args, **kwargs)
         if not all(map(self._is_known, inputs)):
@@ -78,7 +78,7 @@ class MetaValues(DispatchMode):
             with without_dispatch_modes():
                 return self._to_meta(self._run_on_cpu(op, args, kwargs))
         out = op(*args, **kwargs)
-        results = [*find_tensors(out)]
+        results = find_tensors(out)
         if results and all(x.is_meta and x.numel() <= _LARGEST for x in results):
             # The CPU lacks some kernels; the results then stay unknown.
             with without_dispatch_modes(), suppress(RuntimeError):

@@ -9,13 +9,14 @@ from __future__ import annotations
 import functools
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, final
 
 import torch
 from torch.utils.flop_counter import flop_registry
 
 from dectool._utils._live_memory import LiveMemory
+from dectool._utils._tensors import find_tensors
 from dectool._utils._torch_compat import DispatchMode, allows_tf32, mutates
 from dectool._utils._widening import call_widened, should_widen
 from dectool._utils._work import ATTENTION, CONVOLUTION, DEPTHWISE, OTHER, PRODUCT, Operator
@@ -94,7 +95,7 @@ class Meter(DispatchMode):
             self._known[key] = work, _blueprint(op, args, out)
         if self._memory is not None and not mutates(op):
             fusible = work.kind == OTHER and not _STORED.search(op.__name__)
-            self._memory.track([*find_tensors(args)], [*find_tensors(out)], fusible=fusible)
+            self._memory.track(find_tensors(args), find_tensors(out), fusible=fusible)
         if work.nbytes:
             self.record(work._replace(dtype="tf32") if self._uses_tf32(work) else work)
         return out
@@ -126,15 +127,6 @@ def attention(
 def _is_free(op: Any) -> bool:
     other = "c10d" in op.namespace or op.namespace in ("profiler", "prim")
     return other or bool(op.is_view) or op.overloadpacket.__name__ in _FREE
-
-
-def find_tensors(value: Any) -> Iterator[torch.Tensor]:
-    """Yield the tensors among the arguments or the results of an operator."""
-    if isinstance(value, torch.Tensor):
-        yield value
-    elif isinstance(value, (list, tuple)):
-        for item in value:
-            yield from find_tensors(item)
 
 
 def _call(op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -195,7 +187,7 @@ def _work(op: Any, args: Any, kwargs: dict[str, Any], out: Any, half: Any) -> Op
         work = attention(q, k, v, causal=causal, backward=backward)
         narrowed = half and q.dtype == torch.float32
         return work._replace(nbytes=work.nbytes / 2, dtype=_name(half)) if narrowed else work
-    inputs = [*find_tensors([*args, *(one for key, one in kwargs.items() if key != "out")])]
+    inputs = find_tensors([*args, *(one for key, one in kwargs.items() if key != "out")])
     reads, written = list(map(size, inputs)), sum(map(size, find_tensors(out)))
     if out is None and args:  # _foreach_add_ and its like
         written = sum(map(size, find_tensors(args[0])))

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import copy
-import dataclasses
-from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple, final
 
@@ -16,6 +14,7 @@ from dectool._utils._cuda_rules import CudaRules
 from dectool._utils._live_memory import LiveMemory
 from dectool._utils._meta_values import MetaValues
 from dectool._utils._meter import Meter, count_grouped_products
+from dectool._utils._tensors import map_tensors
 from dectool._utils._torch_compat import COMPILED_PREFIX, GROUPED_MM, unwrap_compiled
 from dectool._utils._work import Operator
 from dectool.errors import ArgumentError, ArgumentTypeError
@@ -192,7 +191,7 @@ def _with_substitutes(
 
         values = MetaValues()
         own = {key: typed(one).requires_grad_(one.requires_grad) for key, one in tensors.items()}
-        args, kwargs = _map_tensors(known, batch)
+        args, kwargs = map_tensors(known, batch)
         return measure(plain, own, _Batch(args, kwargs, values))
 
     with torch.enable_grad(), _rng.preserve():
@@ -247,30 +246,10 @@ def _backward_roots(output: Any) -> list[torch.Tensor]:
     loss = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", None)
     for candidate in (loss, *(output if isinstance(output, tuple) else [output])):
         tensors: list[torch.Tensor] = []
-        _map_tensors(tensors.append, candidate)
+        map_tensors(tensors.append, candidate)
         if roots := [tensor for tensor in tensors if tensor.requires_grad]:
             return roots
     return []
-
-
-def _map_tensors(function: Callable[[torch.Tensor], Any], value: Any) -> Any:
-    """Return a copy of nested containers with ``function`` applied to each tensor."""
-    if isinstance(value, torch.Tensor):
-        return function(value)
-    if isinstance(value, Mapping):
-        mapping = copy.copy(value) if isinstance(value, MutableMapping) else {}
-        for key, item in value.items():
-            mapping[key] = _map_tensors(function, item)
-        return mapping
-    if isinstance(value, (list, tuple)):
-        items = [_map_tensors(function, item) for item in value]
-        return getattr(value, "_make", type(value))(items)
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        value = copy.copy(value)
-        for field in dataclasses.fields(value):
-            item = _map_tensors(function, getattr(value, field.name))
-            object.__setattr__(value, field.name, item)
-    return value
 
 
 def ready_at(

@@ -15,10 +15,11 @@ from typing import Any, NamedTuple, final
 
 import torch
 
+from dectool._utils._tensors import map_tensors
 from dectool._utils._text import nearest
 from dectool._utils._torch_compat import unwrap_compiled
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
-from dectool.optim.flops import Profile, _map_tensors, profile, ready_at
+from dectool.optim.flops import Profile, profile, ready_at
 from dectool.planning import _configs
 from dectool.planning._architectures import ARCHITECTURES
 from dectool.planning._recipe import Passes
@@ -203,7 +204,7 @@ class Source:
                     x = x[:, torch.arange(batch[1]) % length]
                 return x
 
-            inputs = _map_tensors(resize, inputs)
+            inputs = map_tensors(resize, inputs)
         new = Source(self.model, inputs, (*batch, *(self.batch or ())[len(batch) :]))
         vars(new)["_loaded"] = self._loaded
         return new
@@ -352,5 +353,5 @@ def _measure_inputs(inputs: Any) -> tuple[int | None, int | None]:
 def _find_inputs(inputs: Any) -> list[torch.Tensor]:
     """Return the tensors of a batch that are not scalars, or else an empty one."""
     given: list[torch.Tensor] = []
-    _map_tensors(given.append, inputs)
+    map_tensors(given.append, inputs)
     return [x for x in given if x.dim()] or [torch.empty(0)]

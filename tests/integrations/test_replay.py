@@ -20,7 +20,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from dectool.integrations.script import _dry_batches, _dry_files, _file_calls
-from dectool.optim._ddp._stand_in import StandIn
+from dectool.optim._ddp._cached_forward import CachedForward
 from tests.integrations.launch import DECTOOL, SCRIPTS, call
 
 
@@ -259,12 +259,12 @@ class Decoder(torch.nn.Module):
         return {"flat": logits.flatten(0, 1), "loss": logits.sum(), "cache": cache}
 
 
-def test_a_stand_in_has_the_type_and_shapes_of_the_output_without_computing():
+def test_a_cached_forward_has_the_type_and_shapes_of_the_output_without_computing():
     model = Decoder()
-    stand_in, gradients = StandIn(model), set()
+    cached_forward, gradients = CachedForward(model), set()
     for step, (rows, length) in enumerate([(2, 7), (3, 4), (6, 9), (4, 2), (8, 11), (1, 6)] * 2):
         x = torch.ones(rows, length, 3, requires_grad=True)
-        output = stand_in(({"x": x},), {"scale": 1 / (1 + step)})
+        output = cached_forward(({"x": x},), {"scale": 1 / (1 + step)})
         assert output["flat"].shape == (rows * length, 5)
         assert output["cache"].keys[0].shape == (rows, length - 1, 5)
         assert output["cache"].owner is model

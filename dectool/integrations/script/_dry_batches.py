@@ -11,7 +11,7 @@ import copy
 import functools
 import threading
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, final
 
@@ -19,6 +19,7 @@ import numpy as np
 import torch
 
 from dectool._utils import _torch_compat
+from dectool._utils._tensors import find_leaves
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import is_in_source
 
@@ -36,18 +37,6 @@ def _is_behind() -> bool:
     ops: Any = _state.rank and _state.rank.comm._operations
     loop = ops and ops.survivors and ops.survivors.loop
     return bool(loop and loop.is_far) and threading.current_thread() is threading.main_thread()
-
-
-def _find_arrays(batch: Any) -> Iterator[Any]:
-    if isinstance(batch, (torch.Tensor, np.ndarray)):
-        yield batch
-    elif isinstance(batch, (list, tuple)):
-        for item in batch:
-            yield from _find_arrays(item)
-    elif isinstance(batch, Mapping):
-        yield from _find_arrays([*batch.values()])
-    elif hasattr(batch, "__dict__"):
-        yield batch
 
 
 @final
@@ -91,7 +80,11 @@ class _Pass:
             run, hold=skips, replace=self._repeat if skips else None
         )
         if self._first is None:
-            self._first = [*map(weakref.ref, _find_arrays(batch))]
+            self._first = [
+                weakref.ref(leaf)
+                for leaf in find_leaves(batch)
+                if isinstance(leaf, (torch.Tensor, np.ndarray)) or hasattr(leaf, "__dict__")
+            ]
         if is_loaded and indices is not None:
             with suppress(TypeError, RuntimeError, copy.Error):  # then every batch is loaded
                 self._kept = self._size(indices), copy.deepcopy(batch)

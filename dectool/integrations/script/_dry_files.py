@@ -39,7 +39,7 @@ _CACHE_VARIABLES = (
     *("TORCH_HOME", "TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR", "TRITON_CACHE_DIR"),
     "PYTHONPYCACHEPREFIX",
 )
-_WRAPPERS = ("_dry_files", "_file_calls", "_overlay", "_patching", "_saving")
+_WRAPPERS = ("_dry_files", "_file_calls", "_overlay", "_patching", "_writers")
 """The modules through which a script's own calls pass."""
 _FOR_SCRIPTS = ("compat", "integrations.lightning", "integrations.transformers")
 """The parts of dectool whose files are the script's."""

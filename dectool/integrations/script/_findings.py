@@ -20,8 +20,8 @@ class Replicas(NamedTuple):
         saves: By step, the line that saved the model, and its checksum then.
     """
 
-    checksums: dict[int, int]
-    saves: dict[int, tuple[str, int]]
+    checksums: dict[int, str]
+    saves: dict[int, tuple[str, str]]
 
 
 class Observed(NamedTuple):

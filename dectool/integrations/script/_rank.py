@@ -84,17 +84,17 @@ def _prepare_child(options: Options, own_group: bool, with_torch: bool, now: flo
     prepare(options, own_group=own_group)
     if now is not None:
         _clock.start_in_child(now)
-    if (private := options.private) is not None:
+    if (isolation := options.isolation) is not None:
         from dectool.integrations.script import _workspace
 
-        _workspace.active = _workspace.FileWatch(private.directory, private.roots)
+        _workspace.active = _workspace.FileWatch(isolation.directory, isolation.roots)
     _children.install(functools.partial(_describe_child, options, own_group))
 
 
 def _patch_torch(options: Options, own_group: bool) -> None:
     global _patched
     from dectool.integrations import _resuming
-    from dectool.integrations.script import _loaders, _saving, _spawn, _training, distributed, gpu
+    from dectool.integrations.script import _loaders, _spawn, _training, _writers, distributed, gpu
 
     _patched = True
     if not own_group:
@@ -112,12 +112,12 @@ def _patch_torch(options: Options, own_group: bool) -> None:
         from dectool.integrations.script import _dry_batches
 
         _dry_batches.install()
-    for module in (_training, _saving, _spawn, _resuming):
+    for module in (_training, _writers, _spawn, _resuming):
         module.install()
     if options.curve:
         from dectool.integrations.script import _curve
 
-        _curve.install(options.private.seed if options.private else 0)
+        _curve.install(options.isolation.seed if options.isolation else 0)
 
 
 def root(options: Options) -> str:
@@ -197,15 +197,15 @@ def _follow(rank: Rank, stack: ExitStack) -> None:
     from dectool.integrations.script import _curve, _workspace
 
     _curve.active = _curve.CurveRecorder(rank)
-    if (private := rank.options.private) is not None:
-        log = Path(private.directory, f"rank-{rank.comm.rank}.log")
+    if (isolation := rank.options.isolation) is not None:
+        log = Path(isolation.directory, f"rank-{rank.comm.rank}.log")
         if not log.parent.is_dir():
             raise BackendError(
                 f"rank {rank.comm.rank} cannot see {log.parent}; store the study (-o) on a file "
                 "system that all hosts share"
             )
         stack.enter_context(_curve.active.capturing(log))
-        _workspace.active = _workspace.FileWatch(private.directory, private.roots)
+        _workspace.active = _workspace.FileWatch(isolation.directory, isolation.roots)
 
 
 def _with_log(observed: Observed) -> Observed:
@@ -259,7 +259,7 @@ def _observe(rank: Rank) -> Observed:
         if rank.options.strategy is not None:
             raise ContractError("--strategy had no effect: the script never imported PyTorch")
         return Observed(report, Replicas({}, {}))
-    from dectool.integrations.script import _saving, _training
+    from dectool.integrations.script import _elastic, _saving, _training
     from dectool.optim._strategy import averages_gradients
 
     _training.check_strategy(rank, "ended without")
@@ -269,24 +269,5 @@ def _observe(rank: Rank) -> Observed:
     observed = observed._replace(sync_batch_norm=_training.has_sync_batch_norm(rank))
     observed = observed._replace(shard=rank.workers and rank.workers.own.rank)
     if comm.backend == "elastic":
-        return _conclude_elastic(rank, observed)
+        return _elastic.conclude(rank, observed)
     return observed._replace(report=_training.with_consensus(observed.report, rank))
-
-
-def _conclude_elastic(rank: Rank, observed: Observed) -> Observed:
-    """Add what needs the other ranks, once it is certain that their scripts have ended too."""
-    from dectool.integrations.script import _saving, _training
-
-    ops: Any = rank.comm._operations
-    worker = ops.worker
-    if not (rank.optimizers and worker.mailbox.me.has_joined):
-        return observed
-    if not worker.await_members():
-        return observed._replace(has_left=True)
-    if worker.departure.is_complete and 0 in rank.comm.gone:
-        worker.lacks_output, observed = True, observed._replace(lacks_rank_0=True)
-        _saving.save_without_rank_0(rank)
-    # A failure must not cost the result of a run that is over.
-    with suppress(DectoolError), worker.departure.report_together():
-        observed = observed._replace(report=_training.with_consensus(observed.report, rank))
-    return observed

@@ -11,11 +11,15 @@ import os
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from dectool._runtime._nodes import Nodes
 from dectool.communicator import Communicator
 from dectool.errors import UnsupportedOperation
+
+if TYPE_CHECKING:
+    from dectool.backends.elastic._operations import ElasticOperations
+    from dectool.backends.elastic._worker import Worker
 
 GRADIENTS = "gradient allreduce"
 """Name under which the non-blocking all-reduces of a backward pass are counted."""
@@ -25,7 +29,7 @@ class Dismissed(BaseException):
     """Ends the script on a rank that has served as a worker of ``spawn``."""
 
 
-class Private(NamedTuple):
+class RunIsolation(NamedTuple):
     """What keeps a run of a study apart from the others.
 
     Attributes:
@@ -55,7 +59,7 @@ class Options(NamedTuple):
         gpus: The simulated GPU of each rank, if one is named.
         nodes: The nodes that the script sees; default: those of the communicator.
         curve: Whether to log the training loss of each step.
-        private: Set for a run of a study.
+        isolation: Set for a run of a study.
         zeros: What each clock showed when the simulation began [s].
         ranks_per_worker: The ranks over which FSDP shards one replica; default: see the manual.
         worker_topology: The topology of these workers, or a function of their number.
@@ -72,7 +76,7 @@ class Options(NamedTuple):
     counted: Any = None
     nodes: Nodes | None = None
     curve: bool = False
-    private: Private | None = None
+    isolation: RunIsolation | None = None
     zeros: Mapping[str, float] = {}
     ranks_per_worker: int | None = None
     worker_topology: Any = None
@@ -129,6 +133,11 @@ class Rank:
         """The workers, if a strategy runs between those of a sharded model."""
         shards = self.optimizers[-1]._tensors.shards if self.optimizers else None
         return shards and shards.workers
+
+    @property
+    def elastic_worker(self) -> Worker:
+        """This rank's worker; only on the elastic backend."""
+        return cast("ElasticOperations", self.comm._operations).worker
 
     @property
     def local_rank(self) -> int:

@@ -25,7 +25,7 @@ from dectool.errors import ArgumentError, ContractError
 from dectool.integrations.script import _source
 from dectool.integrations.script._apart import call_in_new_process
 from dectool.integrations.script._launch import launch
-from dectool.integrations.script._state import Options, Private
+from dectool.integrations.script._state import Options, RunIsolation
 from dectool.integrations.script._workspace import mirror_directory
 
 _NUMBER = re.compile(
@@ -105,9 +105,9 @@ class ScriptRunner(Trainable):
             args.append(filled(option + path, {**values, "dir": work}))
             roots += [filled(path, {**values, "dir": work})] * path.startswith(os.sep)
         shift = 0 if self.uses("seed") else seed
-        private = Private(str(run), tuple(filter(None, roots)), shift)
+        isolation = RunIsolation(str(run), tuple(filter(None, roots)), shift)
         return self.options._replace(
-            args=tuple(args), strategy=strategy, curve=True, private=private
+            args=tuple(args), strategy=strategy, curve=True, isolation=isolation
         )
 
 

@@ -12,10 +12,10 @@ import torch
 from dectool._utils._torch_compat import ignored_by_ddp
 from dectool.communicator import Communicator, _ambient
 from dectool.errors import UnsupportedOperation
+from dectool.optim._ddp._cached_forward import CachedForward
 from dectool.optim._ddp._engine import DDPEngine
 from dectool.optim._ddp._forwards import ForwardPasses
 from dectool.optim._ddp._handle import OptimizerHandle
-from dectool.optim._ddp._stand_in import StandIn
 from dectool.optim._ddp._updates import UpdateWatch
 from dectool.optim._engine._checks import describe_tensor
 from dectool.optim._engine._fsdp import is_sharded, local
@@ -85,7 +85,7 @@ class WrappedModule:
         self.running: Any = None
         self.updates = UpdateWatch(strategy)
         self.forward_passes = ForwardPasses(is_synchronized)
-        self.stand_in = StandIn(module)
+        self.cached_forward = CachedForward(module)
         self._met: weakref.WeakKeyDictionary[torch.optim.Optimizer, OptimizerHandle]
         self._met = weakref.WeakKeyDictionary()
         self._optimized: set[torch.Tensor] = set()

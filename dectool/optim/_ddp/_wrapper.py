@@ -179,7 +179,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         try:
             if self._skips_computing():
                 assert self._wrapped is not None
-                return self._wrapped.stand_in(inputs, keywords)
+                return self._wrapped.cached_forward(inputs, keywords)
             if not self._splits_graph():
                 return self._call_module(*inputs, **keywords)
             outer = _torch_compat.set_active_ddp(self)
@@ -216,7 +216,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
             # A script may keep the result of an evaluation, as its best loss so far.
             return self.module.training and torch.is_grad_enabled()
         if self._wrapped is not None:
-            self._wrapped.stand_in.clear()
+            self._wrapped.cached_forward.clear()
         return False
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]

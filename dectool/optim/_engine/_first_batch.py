@@ -5,16 +5,15 @@ from __future__ import annotations
 import sys
 import traceback
 import warnings
-import zlib
 from collections.abc import Sequence
 from typing import Any, final
 
 import numpy as np
 import torch
 
+from dectool._utils._tensors import hash_sample, map_tensors
 from dectool.communicator import Communicator, _ambient
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
-from dectool.optim.flops import _map_tensors
 
 _FRAMEWORKS = ("accelerate", "lightning", "pytorch_lightning", "transformers")
 
@@ -66,15 +65,13 @@ class FirstBatch:
     def _record(self, module: torch.nn.Module, *inputs: Any) -> None:
         if self.digest or not torch.is_grad_enabled():
             return
-        _map_tensors(self._add, inputs)
+        found: list[torch.Tensor] = []
+        map_tensors(found.append, inputs)  # which also looks into dataclasses
+        dense = (x for x in found if type(x) is torch.Tensor and x.layout == torch.strided)
+        if batch := [x for x in dense if not x.is_meta]:
+            self.digest = int(hash_sample(batch, 4096)[:8], 16)
         frames = [frame for frame, _ in traceback.walk_stack(None)]
         warn_of_ddp(f.f_locals.get("self") for f in frames if f.f_code.co_name == "forward")
-
-    def _add(self, x: torch.Tensor) -> None:
-        if type(x) is torch.Tensor and x.layout == torch.strided and not x.is_meta:
-            values = x.detach().flatten()
-            sample = values[:: 1 + len(values) // 4096].tolist()
-            self.digest = zlib.crc32(repr(sample).encode(), self.digest)
 
     def compare(self, comm: Communicator) -> None:
         """Compare the digests of all ranks, in a script or a step that a framework has called."""

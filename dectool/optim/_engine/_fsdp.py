@@ -15,12 +15,12 @@ from typing import Any, final
 import torch
 
 from dectool._utils import _torch_compat
+from dectool._utils._tensors import map_tensors
 from dectool.errors import UnsupportedOperation
 from dectool.optim._engine._workers import Workers
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._strategy import Strategy
-from dectool.optim.flops import _map_tensors
 
 SUPPORTED = ("AllReduce", "ATC", "AWC", "LocalSGD", "DiLoCo", "EagerDiLoCo", "StreamingDiLoCo")
 """Strategies that treat all elements alike, so that they can run on each shard by itself."""
@@ -54,7 +54,7 @@ def local(value: Any) -> Any:
 
 def localize(tree: Any) -> Any:
     """Return nested containers with each ``DTensor`` replaced by its local shard."""
-    return _map_tensors(local, tree)
+    return map_tensors(local, tree)
 
 
 def shard_like(value: Any, like: Any) -> Any:

@@ -8,7 +8,6 @@ between what clamping, pruning, weight decay or noise do and what a load does.
 from __future__ import annotations
 
 import enum
-import hashlib
 from collections.abc import Sequence
 from typing import Any, final
 
@@ -16,6 +15,7 @@ import numpy as np
 import torch
 
 from dectool._utils import _torch_compat
+from dectool._utils._tensors import hash_sample
 from dectool.optim._engine._fsdp import local
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
 from dectool.optim._replica import Replica
@@ -152,12 +152,7 @@ class LoadDetector:
 
 def fingerprint(parameters: Sequence[torch.Tensor]) -> str:
     """Return a hash of a sample of some parameters."""
-    digest = hashlib.sha256()
-    for parameter in map(local, parameters):
-        if not parameter.is_meta:
-            stride = max(1, parameter.numel() // SAMPLES)
-            digest.update(repr(parameter.detach().flatten()[::stride].tolist()).encode())
-    return digest.hexdigest()
+    return hash_sample(map(local, parameters), SAMPLES, aligned=True)
 
 
 def _equal(a: _Sample, b: _Sample) -> bool:

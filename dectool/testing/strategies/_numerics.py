@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
-
 import torch
 
+from dectool._utils._tensors import find_tensors
 from dectool.testing.strategies._case import CaseRunner
 from dectool.testing.strategies._loop import MLP, TrainingLoop
 
@@ -53,20 +51,12 @@ def bfloat16_models_have_float32_state(t: CaseRunner) -> None:
         before, after = loop.wrap().test_loss(), loop.train(steps).test_loss()
         assert after < before, f"the loss went from {before:.3g} to {after:.3g}"
         for name, value in loop.optimizer.state_dict()["distributed"]["state"].items():
-            dtypes = {tensor.dtype for tensor in _tensors(value)}
+            dtypes = {tensor.dtype for tensor in find_tensors(value)}
             assert torch.bfloat16 not in dtypes, (
                 f"state {name!r} is bfloat16; declare kinds, and use r.zeros() or r.snapshot()"
             )
 
     t.run(train, t.steps)
-
-
-def _tensors(tree: Any) -> Iterator[torch.Tensor]:
-    if isinstance(tree, torch.Tensor):
-        yield tree
-    elif isinstance(tree, (dict, list, tuple)):
-        for item in tree.values() if isinstance(tree, dict) else tree:
-            yield from _tensors(item)
 
 
 CHECKS = (

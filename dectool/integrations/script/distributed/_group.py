@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast, final
 
@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from dectool._runtime._init import TIMEOUT
+from dectool._utils._tensors import find_tensors
 from dectool._utils._torch_compat import at_end_of_backward, in_backward_node
 from dectool.communicator import Communicator, _surviving
 from dectool.errors import ArgumentError, DeadlockError, UnsupportedOperation
@@ -32,14 +33,6 @@ NAME = "dectool"
 _OPERATORS = {"SUM": "sum", "AVG": "mean", "MAX": "max", "MIN": "min", "PRODUCT": "prod"}
 _Work = Callable[..., Any]
 _BITWISE = {"BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bitwise_xor}
-
-
-def _tensors(value: Any) -> Iterator[Tensor]:
-    if isinstance(value, Tensor):
-        yield value
-    elif isinstance(value, (list, tuple)):
-        for item in value:
-            yield from _tensors(item)
 
 
 def _check_all_ranks_stay(comm: Communicator) -> None:
@@ -62,7 +55,7 @@ def _operation(
 
     @functools.wraps(method)
     def call(group: ScriptProcessGroup, *args: Any, **named: Any) -> ScriptWork:
-        rank, name, tensors = _state.current(), method.__name__, [*_tensors(args)]
+        rank, name, tensors = _state.current(), method.__name__, find_tensors(args)
         waits = collective and not getattr(named.get("opts", args[-1:] and args[-1]), "asyncOp", 1)
         overlaps = collective and not waits and in_backward_node()
         # As on a stream, an operation sees the results of earlier ones.
@@ -222,7 +215,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
     @_operation
     def allreduce(self, tensors: Any, opts: Any = None) -> Started:
         """Reduce each tensor over all ranks."""
-        tensors = [*_tensors(tensors)]
+        tensors = find_tensors(tensors)
         return self._reduce(tensors, tensors, opts)
 
     @_operation
@@ -242,7 +235,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
     @_operation
     def broadcast(self, tensors: Any, opts: Any) -> Started:
         """Copy the root's tensors, or those of the lowest survivor if the root is lost."""
-        comm, tensors, root = self.comm, [*_tensors(tensors)], getattr(opts, "rootRank", opts)
+        comm, tensors, root = self.comm, find_tensors(tensors), getattr(opts, "rootRank", opts)
         if not comm._operations.survives:
             return Started(tensors, [comm.ibroadcast(x.detach(), root) for x in tensors])
         record = Record(comm, self._name, root)
@@ -277,7 +270,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
     @_operation
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Started:
         """Gather a tensor into a list; as with NCCL, the sizes may differ."""
-        outputs, x = [*_tensors(outputs)], next(_tensors(inputs))
+        outputs, x = find_tensors(outputs), find_tensors(inputs)[0]
         self._check_list("all_gather", outputs)
         if len({y.numel() for y in outputs}) > 1:
             return self._trade(outputs, dict.fromkeys(range(self.comm.size), x))
@@ -288,7 +281,9 @@ class ScriptProcessGroup(dist.ProcessGroup):
         """Gather several tensors into a list for each rank."""
         requests = [self._gather(x.detach()) for x in inputs]
         ranks = range(self.comm.size)
-        return Started([*_tensors(outputs)], requests, lambda ys: [y[k] for k in ranks for y in ys])
+        return Started(
+            find_tensors(outputs), requests, lambda ys: [y[k] for k in ranks for y in ys]
+        )
 
     @_operation
     def all_gather_single(self, output: Tensor, x: Tensor, opts: Any = None) -> Started:

@@ -121,7 +121,7 @@ def _resize(x: Tensor, shape: Sequence[int]) -> Tensor:
 
 
 @final
-class StandIn:
+class CachedForward:
     """Returns what a module has returned before, in the shapes that it would have now.
 
     The results of dry steps are not used, and a rank that computed them would never catch up.
@@ -167,7 +167,7 @@ class StandIn:
             if isinstance(x, Tensor):
                 kinds.append((path, x.dim(), x.dtype))
                 numbers += () if x.is_nested else x.shape
-                sources += [x] * x.requires_grad
+                sources += [x] if x.requires_grad else []
             else:
                 kinds.append((path, x if isinstance(x, (bool, str)) else type(x)))
                 numbers += [x] if type(x) is int else []

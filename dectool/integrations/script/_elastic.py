@@ -1,0 +1,50 @@
+"""The end of a script on the elastic backend.
+
+A rank joins a collective for the report only once all members have ended their scripts. Any earlier
+one could be matched with a collective of a rank that still trains.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from pathlib import Path
+
+from dectool.errors import DectoolError
+from dectool.integrations.script import _training
+from dectool.integrations.script._findings import Observed
+from dectool.integrations.script._state import Rank
+
+
+def conclude(rank: Rank, observed: Observed) -> Observed:
+    """Add what needs the other ranks, or note that this one has left before them."""
+    worker = rank.elastic_worker
+    if not (rank.optimizers and worker.mailbox.me.has_joined):
+        return observed
+    if not worker.await_members():
+        return observed._replace(has_left=True)
+    if worker.departure.is_complete and 0 in rank.comm.gone:
+        worker.lacks_output, observed = True, observed._replace(lacks_rank_0=True)
+        _save_without_rank_0(rank)
+    # A failure must not cost the result of a run that is over.
+    with suppress(DectoolError), worker.departure.report_together():
+        observed = observed._replace(report=_training.with_consensus(observed.report, rank))
+    return observed
+
+
+def _save_without_rank_0(rank: Rank) -> None:
+    """Save the final model on the lowest surviving rank, as scripts save theirs on rank 0."""
+    comm = rank.comm
+    if comm.rejoining or not comm.rank:
+        return
+    if set(range(comm.rank)) <= set(comm.gone) and rank.workers is None:
+        from dectool.optim._engine import _snapshot
+
+        path = Path(rank.elastic_worker.mailbox.options.checkpoint_dir, f"rank-{comm.rank}.pt")
+        _snapshot.save(rank.optimizers[-1]._stepper, path)
+        logging.getLogger("dectool.elastic").warning(
+            "the script has ended without rank 0, so it may have saved nothing since that was "
+            "lost; the final model and optimizer of rank %d are in %s",
+            comm.rank,
+            path,
+        )

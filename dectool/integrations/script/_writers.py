@@ -1,0 +1,56 @@
+"""Watches the functions with which scripts save models.
+
+Each of them still writes exactly what it was given. Before it does, a study unlinks the user's
+original from the target, and ``_saving`` notes whose weights are saved.
+"""
+
+from __future__ import annotations
+
+import functools
+from types import ModuleType
+from typing import TYPE_CHECKING
+
+import torch
+
+from dectool.communicator import when_imported
+from dectool.integrations.script import _saving, _state, _workspace
+from dectool.optim._engine._dcp import PLANNERS
+
+if TYPE_CHECKING:
+    from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
+
+
+def _watch_planner(planners: ModuleType) -> None:
+    """Watch the sharded checkpoints that have only worker 0's model."""
+    create = planners.DefaultSavePlanner.create_local_plan
+
+    @functools.wraps(create)
+    def create_local_plan(planner: DefaultSavePlanner) -> object:
+        workers = _state.rank.workers if _state.rank else None
+        is_whole = any(str(key).startswith("dectool.") for key in planner.state_dict)
+        if workers and not workers.peers.rank and not is_whole:
+            _saving.note_save(planner.state_dict)
+        return create(planner)
+
+    planners.DefaultSavePlanner.create_local_plan = create_local_plan
+
+
+def _watch(module: ModuleType, name: str) -> None:
+    save = getattr(module, name)
+
+    @functools.wraps(save)
+    def watched(*args: object, **named: object) -> object:
+        if _workspace.active is not None:  # its audit hook misses files that native code opens
+            for argument in (*args[1:2], named.get("f"), named.get("filename")):
+                _workspace.active.before_write(argument, keep=False)
+        _saving.note_save([args, named])
+        return save(*args, **named)
+
+    setattr(module, name, watched)
+
+
+def install() -> None:
+    """Watch the functions that write models."""
+    _watch(torch, "save")
+    when_imported(PLANNERS, _watch_planner)
+    when_imported("safetensors.torch", lambda module: _watch(module, "save_file"))
