@@ -1,4 +1,4 @@
-"""The backend registry and the MPI backend; the simulated backends are in :mod:`dectool.sim`."""
+"""The backend registry, and the MPI and elastic backends; :mod:`dectool.sim` has the others."""
 
 if __name__ == "backends":
     raise ImportError(

@@ -2,8 +2,8 @@
 
 :func:`run_script` runs an unchanged PyTorch script with a strategy of :mod:`dectool.optim`,
 :func:`run` a function of a :class:`Communicator`, and :func:`solve` an algorithm on a problem. Each
-runs on a simulated cluster or on MPI processes. :func:`compare` and :func:`plan` help to choose a
-strategy.
+runs on a simulated cluster, on MPI processes or on elastic ones, which survive failures.
+:func:`compare` and :func:`plan` help to choose a strategy.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ FAULTS = [
     sim.Crash(2, at=2.5, restart_after=3.0),
     sim.LateJoin(2, at=5.5),
 ]
-PAGE = (Path(__file__).parents[2] / "docs" / "faults.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "fault_tolerance.md").read_text(encoding="utf-8")
 TABLE = {
     call: cells.split(" | ")
     for calls, cells in re.findall(r"(?m)^\| (`.*?) \| ((?:yes|no|biased) \|.*) \|$", PAGE)
