@@ -122,7 +122,7 @@ class Admission:
         if peer.lost and not peer.has_finished and peer.unit not in (None, me.unit):
             for one in mailbox.others:
                 if one.unit == peer.unit and not one.has_finished:
-                    mailbox.lose(one, _WITH_ITS_UNIT)
+                    mailbox.mark_lost(one, _WITH_ITS_UNIT)
         if not me.has_joined and me.ticket is None:
             members = [one for one in mailbox.peers.values() if one.ticket is not None]
             if not any(one.lost is None and not one.has_finished for one in members):
@@ -279,7 +279,7 @@ class Admission:
                 self._mailbox.publish(donor=peer.rank)
 
     def _is_remote(self, peer: Peer) -> bool:
-        return peer.card is None or peer.card.machine != self._mailbox.links.card.machine
+        return peer.address is None or peer.address.machine != self._mailbox.links.address.machine
 
     def _on_admitted(self, donor: Peer, message: None, workers: Any, *admitted: Any) -> None:
         mailbox = self._mailbox

@@ -1,8 +1,11 @@
 """How the ``dectool doctor --join`` of several sites meet while there is no run.
 
-Their keys have a prefix of their own. Keys are written once and etcd keeps them, so each meeting
-has a number M: "M seat K" has a card; "M begins" says whether all have come, or one has given up;
-"M result K" has what a site has found; after "M left K" it needs the store no more.
+Invariant: doctors write only under a prefix of their own, and all doctors of a meeting see the same
+seats.
+
+Keys are written once and etcd keeps them, so each meeting has a number M: "M seat K" has an
+address; "M begins" says whether all have come, or one has given up; "M result K" has what a site
+has found; after "M left K" it needs the store no more.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import time
 from contextlib import suppress
 from typing import Any, NamedTuple, final
 
-from dectool.backends.elastic._links import Card
+from dectool.backends.elastic._links import PeerAddress
 from dectool.backends.elastic._store import RUN, Keys
 from dectool.errors import BackendError
 
@@ -23,7 +26,7 @@ POLL = 0.1
 class Seat(NamedTuple):
     """A site, the number of sites that it expects, and what all of them must agree on."""
 
-    card: Card
+    address: PeerAddress
     sites: int
     settings: dict[str, Any]
 
@@ -58,7 +61,7 @@ class Appointment:
             for index in itertools.count():
                 seat = _parse(self._keys.setdefault(self._name(f"seat {index}"), self._own))
                 self.index, self.sites = index, self.sites if index else seat.sites
-                if seat.card == self._own.card:
+                if seat.address == self._own.address:
                     return
                 if index + 1 >= self.sites:
                     break
@@ -100,4 +103,4 @@ class Appointment:
 
 
 def _parse(fields: list[Any]) -> Seat:
-    return Seat(Card(*fields[0]), *fields[1:])
+    return Seat(PeerAddress(*fields[0]), *fields[1:])

@@ -38,14 +38,14 @@ class BrokenLinks:
                     break
             self._listed.update([(peer.rank, peer.start), *((a, b) for a, b in lost)])
 
-    def follow(self) -> None:
+    def poll(self) -> None:
         """Lose the silent peers that have listed this worker."""
         mailbox, me = self._mailbox, self._mailbox.me
         while (entry := self._keys.get(self._name(self._read), 0.0)) is not None:
             self._read, (rank, start, lost) = self._read + 1, entry
             peer = mailbox.peers.get(rank)
             if peer is not None and peer.start == start and [me.rank, me.start] in lost:
-                mailbox.lose_silent(peer)
+                mailbox.mark_silent_lost(peer)
 
     def _name(self, number: int) -> str:
         return f"broken {self._generation} {number}"

@@ -62,7 +62,7 @@ class Assignment(NamedTuple):
     env: dict[str, str]
 
 
-class Share(NamedTuple):
+class RankResult(NamedTuple):
     """One rank's contribution to the outcome; the value is pickled, and ``ended`` is wall-clock.
 
     ``steps`` is ``None`` if the rank has left before the others.
@@ -79,7 +79,7 @@ class Share(NamedTuple):
 
 
 @final
-class _Launcher(WorkerProcess, logging.Handler):
+class _LauncherConnection(WorkerProcess, logging.Handler):
     """The worker's side of the connection; it forwards the log too."""
 
     def __init__(self, connection: Connection, assignment: Assignment, progress: int) -> None:
@@ -88,21 +88,21 @@ class _Launcher(WorkerProcess, logging.Handler):
         self._sending, self._signals = threading.Lock(), SignalLog()
         self._progress = mmap.mmap(progress, PROGRESS.size)
 
-    def tell(self, *words: Any) -> None:
-        data = dumps(words)
+    def send(self, *fields: Any) -> None:
+        data = dumps(fields)
         with self._sending:
             self._connection.send_bytes(data)
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.tell("log", record.levelno, record.getMessage())
+        self.send("log", record.levelno, record.getMessage())
 
     def report(self, event: LogEntry) -> None:
-        self.tell("event", event)
+        self.send("event", event)
 
     def report_stall(self, start: float, end: float) -> None:
-        self.tell("stall", start, end)
+        self.send("stall", start, end)
 
-    def note(self, start: int, steps: int) -> None:
+    def record_progress(self, start: int, steps: int) -> None:
         PROGRESS.pack_into(self._progress, 0, start, steps)
 
     def was_terminated(self) -> bool:
@@ -110,13 +110,13 @@ class _Launcher(WorkerProcess, logging.Handler):
 
     def observe(self, step: int, *record: Any) -> None:
         if self._observes is not None:
-            self.tell("record", step, *record)
+            self.send("record", step, *record)
         if self._observes and self._connection.recv():
             raise StopRun
 
     def end(self, *, restarts: bool) -> NoReturn:
         try:
-            self.tell("left" if restarts else "dismissed")
+            self.send("left" if restarts else "dismissed")
         finally:
             os._exit(0)
 
@@ -130,7 +130,7 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
         keys: Descriptor of the run's keys, if they are in a file.
     """
     assignment: Assignment = connection.recv()
-    launcher = _Launcher(connection, assignment, progress)
+    launcher = _LauncherConnection(connection, assignment, progress)
     logger.handlers, logger.propagate = [launcher], False
     os.environ.clear()
     os.environ.update(assignment.env)
@@ -150,20 +150,20 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
             rank, local_rank, options, settings, location, token, assignment.directory, launcher
         )
         with seeded_process(settings.seed, rank):
-            launcher.tell("returned", run_program(worker, program, args))
+            launcher.send("returned", run_program(worker, program, args))
     except BaseException as error:
         is_member = worker is not None and worker.mailbox.me.has_joined
         kind = _ENDINGS.get(type(error), "failed" if is_member else "refused")
         failure = describe_failure(error, worker)
-        launcher.tell("saving")
-        launcher.tell(kind, failure, worker and worker.abandon(error))
+        launcher.send("saving")
+        launcher.send(kind, failure, worker and worker.abandon(error))
         if worker is not None and is_member:
             worker.close_training(finished=False)
-        launcher.tell("saved")
+        launcher.send("saved")
     _exit()
 
 
-def run_program(worker: Worker, program: Any, args: Sequence[Any]) -> Share:
+def run_program(worker: Worker, program: Any, args: Sequence[Any]) -> RankResult:
     """Run the program, and end the run together with the other members."""
     mailbox, began = worker.mailbox, time.perf_counter()
     try:
@@ -194,7 +194,7 @@ def run_program(worker: Worker, program: Any, args: Sequence[Any]) -> Share:
     unreceived = [] if mailbox.survives else mailbox.list_unreceived()
     steps = None if worker.departure.has_left else worker.admission.count_steps()
     sent = mailbox.messages, mailbox.bytes
-    return Share(packed, *times, *sent, unreceived, mailbox.recorder, steps)
+    return RankResult(packed, *times, *sent, unreceived, mailbox.recorder, steps)
 
 
 def describe_failure(error: BaseException, worker: Worker | None) -> Failure:

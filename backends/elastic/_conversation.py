@@ -15,7 +15,7 @@ from dectool.backends.bulk._receiving import Arrival
 from dectool.backends.bulk._sending import Departure, Sender
 from dectool.backends.bulk._streams import claim, is_bulk, ship
 from dectool.backends.elastic import _wire
-from dectool.backends.elastic._links import Card, PeerSocket, Sockets
+from dectool.backends.elastic._links import PeerAddress, PeerSocket, Sockets
 from dectool.backends.elastic._options import ElasticOptions
 from dectool.communicator import Message
 
@@ -30,7 +30,7 @@ class Conversation:
     Args:
         own: Rank and start of this worker.
         sockets: Its sockets.
-        card: The peer's card.
+        address: The peer's address.
         link: The link to the peer.
         options: The limit of the queue, and the number of streams.
         on_no_stream: Called with an address and an error, while no stream can connect.
@@ -43,12 +43,12 @@ class Conversation:
         self,
         own: tuple[int, int],
         sockets: Sockets,
-        card: Card,
+        address: PeerAddress,
         link: PeerSocket,
         options: ElasticOptions,
         on_no_stream: Callable[[str], None],
     ) -> None:
-        self._own, self._sockets, self._card, self.link = own, sockets, card, link
+        self._own, self._sockets, self._address, self.link = own, sockets, address, link
         self._options, self._on_no_stream = options, on_no_stream
         self._sender: Sender | None = None
         self._is_up = self._has_ended = False
@@ -61,7 +61,7 @@ class Conversation:
         """Whether the program must wait before it sends more."""
         return self.in_flight > self._options.queue_bytes
 
-    def follow_link(self, *, is_up: bool) -> None:
+    def on_link_state(self, *, is_up: bool) -> None:
         """Repeat what the link may have lost, once it is up."""
         self._is_up = is_up
         if self._has_ended:
@@ -78,7 +78,7 @@ class Conversation:
         self._held.clear()
         if self._sender is not None:
             self._sender.close()
-        self._sockets.streams.find_inbox(self._card.name).close()
+        self._sockets.streams.find_inbox(self._address.name).close()
         self._signal("lost")
 
     def _signal(self, kind: str, *args: Any) -> None:
@@ -105,12 +105,12 @@ class Conversation:
         return departures
 
     def _open_sender(self) -> Sender:
-        address = self._card.locate_streams(is_near=self._sockets.is_near(self._card))
+        listener = self._address.locate_streams(is_near=self._sockets.is_near(self._address))
         self._sender = Sender(
             self._sockets.streams.listener,
-            address,
-            self._options.streams if address.port else 1,
-            lambda error: self._on_no_stream(f"{address} ({error.strerror or error})"),
+            listener,
+            self._options.streams if listener.port else 1,
+            lambda error: self._on_no_stream(f"{listener} ({error.strerror or error})"),
         )
         return self._sender
 
@@ -136,7 +136,7 @@ class Conversation:
             return []
         arrivals, about = list[Arrival](), packet.message
         if packet.shipment is not None and isinstance(about, _wire.Announced):
-            inbox = self._sockets.streams.find_inbox(self._card.name)
+            inbox = self._sockets.streams.find_inbox(self._address.name)
             message, arrivals = claim(
                 inbox, packet.shipment, about.described, about.layout, about.sequence
             )

@@ -30,7 +30,7 @@ RECOVERED = 600.0
 """Time without an exception after which earlier ones do not count against ``max_restarts`` [s]."""
 
 
-class Remainder(NamedTuple):
+class RemainingRun(NamedTuple):
     """The run, as a member has left it.
 
     Attributes:
@@ -158,7 +158,7 @@ class Departure:
             mailbox.publish(reported=True)
             self._flush()
 
-    def leave(self, kind: str, cause: str, *, unfinished: bool = False) -> Remainder:
+    def leave(self, kind: str, cause: str, *, unfinished: bool = False) -> RemainingRun:
         """Close the links as a crash would, but after all messages, and record why.
 
         Args:
@@ -184,7 +184,7 @@ class Departure:
         with suppress(BackendError):
             self._keys.setdefault(name_ending(me.rank, me.start), event, 0.0)
         self._report(event)
-        return Remainder(self._generation, step, max([step, *theirs]) > 0, members)
+        return RemainingRun(self._generation, step, max([step, *theirs]) > 0, members)
 
     def record_finish(self, *, is_complete: bool) -> None:
         """Tell the store that this worker has ended; a complete run takes no more workers."""

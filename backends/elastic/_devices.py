@@ -35,7 +35,7 @@ class _Ranks:
         self._ops, self.rank, self.size = ops, ops.rank, ops.size
         self.members = tuple(map(ops.world, range(ops.size)))
         self.is_world = ops.size == ops.mailbox.settings.size
-        self.directory = str(Path(ops.mailbox.links.card.path).parent)
+        self.directory = str(Path(ops.mailbox.links.address.path).parent)
 
     def tell(self, content: Any, dest: int, topic: Hashable) -> None:
         if isinstance(content, tuple):

@@ -58,7 +58,7 @@ class Arbiter:
         self._timeout = mailbox.options.collective_timeout
         self._patience = mailbox.options.progress_timeout or mailbox.settings.timeout / 2
         self._broken = BrokenLinks(mailbox, keys, generation)
-        self._cases: set[Peer] = set()
+        self._undecided: set[Peer] = set()
         self._probes: dict[Peer, tuple[WorkerReceipt, float]] = {}
         self._ticked_at, self._thawed_at = time.monotonic(), -math.inf
         self.stranded: MembershipError | None = None
@@ -106,7 +106,7 @@ class Arbiter:
             time.sleep(self._timeout / 10)
             if any(one.is_suspect for one in self._mailbox.others):
                 with suppress(BackendError):
-                    self._broken.follow()
+                    self._broken.poll()
 
     def leave(self, cause: str) -> NoReturn:
         """End this worker as if it had crashed: no handler of the program runs."""
@@ -128,7 +128,7 @@ class Arbiter:
 
     def _observe(self, peer: Peer) -> None:
         mailbox = self._mailbox
-        if peer.lost is None or peer.is_judged or peer in self._cases:
+        if peer.lost is None or peer.is_judged or peer in self._undecided:
             return
         if peer.has_finished or self.stranded is not None:
             peer.is_judged = True
@@ -136,20 +136,20 @@ class Arbiter:
             text = f"rank {mailbox.me.rank} has lost rank {peer.rank}, which {peer.lost}"
             mailbox.fail(PeerLostError(f"{text}; pass missing='self' to continue without it"))
         else:
-            self._cases.add(peer)
+            self._undecided.add(peer)
             verdict = self._describe(peer, f"{peer.lost}, as seen by rank {mailbox.me.rank}")
-            threading.Thread(target=self._judge, args=(peer, verdict), daemon=True).start()
+            threading.Thread(target=self._await_verdict, args=(peer, verdict), daemon=True).start()
 
-    def _judge(self, peer: Peer, verdict: LogEntry) -> None:
+    def _await_verdict(self, peer: Peer, verdict: LogEntry) -> None:
         mailbox, began, waited = self._mailbox, time.monotonic(), 0.0
         try:
             while self.stranded is None:
                 asked = time.monotonic()
                 try:
-                    if self._settle(peer, verdict, waited):
+                    if self._try_verdict(peer, verdict, waited):
                         break
                 except StoreUnreachableError as error:
-                    if asked - began > mailbox.options.store_timeout and self._weigh() > 0:
+                    if asked - began > mailbox.options.store_timeout and self._partition_side() > 0:
                         self._strand(error)
                     waited = 0.0
                 time.sleep(min(0.005 + (asked - began) / 4, self._timeout / 10))
@@ -159,20 +159,20 @@ class Arbiter:
             mailbox.fail(error)
         with mailbox.lock:
             peer.is_judged = True
-            self._cases.discard(peer)
+            self._undecided.discard(peer)
             mailbox.update(peer)
 
-    def _settle(self, peer: Peer, verdict: LogEntry, waited: float) -> bool:
+    def _try_verdict(self, peer: Peer, verdict: LogEntry, waited: float) -> bool:
         """Read or write the verdict on a peer, if it is time; return whether there is one."""
         mailbox, keys, me = self._mailbox, self._keys, self._mailbox.me
         # Links of one partition break within a heartbeat of each other, a fifth of the timeout.
         # Meanwhile the launcher of a worker that has died writes the true cause.
-        is_due = waited > self._timeout * (0.25 + self._compute_handicap())
+        is_due = waited > self._timeout * (0.25 + self._compute_head_start())
         key = name_ending(peer.rank, peer.start)
         self._check_own_verdict()
         if not waited:
             report_unreachable(mailbox, keys, peer)
-        if peer.is_suspect and not is_due and self._weigh() and not keys.get(key, 0.0):
+        if peer.is_suspect and not is_due and self._partition_side() and not keys.get(key, 0.0):
             self._broken.announce(peer)
         if is_due and (me.ticket is not None or not self._is_admitted(peer)):
             if not self._wins_against(peer) and not me.has_finished:
@@ -204,10 +204,13 @@ class Arbiter:
             for name, pair in pairs.items()
         )
 
-    def _compute_handicap(self) -> float:
+    def _compute_head_start(self) -> float:
         """Return the head start that this worker gives the other end of a link, in timeouts."""
         self._tick()
-        weight, was_frozen = self._weigh(), time.monotonic() - self._thawed_at < 3 * self._timeout
+        weight, was_frozen = (
+            self._partition_side(),
+            time.monotonic() - self._thawed_at < 3 * self._timeout,
+        )
         return 0.5 * weight + was_frozen * (1.0 if weight else 0.25)
 
     def _is_admitted(self, peer: Peer) -> bool:
@@ -226,7 +229,7 @@ class Arbiter:
         if self._keys.get(f"generation {self._generation + 1}", 0.0) and not me.has_finished:
             self.leave("was given up, and the run has begun anew")
 
-    def _weigh(self) -> int:
+    def _partition_side(self) -> int:
         """Return 0 in a majority, 1 in the half with the lowest rank, and else 2."""
         with self._mailbox.lock:
             members = sorted(
@@ -239,8 +242,10 @@ class Arbiter:
 
     def await_verdicts(self, *, only_in_minority: bool = False) -> None:
         """Block until all losses are confirmed, or the worker is stranded."""
-        if self._cases:
-            self._mailbox.block(lambda: not self._cases or (only_in_minority and not self._weigh()))
+        if self._undecided:
+            self._mailbox.block(
+                lambda: not self._undecided or (only_in_minority and not self._partition_side())
+            )
 
     # -- decisions of collectives ----------------------------------------------------------------
 
@@ -273,7 +278,7 @@ class Arbiter:
                 options.checkpoint_dir,
             )
             for peer in mailbox.others:
-                mailbox.lose(peer, "cannot be agreed with")
+                mailbox.mark_lost(peer, "cannot be agreed with")
 
     # -- hangs -----------------------------------------------------------------------------------
 
@@ -285,7 +290,7 @@ class Arbiter:
             if receipt is None or receipt.content is not PENDING:
                 self._probes[peer] = self._mailbox.call(peer, "probe"), now
             elif now - asked > self._timeout:  # a thread that hangs has the GIL
-                self._mailbox.lose(peer, f"has made no progress for {waited:.0f} s")
+                self._mailbox.mark_lost(peer, f"has made no progress for {waited:.0f} s")
         self._probes = {peer: one for peer, one in self._probes.items() if peer.lost is None}
 
     def _on_probe(self, peer: Peer, message: Any, call: str) -> None:

@@ -38,7 +38,7 @@ _RESTARTS = "DECTOOL_RESTARTS"
 """Number of times in a row that this process has replaced itself without rejoining."""
 
 _RUN = "DECTOOL_RUN"
-"""For the process that replaces this one: a :class:`_Past`, as JSON."""
+"""For the process that replaces this one: a :class:`_RestartState`, as JSON."""
 
 _SLURM = {
     "RANK": "SLURM_PROCID",
@@ -49,7 +49,7 @@ _SLURM = {
 }
 
 
-class _Past(NamedTuple):
+class _RestartState(NamedTuple):
     """The name and the first key of the run, and the recent exceptions in this slot."""
 
     name: str
@@ -70,7 +70,9 @@ class LaunchedWorker(WorkerProcess):
             raise ArgumentError("slots has no effect in init(), where the launcher sets the rank")
         env, self._options, self._cwd = os.environ, options, os.getcwd()
         self._env, self._began, self._signals = dict(env), time.monotonic(), SignalLog()
-        self._past = _Past(*json.loads(env.pop(_RUN))) if _RUN in env else _Past("", "")
+        self._restart_state = (
+            _RestartState(*json.loads(env.pop(_RUN))) if _RUN in env else _RestartState("", "")
+        )
         self._store = None
         _translate_slurm()
         rank, size = _read_rank()
@@ -91,20 +93,20 @@ class LaunchedWorker(WorkerProcess):
                 location = place_store(location, options)
             if rank == 0 and location.kind == "tcp" and not is_hosted:
                 self._store = host_store(location)
-            if self._past.name and location.kind != "directory":
-                location = location._replace(name=self._past.name)
+            if self._restart_state.name and location.kind != "directory":
+                location = location._replace(name=self._restart_state.name)
                 if self._store is None:  # else the store is as new as this process
-                    location = location._replace(run=self._past.run.encode() or None)
+                    location = location._replace(run=self._restart_state.run.encode() or None)
             elif size > 1 and "TORCHELASTIC_RESTART_COUNT" in env:
                 location = self._name_attempt(location, rank, size, settings.timeout)
-            self._past = self._past._replace(name=location.name)
+            self._restart_state = self._restart_state._replace(name=location.name)
             self._rank, local_rank = rank, int(env["LOCAL_RANK"])
             settings = settings._replace(size=size)
             self._worker = Worker(
                 rank, local_rank, options, settings, location, token, self._directory, self
             )
             run = self._worker.keys.location.run or b""
-            self._past = self._past._replace(run=run.decode())
+            self._restart_state = self._restart_state._replace(run=run.decode())
         except BaseException:
             self.close()
             raise
@@ -170,7 +172,7 @@ class LaunchedWorker(WorkerProcess):
             os.chdir(self._cwd)
             # The new image closes the sockets, and only then waits.
             words = ["-c", f'sleep {min(2**attempts // 2, 30)}; exec "$@"', "sh", sys.executable]
-            env = {**self._env, _RESTARTS: str(attempts + 1), _RUN: json.dumps(self._past)}
+            env = {**self._env, _RESTARTS: str(attempts + 1), _RUN: json.dumps(self._restart_state)}
             _kill_children()
             os.execve("/bin/sh", ["sh", *words, *sys.orig_argv[1:]], env)
         _kill_children()
@@ -211,13 +213,15 @@ class LaunchedWorker(WorkerProcess):
         deadline = time.monotonic() + GRACE
         while not (has_failed := rest.has_failed(worker.keys)) and time.monotonic() < deadline:
             time.sleep(0.1)
-        earlier = 0 if time.monotonic() > self._began + RECOVERED else self._past.exceptions
+        earlier = (
+            0 if time.monotonic() > self._began + RECOVERED else self._restart_state.exceptions
+        )
         if has_failed or self.was_terminated():
             return
         if self._store is not None:  # a new start would empty it
             self._keep_store(worker)
         elif earlier < self._options.max_restarts and not worker.keys.get("finished", 0.0):
-            self._past = self._past._replace(exceptions=earlier + 1)
+            self._restart_state = self._restart_state._replace(exceptions=earlier + 1)
             sys.stdout.flush()
             self.end(restarts=True)
 

@@ -33,8 +33,8 @@ from dectool.backends._jobs._records import StepRecord, observation
 from dectool.backends._jobs._sigterm import deferred_sigterm
 from dectool.backends._jobs._trace import TraceRecorder, merged_trace
 from dectool.backends.devices import has_device
-from dectool.backends.elastic._child import PROGRESS, Assignment, Share
-from dectool.backends.elastic._departure import RECOVERED, Remainder
+from dectool.backends.elastic._child import PROGRESS, Assignment, RankResult
+from dectool.backends.elastic._departure import RECOVERED, RemainingRun
 from dectool.backends.elastic._events import VERDICTS, Journal, LogEntry, logger
 from dectool.backends.elastic._forkserver import ForkServer, build_environment
 from dectool.backends.elastic._options import (
@@ -195,7 +195,7 @@ class _Process:
     ending: tuple[Any, ...] = ()
     began: float = field(default_factory=time.monotonic)
     kill_at: float | None = None
-    remainder: Remainder | None = None
+    remainder: RemainingRun | None = None
 
 
 @final
@@ -218,12 +218,14 @@ class _Launcher:
         self._actions: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._journal = Journal(settings.size)
         self._processes: dict[int, _Process] = {}
-        self._due: dict[int, float] = {}
+        self._restart_at: dict[int, float] = {}
         self._attempts = dict.fromkeys(progress, 0)
-        self._shares: dict[int, Share] = {}
+        self._results: dict[int, RankResult] = {}
         self._failures: dict[int, Failure] = {}
-        self._excuses: dict[int, Failure] = {}
-        self._raised: dict[int, tuple[Failure, Remainder]] = {}  # until the slot has a member again
+        self._recoverable_failures: dict[int, Failure] = {}
+        self._raised: dict[
+            int, tuple[Failure, RemainingRun]
+        ] = {}  # until the slot has a member again
         self._exceptions = dict.fromkeys(progress, 0)
         self._kill_at: float | None = None
         self._observed, self._stops = -1, False
@@ -238,31 +240,31 @@ class _Launcher:
             if self._survives:
                 for watch in (self._watch_verdicts, self._watch_exceptions):
                     threading.Thread(target=watch, daemon=True).start()
-            while self._processes or self._due:
+            while self._processes or self._restart_at:
                 self._step()
         finally:
             self._has_ended.set()
-            if self._journal.has_losses and (self._failures or not self._shares):
+            if self._journal.has_losses and (self._failures or not self._results):
                 logger.warning("%s", self._journal.summarize(time.time(), 0, 0))  # no result has it
             for process in self._processes.values():
                 self._server.send_signal(process.handle, signal.SIGKILL)
         if hosts and not self._is_terminated.is_set():
             self._keep_store()
-        return self._conclude()
+        return self._build_outcome()
 
     def _keep_store(self) -> None:
         size, patience = self._settings.size, self._options.collective_timeout
         if self._failures:
             time.sleep(4 * _POLL * bool(self._raised))  # the other sites read why the run ends
-        elif any(one.steps is not None for one in self._shares.values()):
+        elif any(one.steps is not None for one in self._results.values()):
             await_endings(self._keys, size, patience)
         else:
             serve_remaining(self._keys, size, patience, self._is_terminated)
 
     def _step(self) -> None:
         now = time.monotonic()
-        for rank in [rank for rank, due in self._due.items() if due <= now]:
-            del self._due[rank]
+        for rank in [rank for rank, due in self._restart_at.items() if due <= now]:
+            del self._restart_at[rank]
             self._start(rank)
         for process in self._processes.values():
             if (process.kill_at or self._kill_at or math.inf) <= now:
@@ -270,11 +272,13 @@ class _Launcher:
                 if process.ending[0] != "returned":  # its exit handlers may upload results
                     self._server.send_signal(process.handle, signal.SIGKILL)
         with suppress(queue.Empty):
-            self._actions.get(timeout=max(0.0, min([now + 0.5, *self._due.values()]) - now))()
+            self._actions.get(
+                timeout=max(0.0, min([now + 0.5, *self._restart_at.values()]) - now)
+            )()
 
     def _stop(self, seconds: float) -> None:
         """Start no more workers, and kill those that have not ended after some time."""
-        self._due.clear()
+        self._restart_at.clear()
         self._kill_at = self._kill_at or time.monotonic() + seconds
 
     def request_termination(self) -> None:
@@ -296,7 +300,9 @@ class _Launcher:
         reader = threading.Thread(target=self._read, args=(process,), daemon=True)
 
         def exited(code: int) -> None:
-            threading.Thread(target=self._bury, args=(process, reader, code), daemon=True).start()
+            threading.Thread(
+                target=self._record_exit, args=(process, reader, code), daemon=True
+            ).start()
 
         reader.start()
         with theirs:
@@ -314,30 +320,30 @@ class _Launcher:
             )
             while True:
                 data = process.connection.recv_bytes()
-                self._actions.put(functools.partial(self._hear, process, data))
+                self._actions.put(functools.partial(self._handle_message, process, data))
 
-    def _hear(self, process: _Process, data: bytes) -> None:
+    def _handle_message(self, process: _Process, data: bytes) -> None:
         match pickle.loads(data):
             case "log", level, text:
                 logger.log(level, "%s", text)
             case "event", event:
-                self._note(event)
+                self._handle_event(event)
             case "stall", start, end:
                 self._journal.add_stall(start, end)
             case "record", *fields:
                 process.is_observed, process.records[fields[0]] = True, StepRecord(*fields)
-                self._hand_over()
+                self._forward_observations()
             case ("saving",):
                 process.kill_at = time.monotonic() + self._options.shutdown_timeout
             case ("saved",):
                 process.kill_at = time.monotonic() + GRACE  # threads of its program may not end
             case "failed", failure, remainder:
                 process.ending = "failed", failure
-                self._note_exception(process, failure, remainder)
+                self._handle_exception(process, failure, remainder)
             case ending:
                 process.ending = ending
 
-    def _note(self, event: LogEntry) -> None:
+    def _handle_event(self, event: LogEntry) -> None:
         self._journal.add(event)
         if event.rank in self._processes and event.start == self._read_progress(event.rank)[0]:
             process = self._processes[event.rank]
@@ -350,7 +356,9 @@ class _Launcher:
 
     # -- exceptions ------------------------------------------------------------------------------
 
-    def _note_exception(self, process: _Process, failure: Failure, rest: Remainder | None) -> None:
+    def _handle_exception(
+        self, process: _Process, failure: Failure, rest: RemainingRun | None
+    ) -> None:
         """Prepare the restart of a member that has raised, or stop the site."""
         if rest is None or not rest.has_begun:
             self._failures[process.rank] = failure
@@ -372,17 +380,17 @@ class _Launcher:
     def _check_exceptions(self) -> None:
         """Stop the site if every member has raised, which a restart would only repeat."""
         raised = dict(self._raised)
-        if not raised or not {*self._processes, *self._due} <= raised.keys():
+        if not raised or not {*self._processes, *self._restart_at} <= raised.keys():
             return
         with suppress(BackendError):
             for _, rest in raised.values():
                 key = f"failed {rest.generation}"
                 if self._keys.get(key, 0.0) or rest.has_failed(self._keys):
-                    self._actions.put(self._give_up)
+                    self._actions.put(self._fail_site)
                     self._keys.setdefault(key, True, 0.0)
                     return
 
-    def _give_up(self) -> None:
+    def _fail_site(self) -> None:
         self._failures.update({rank: failure for rank, (failure, _) in self._raised.items()})
         self._stop(0.0)
 
@@ -399,15 +407,17 @@ class _Launcher:
                     found = self._keys.get(name_ending(rank, self._read_progress(rank)[0]), 0.0)
                     if found is not None:
                         event = LogEntry(*found)._replace(time=time.time())  # by this clock
-                        self._actions.put(functools.partial(self._note, event))
+                        self._actions.put(functools.partial(self._handle_event, event))
 
-    def _bury(self, process: _Process, reader: threading.Thread, code: int) -> None:
+    def _record_exit(self, process: _Process, reader: threading.Thread, code: int) -> None:
         """Tell the other sites why a worker has died; the store may be slow, so in a thread."""
         event = None
         with suppress(BackendError, OSError):
             start, steps = self._read_progress(process.rank)
             if code and start >= 0 and self._survives:
-                event = LogEntry(process.rank, start, "crash", time.time(), steps, _explain(code))
+                event = LogEntry(
+                    process.rank, start, "crash", time.time(), steps, _describe_exit(code)
+                )
                 found = self._keys.setdefault(name_ending(process.rank, start), event, 0.0)
                 event = LogEntry(*found)._replace(time=event.time)
         reader.join(GRACE)  # a child that has left the worker's group may keep the connection open
@@ -415,9 +425,9 @@ class _Launcher:
         self._actions.put(heard.set)
         heard.wait(GRACE)
         self._check_exceptions()  # before the restart, or the program would begin anew
-        self._actions.put(functools.partial(self._conclude_worker, process, code, event))
+        self._actions.put(functools.partial(self._handle_exit, process, code, event))
 
-    def _conclude_worker(self, process: _Process, code: int, event: LogEntry | None) -> None:
+    def _handle_exit(self, process: _Process, code: int, event: LogEntry | None) -> None:
         rank = process.rank
         self._dead.append(self._processes.pop(rank))
         process.connection.close()
@@ -426,7 +436,7 @@ class _Launcher:
             self._journal.add(event)
         failure = value if isinstance(value, Failure) else Failure("ended", None, str(code))
         if kind == "returned":
-            self._shares[rank] = value
+            self._results[rank] = value
             if value.steps is not None:  # all members have finished
                 self._stop(self._options.shutdown_timeout)
         elif (
@@ -440,11 +450,11 @@ class _Launcher:
             self._failures[rank] = failure
             self._stop(0.0)
         elif kind != "dismissed":
-            self._excuses[rank] = failure
+            self._recoverable_failures[rank] = failure
             self._restart(rank, kind, code, failure)
         if kind in ("dismissed", "late") and self._attempts[rank] and not self._failures:
             logger.warning("rank %d has not rejoined", rank)
-        self._hand_over()
+        self._forward_observations()
 
     def _has_members(self, rank: int) -> bool:
         return any(self._read_progress(other)[1] for other in self._processes if other != rank)
@@ -468,11 +478,13 @@ class _Launcher:
             logger.error("rank %d is not started again, since max_restarts=%d", rank, most)
         else:
             self._attempts[rank] += 1
-            self._due[rank] = time.monotonic() + min(_FIRST_DELAY * 2**attempts, _LONGEST_DELAY)
+            self._restart_at[rank] = time.monotonic() + min(
+                _FIRST_DELAY * 2**attempts, _LONGEST_DELAY
+            )
 
     # -- results ---------------------------------------------------------------------------------
 
-    def _hand_over(self) -> None:
+    def _forward_observations(self) -> None:
         """Pass the steps to the observer that all workers which take part have reached."""
         observer, live = self._settings.observer, [*self._processes.values()]
         everyone = live + (dead := [one for one in self._dead if one.records])
@@ -492,43 +504,43 @@ class _Launcher:
                     process.connection.send(self._stops)
         self._dead = dead
 
-    def _conclude(self) -> Outcome:
-        settings, shares = self._settings, self._shares
-        last = max((one.steps for one in shares.values() if one.steps is not None), default=None)
+    def _build_outcome(self) -> Outcome:
+        settings, results = self._settings, self._results
+        last = max((one.steps for one in results.values() if one.steps is not None), default=None)
         # An exception after the last step, as in saving the result, is not made good by the others.
         late = {
             rank: failure
             for rank, (failure, rest) in self._raised.items()
             if last is None or rest.step >= last
         }
-        failures = self._failures or late or ({} if shares else self._excuses)
-        if failures or not shares:
+        failures = self._failures or late or ({} if results else self._recoverable_failures)
+        if failures or not results:
             errors = (one.error for one in failures.values() if one.error is not None)
             error = error_of(failures, settings.size, {}) or next(errors, None)
             raise error or BackendError("no worker of this site has finished the run")
-        ranks, end = range(settings.size), max(one.seconds for one in shares.values())
-        ended = max(one.ended for one in shares.values())
-        messages = sum(one.messages for one in shares.values())
-        nbytes = sum(one.bytes for one in shares.values())
+        ranks, end = range(settings.size), max(one.seconds for one in results.values())
+        ended = max(one.ended for one in results.values())
+        messages = sum(one.messages for one in results.values())
+        nbytes = sum(one.bytes for one in results.values())
         values = dict(
-            zip(shares, unpack_values([one.value for one in shares.values()]), strict=True)
+            zip(results, unpack_values([one.value for one in results.values()]), strict=True)
         )
-        recorders = {rank: one.recorder for rank, one in shares.items() if one.recorder}
+        recorders = {rank: one.recorder for rank, one in results.items() if one.recorder}
         return Outcome(
             values=[values.get(rank) for rank in ranks],
-            times=[shares[rank].seconds if rank in shares else end for rank in ranks],
+            times=[results[rank].seconds if rank in results else end for rank in ranks],
             messages=messages,
             bytes=nbytes,
             trace=merged_trace([recorders.get(rank) or TraceRecorder() for rank in ranks])
             if recorders
             else None,
-            unreceived=[lost for one in shares.values() for lost in one.unreceived],
+            unreceived=[lost for one in results.values() for lost in one.unreceived],
             observer=settings.observer,
             faults=self._journal.summarize(ended, messages, nbytes) if self._survives else None,
         )
 
 
-def _explain(code: int) -> str:
+def _describe_exit(code: int) -> str:
     if code >= 0:
         return f"has exited with status {code}"
     names = {one.value: one.name for one in signal.Signals}

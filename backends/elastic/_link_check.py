@@ -23,7 +23,13 @@ from dectool.backends.bulk._listener import Listener
 from dectool.backends.bulk._streams import Streams
 from dectool.backends.elastic import _link_services as services
 from dectool.backends.elastic._appointment import POLL, Appointment, Seat
-from dectool.backends.elastic._links import Card, LinkState, _identify_machine, probe, take_port
+from dectool.backends.elastic._links import (
+    LinkState,
+    PeerAddress,
+    _identify_machine,
+    probe,
+    take_port,
+)
 from dectool.backends.elastic._options import (
     TOKEN,
     ElasticOptions,
@@ -35,8 +41,8 @@ from dectool.backends.elastic._options import (
     read_token,
 )
 from dectool.backends.elastic._ranges import format_ranges
+from dectool.backends.elastic._run_reader import RunReader, find_run
 from dectool.backends.elastic._store import Keys, StoreUnreachableError, host_store
-from dectool.backends.elastic._visit import Visit, find_run
 from dectool.errors import ArgumentError, BackendError
 
 _TURN = 30.0
@@ -94,7 +100,7 @@ class LinkReport:
 
 
 def check_links(
-    options: ElasticOptions, sites: int, wait: float, tell: Callable[[str], None]
+    options: ElasticOptions, sites: int, wait: float, notify: Callable[[str], None]
 ) -> LinkReport:
     """Check the links between this machine and the other hosts at ``options.join``.
 
@@ -102,13 +108,13 @@ def check_links(
         options: Those that this site's workers would have.
         sites: Number of doctors that meet if there is no run.
         wait: Time for the store and the other sites to appear [s].
-        tell: Receives a line about each wait.
+        notify: Receives a line about each wait.
 
     Raises:
         ArgumentError: The token is missing, or an option is invalid.
     """
     with ExitStack() as stack:
-        check = _Check(options, wait, tell, stack)
+        check = _Check(options, wait, notify, stack)
         try:
             check.run(sites)
         except StoreUnreachableError as error:
@@ -123,7 +129,7 @@ class _Check:
     """One check, whose sockets close with ``stack``."""
 
     def __init__(
-        self, options: ElasticOptions, wait: float, tell: Callable[[str], None], stack: ExitStack
+        self, options: ElasticOptions, wait: float, notify: Callable[[str], None], stack: ExitStack
     ) -> None:
         location = parse_join(options.join or "")
         if (token := read_token(location)) is None:
@@ -132,7 +138,7 @@ class _Check:
                 "pass an address that they can reach in --join"
             )
         check_port_count(options.ports, 1)
-        self._options, self._token, self._tell, self._stack = options, token, tell, stack
+        self._options, self._token, self._notify, self._stack = options, token, notify, stack
         self._location = location = place_store(location, options)
         self._hosted = host_store(location) if location.kind == "tcp" else None
         self._open_keys = partial(Keys, token=token, attempt=services.TIMEOUT, patience=0.0)
@@ -144,9 +150,9 @@ class _Check:
     def run(self, sites: int) -> None:
         """Check against the run's workers or the other doctors, whichever are there first."""
         report, location = self.report, self._location
-        visit, cards = self._await_store()
+        reader, addresses = self._await_store()
         report.store = "no run" if self._hosted is None else "hosted by this command"
-        if not cards:
+        if not addresses:
             with ExitStack() as meeting:
                 own = Seat(
                     self._listen(meeting, encrypts=self._options.encrypt), sites, self._settings
@@ -154,15 +160,15 @@ class _Check:
                 keys = self._open_keys(location._replace(name=f"{location.name}/doctor"))
                 appointment = Appointment(keys, own)
                 meeting.callback(appointment.leave, 0.0 if self._hosted is None else 5.0)
-                has_told = False
-                while not cards:
+                has_notified = False
+                while not addresses:
                     if (seats := appointment.list_seats()) is not None:
                         self._check_doctors(appointment, seats)
                         return
-                    self._pause(appointment.sites, has_told=has_told)
-                    has_told, (visit, cards) = True, self._find_workers()
-        assert visit is not None
-        self._check_workers(visit, cards)
+                    self._pause(appointment.sites, has_notified=has_notified)
+                    has_notified, (reader, addresses) = True, self._find_workers()
+        assert reader is not None
+        self._check_workers(reader, addresses)
 
     # -- the store -------------------------------------------------------------------------------
 
@@ -176,32 +182,34 @@ class _Check:
             f"address={host} if it is behind NAT, and open port {port} in its firewall"
         )
 
-    def _await_store(self) -> tuple[Visit | None, dict[int, Card]]:
-        has_told = False
+    def _await_store(self) -> tuple[RunReader | None, dict[int, PeerAddress]]:
+        has_notified = False
         while True:
             try:
                 return self._find_workers()
             except StoreUnreachableError as error:
                 if time.monotonic() >= self._deadline:
                     raise
-                if not has_told:
-                    self._tell(f"{error}; {self.advise_on_store()}; trying for {self._wait:g} s")
-                has_told = True
+                if not has_notified:
+                    self._notify(f"{error}; {self.advise_on_store()}; trying for {self._wait:g} s")
+                has_notified = True
                 time.sleep(5 * POLL)
 
-    def _find_workers(self) -> tuple[Visit | None, dict[int, Card]]:
+    def _find_workers(self) -> tuple[RunReader | None, dict[int, PeerAddress]]:
         """Return the run, and by rank its workers that have not ended."""
-        if (visit := find_run(self._keys, self._token)) is None:
+        if (reader := find_run(self._keys, self._token)) is None:
             return None, {}
         if self._hosted is not None:
             raise BackendError(
                 f"a site has begun a run in this command's store at {self._location}, which ends "
                 "now; start `dectool run` on this machine, and then again at that site"
             )
-        occupants = visit.list_occupants()
-        return visit, {one.rank: one.card for one in occupants if one.card and not one.ending}
+        occupants = reader.list_occupants()
+        return reader, {
+            one.rank: one.address for one in occupants if one.address and not one.ending
+        }
 
-    def _pause(self, sites: int, *, has_told: bool) -> None:
+    def _pause(self, sites: int, *, has_notified: bool) -> None:
         command = f"`dectool doctor --join {self._location}`"
         if time.monotonic() >= self._deadline:
             port = f" and that port {self._location.servers[0][1]} is open" * bool(self._hosted)
@@ -210,8 +218,8 @@ class _Check:
                 f"{self._wait:g} s; start {command} at the others or pass a longer --wait, and "
                 f"check that they have the same {TOKEN}{port}"
             )
-        if not has_told:
-            self._tell(
+        if not has_notified:
+            self._notify(
                 f"no run has workers yet; waiting up to {self._wait:g} s until {command} runs at "
                 f"{sites} sites"
             )
@@ -227,45 +235,47 @@ class _Check:
 
     # -- the other ends --------------------------------------------------------------------------
 
-    def _check_workers(self, visit: Visit, cards: dict[int, Card]) -> None:
-        self.report.store = f"a run of {visit.run['n']} slots, of which {len(cards)} have a worker"
-        self._compare("the run", visit.run)
-        hosts: dict[str, dict[int, Card]] = {}
-        for rank, card in cards.items():
-            if card.tcp is not None and not visit.is_here(card):
-                hosts.setdefault(card.machine, {})[rank] = card
+    def _check_workers(self, reader: RunReader, addresses: dict[int, PeerAddress]) -> None:
+        self.report.store = (
+            f"a run of {reader.run['n']} slots, of which {len(addresses)} have a worker"
+        )
+        self._compare("the run", reader.run)
+        hosts: dict[str, dict[int, PeerAddress]] = {}
+        for rank, address in addresses.items():
+            if address.tcp is not None and not reader.is_here(address):
+                hosts.setdefault(address.machine, {})[rank] = address
         if not hosts:
             raise BackendError(
                 "no worker of the run is on another machine, so there is no link to check; run "
                 "this command on another machine"
             )
-        self._listen(self._stack, encrypts=visit.run["encrypt"])
+        self._listen(self._stack, encrypts=reader.run["encrypt"])
         ends = self._connect([([*one], [*one.values()]) for one in hosts.values()])
-        for link, address in ends:
-            self._measure(link, address)
+        for link, listener in ends:
+            self._measure(link, listener)
 
     def _check_doctors(self, appointment: Appointment, seats: list[Seat]) -> None:
         fixes = self.report.fixes
         others = {k: seat for k, seat in enumerate(seats) if k != appointment.index}
         for seat in others.values():
-            self._compare(seat.card.host, seat.settings)
-        ends = [] if fixes else self._connect([([], [one.card]) for one in others.values()])
+            self._compare(seat.address.host, seat.settings)
+        ends = [] if fixes else self._connect([([], [one.address]) for one in others.values()])
         # One site measures at a time, or two transfers would share a link.
         turn, began = _TURN * len(others), time.monotonic()
         if ends and appointment.index:
             appointment.await_result(appointment.index - 1, began + turn * appointment.index)
-        for link, address in ends:
-            self._measure(link, address)
+        for link, listener in ends:
+            self._measure(link, listener)
         appointment.publish(fixes)
         for index, seat in others.items():
             found = appointment.await_result(index, began + turn * (index + 1))
             if found is None:
                 found = ["its doctor has not finished; start it again at every site"]
-            fixes += [f"on {seat.card.host}: {fix}" for fix in found]
+            fixes += [f"on {seat.address.host}: {fix}" for fix in found]
 
     # -- this end --------------------------------------------------------------------------------
 
-    def _listen(self, stack: ExitStack, *, encrypts: bool) -> Card:
+    def _listen(self, stack: ExitStack, *, encrypts: bool) -> PeerAddress:
         """Listen where the first worker of this site would, until ``stack`` closes."""
         options, report = self._options, self.report
         self._bind, self._host = find_own_address(self._location, options)
@@ -276,7 +286,9 @@ class _Check:
         listener = self._streams.listener
         self._port = take_port(partial(listener.listen, self._bind), self._bind, options.ports)
         place = _identify_machine(), socket.gethostname(), os.getpid()
-        return Card(*place, "", f"{self._host}:{self._port}", None, self._port, listener.name)
+        return PeerAddress(
+            *place, "", f"{self._host}:{self._port}", None, self._port, listener.name
+        )
 
     def _listen_on_range(self, stack: ExitStack) -> list[int]:
         """Listen on the other free ports too, and return all."""
@@ -299,7 +311,9 @@ class _Check:
 
     # -- links -----------------------------------------------------------------------------------
 
-    def _connect(self, hosts: Sequence[tuple[list[int], list[Card]]]) -> list[tuple[Link, Address]]:
+    def _connect(
+        self, hosts: Sequence[tuple[list[int], list[PeerAddress]]]
+    ) -> list[tuple[Link, Address]]:
         """Try all ports in both directions; return the links that have a listener to measure."""
         # The range is held only for a moment, since a worker of this machine may need a port.
         with ExitStack() as stack, ThreadPoolExecutor(_CALLS) as pool:
@@ -310,23 +324,28 @@ class _Check:
             self.report.fixes += self._advise(link)
         return [(link, address) for link, address in found if address is not None]
 
-    def _try_ports(self, ranks: list[int], cards: list[Card]) -> tuple[Link, Address | None]:
-        own, addresses = self._streams.listener, [c.locate_streams(is_near=False) for c in cards]
+    def _try_ports(
+        self, ranks: list[int], addresses: list[PeerAddress]
+    ) -> tuple[Link, Address | None]:
+        own, listeners = (
+            self._streams.listener,
+            [one.locate_streams(is_near=False) for one in addresses],
+        )
         tries: dict[int, Callable[[], str | None]] = {}
-        for card, address in zip(cards, addresses, strict=True):
-            if card.key is not None and card.tcp is not None:  # a doctor has only one port
-                tries[int(card.tcp.rpartition(":")[2])] = partial(_knock_for_messages, card)
-            tries[address.port or 0] = partial(services.knock, address, own.credentials)
+        for address, listener in zip(addresses, listeners, strict=True):
+            if address.key is not None and address.tcp is not None:  # a doctor has only one port
+                tries[int(address.tcp.rpartition(":")[2])] = partial(_knock_for_messages, address)
+            tries[listener.port or 0] = partial(services.knock, listener, own.credentials)
         with ThreadPoolExecutor(len(tries)) as pool:
             failures = dict(zip(tries, pool.map(lambda one: one(), tries.values()), strict=True))
-        link = Link(cards[0].host, addresses[0].host, ranks, sorted(tries))
+        link = Link(addresses[0].host, listeners[0].host, ranks, sorted(tries))
         link.closed = {port: why for port, why in sorted(failures.items()) if why}
-        for address in (one for one in addresses if one.port not in link.closed):
+        for listener in (one for one in listeners if one.port not in link.closed):
             with suppress(OSError):
                 link.seen_as, link.closed_back = services.request_call_back(
-                    address, own, self._host, self.report.ports
+                    listener, own, self._host, self.report.ports
                 )
-                return link, address
+                return link, listener
         return link, None
 
     def _advise(self, link: Link) -> list[str]:
@@ -369,10 +388,10 @@ class _Check:
             )
 
 
-def _knock_for_messages(card: Card) -> str | None:
+def _knock_for_messages(address: PeerAddress) -> str | None:
     """Do ``knock`` for a worker's other port, which is ZeroMQ's."""
     words = {LinkState.SILENT: "no answer", LinkState.REFUSED: "connection refused"}
-    return words.get(probe(card, services.TIMEOUT))
+    return words.get(probe(address, services.TIMEOUT))
 
 
 def _group(failures: dict[int, str]) -> dict[str, str]:

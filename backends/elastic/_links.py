@@ -49,7 +49,7 @@ _DOWN = int(zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED | zmq.EVENT_CONNECT_RETRIE
 _STOPPED = int(zmq.EVENT_MONITOR_STOPPED)
 _LAST, _MORE = int(zmq.DONTWAIT), int(zmq.DONTWAIT) | int(zmq.SNDMORE)
 
-_INSPECTION = 0.2
+_PATH_CHECK_INTERVAL = 0.2
 """Time between checks that the Unix socket still has its name [s]; a restart takes longer."""
 
 _DESCRIPTORS = 10_240
@@ -69,7 +69,7 @@ class LinkState(enum.Enum):
     REFUSED = "has closed its port"
 
 
-class Card(NamedTuple):
+class PeerAddress(NamedTuple):
     """How to reach a worker.
 
     Attributes:
@@ -131,7 +131,7 @@ class Sockets:
         options: The timeouts.
         token: The run's secret, or ``None`` to accept only this machine.
         directory: A private directory for the Unix socket.
-        address: With a token, the interface to listen on and the host that peers connect to.
+        tcp: With a token, the interface to listen on and the host that peers connect to.
         deliver: Called by the thread with the frames of each message.
 
     Attributes:
@@ -146,12 +146,12 @@ class Sockets:
         options: ElasticOptions,
         token: str | None,
         directory: str,
-        address: tuple[str, str] | None,
+        tcp: tuple[str, str] | None,
         deliver: Callable[[list[Any]], None],
     ) -> None:
         self._deliver = deliver
         _raise_descriptor_limit()
-        encrypts = address is not None and options.encrypt
+        encrypts = tcp is not None and options.encrypt
         credentials = Credentials(derive_key(token, "streams"), encrypts=encrypts)
         self.streams = Streams(credentials, options.collective_timeout, options.queue_bytes)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -168,15 +168,17 @@ class Sockets:
         self._pull.maxmsgsize = FRAME + 64  # CURVE adds 33 bytes
         self._pull.backlog = 1024
         path = str(Path(directory, os.urandom(4).hex()))
-        self._gate = self._context.socket(zmq.REP)
-        self._gate.bind("inproc://zeromq.zap.01")
+        self._zap = self._context.socket(zmq.REP)
+        self._zap.bind("inproc://zeromq.zap.01")
         name = self.streams.listener.name
-        self.card = Card(_identify_machine(), socket.gethostname(), os.getpid(), path, None, None)
-        self.card = self.card._replace(name=name)
+        self.address = PeerAddress(
+            _identify_machine(), socket.gethostname(), os.getpid(), path, None, None
+        )
+        self.address = self.address._replace(name=name)
         try:
             self._listen_here()
-            if address is not None:
-                self._listen(*address, options.ports)
+            if tcp is not None:
+                self._listen(*tcp, options.ports)
         except BaseException:
             self.close()  # or the context would keep the process from ending
             raise
@@ -203,9 +205,9 @@ class Sockets:
         self._wake_write.close()
 
     def _listen_here(self) -> None:
-        restore_private_directory(str(Path(self.card.path).parent))
-        self._pull.bind(f"ipc://{self.card.path}")
-        Path(path := self.card.locate_streams(is_near=True).host).unlink(missing_ok=True)
+        restore_private_directory(str(Path(self.address.path).parent))
+        self._pull.bind(f"ipc://{self.address.path}")
+        Path(path := self.address.locate_streams(is_near=True).host).unlink(missing_ok=True)
         self.streams.listener.listen(path, None)
 
     def _listen(self, interface: str, host: str, ports: Sequence[int] | None) -> None:
@@ -219,7 +221,7 @@ class Sockets:
 
         control = take_port(bind, interface, ports)
         bulk = take_port(partial(self.streams.listener.listen, interface), interface, ports)
-        self.card = self.card._replace(
+        self.address = self.address._replace(
             tcp=f"{host}:{control}", key=public.decode(), stream_port=bulk
         )
 
@@ -232,13 +234,13 @@ class Sockets:
         created.sndhwm = created.rcvhwm = 0  # they count messages; the mailbox limits bytes
         return created
 
-    def is_near(self, card: Card) -> bool:
+    def is_near(self, address: PeerAddress) -> bool:
         """Return whether a worker is reached through its Unix sockets."""
-        is_alone = not (self._has_token and card.tcp)
-        return is_alone or (card.machine == self.card.machine and _is_own_file(card.path))
+        is_alone = not (self._has_token and address.tcp)
+        return is_alone or (address.machine == self.address.machine and _is_own_file(address.path))
 
     def connect(
-        self, card: Card, timeout: float, changed: Callable[[LinkState], None]
+        self, address: PeerAddress, timeout: float, changed: Callable[[LinkState], None]
     ) -> PeerSocket:
         """Return a link to a worker, which goes down after a timeout [s] of silence.
 
@@ -247,24 +249,24 @@ class Sockets:
         Raises:
             BackendError: The worker is on another machine, and one of the two has no token.
         """
-        if card.machine != self.card.machine and not (self._has_token and card.tcp):
+        if address.machine != self.address.machine and not (self._has_token and address.tcp):
             raise BackendError(
-                f"a worker of this run is on another machine, {card.host}; export the same {TOKEN} "
-                "at every site, and pass a join address that all of them can reach"
+                f"a worker of this run is on another machine, {address.host}; export the same "
+                f"{TOKEN} at every site, and pass a join address that all of them can reach"
             )
         push = self._create_socket(zmq.PUSH, timeout)
         push.reconnect_ivl, push.reconnect_ivl_max = 50, min(1000, max(50, int(500 * timeout)))
-        endpoint, is_near = f"ipc://{card.path}", self.is_near(card)
-        if not is_near and card.key:
+        endpoint, is_near = f"ipc://{address.path}", self.is_near(address)
+        if not is_near and address.key:
             push.curve_secretkey = self._secret
             push.curve_publickey = zmq.curve_public(self._secret)
-            push.curve_serverkey, endpoint = card.key.encode(), f"tcp://{card.tcp}"
+            push.curve_serverkey, endpoint = address.key.encode(), f"tcp://{address.tcp}"
         name = f"inproc://{os.urandom(8).hex()}"
         monitor = self._context.socket(zmq.PAIR)
         push.monitor(name, _UP | _DOWN | _STOPPED)
         monitor.connect(name)
         push.connect(endpoint)
-        self._monitors[monitor] = _Watch(card, is_near, timeout, changed).report
+        self._monitors[monitor] = _LinkMonitor(address, is_near, timeout, changed).report
         self._wake_write.send(b"\0")
         self._links.add(link := PeerSocket(push))
         return link
@@ -272,12 +274,12 @@ class Sockets:
     def _receive(self) -> None:
         # ZeroMQ's descriptors only signal that a socket may have changed; then it is drained.
         poller, watched = select.poll(), dict[int, zmq.Socket[bytes]]()
-        wake, gate = self._wake_read.fileno(), self._gate.fileno()
-        for descriptor in (wake, gate, self._pull.fileno()):
+        wake, zap = self._wake_read.fileno(), self._zap.fileno()
+        for descriptor in (wake, zap, self._pull.fileno()):
             poller.register(descriptor, select.POLLIN)
-        ready, inspected = {gate}, time.monotonic()
+        ready, inspected = {zap}, time.monotonic()
         while not self._is_closed:
-            if time.monotonic() >= inspected + _INSPECTION:
+            if time.monotonic() >= inspected + _PATH_CHECK_INTERVAL:
                 inspected = time.monotonic()
                 self._restore_path()
             if wake in ready:
@@ -286,18 +288,18 @@ class Sockets:
                     if watched.setdefault(monitor.fileno(), monitor) is monitor:
                         poller.register(monitor.fileno(), select.POLLIN)
                 ready.update(watched)
-            while gate in ready and _is_readable(self._gate):
+            while zap in ready and _is_readable(self._zap):
                 self._authenticate()
             self._drain()
             for descriptor in ready.intersection(watched):
                 if not self._report(watched[descriptor]):
                     poller.unregister(descriptor)
                     watched.pop(descriptor).close()
-            ready = {descriptor for descriptor, _ in poller.poll(1000 * _INSPECTION)}
+            ready = {descriptor for descriptor, _ in poller.poll(1000 * _PATH_CHECK_INTERVAL)}
 
     def _restore_path(self) -> None:
         """Listen again if a cleaner of temporary files has deleted the Unix socket."""
-        paths = self.card.path, self.card.locate_streams(is_near=True).host
+        paths = self.address.path, self.address.locate_streams(is_near=True).host
         if not all(map(os.path.exists, paths)):
             with suppress(OSError, zmq.ZMQError):
                 self._pull.curve_server, self._pull.zap_domain = False, _LOCAL
@@ -323,21 +325,25 @@ class Sockets:
 
     def _authenticate(self) -> None:
         """Answer a ZAP request (RFC 27); without this, CURVE accepts any client's key."""
-        version, number, *rest = self._gate.recv_multipart()
+        version, number, *rest = self._zap.recv_multipart()
         expected = z85.decode(zmq.curve_public(self._secret))
         is_known = rest[-2] == b"CURVE" and hmac.compare_digest(rest[-1], expected)
         is_known |= rest[0] == _LOCAL  # the domain is that of the listener, not the client's choice
-        self._gate.send_multipart([version, number, b"200" if is_known else b"400", b"", b"", b""])
+        self._zap.send_multipart([version, number, b"200" if is_known else b"400", b"", b"", b""])
 
 
 @final
-class _Watch:
+class _LinkMonitor:
     """Tells a dead worker from a silent one when its link is down, which ZeroMQ does not."""
 
     def __init__(
-        self, card: Card, is_near: bool, timeout: float, changed: Callable[[LinkState], None]
+        self,
+        address: PeerAddress,
+        is_near: bool,
+        timeout: float,
+        changed: Callable[[LinkState], None],
     ) -> None:
-        self._probe, self._changed = partial(probe, card, timeout, is_near=is_near), changed
+        self._probe, self._changed = partial(probe, address, timeout, is_near=is_near), changed
         self._lock, self._state, self._is_probing = threading.Lock(), LinkState.SILENT, False
 
     def report(self, is_up: bool) -> None:
@@ -361,14 +367,14 @@ class _Watch:
                 self._changed(self._state)
 
 
-def probe(card: Card, timeout: float, *, is_near: bool = False) -> LinkState:
+def probe(address: PeerAddress, timeout: float, *, is_near: bool = False) -> LinkState:
     """Return what a new connection to a worker shows within a timeout [s]."""
-    host, _, port = (card.tcp or "").rpartition(":")
-    is_near = is_near or card.tcp is None
+    host, _, port = (address.tcp or "").rpartition(":")
+    is_near = is_near or address.tcp is None
     try:
         with socket.socket(socket.AF_UNIX if is_near else socket.AF_INET) as connection:
             connection.settimeout(timeout)
-            connection.connect(card.path if is_near else (host, int(port)))
+            connection.connect(address.path if is_near else (host, int(port)))
             # ZeroMQ greets at once. A proxy in front of a closed port accepts, and then closes.
             return LinkState.UP if connection.recv(1) else LinkState.REFUSED
     except (ConnectionError, FileNotFoundError):
@@ -417,13 +423,13 @@ def _close_inherited() -> None:
 
     ZeroMQ must not be called after a fork, so they are found by their local address.
     """
-    cards = [one.card for one in _open]
+    addresses = [one.address for one in _open]
     _open.clear()
-    paths = {one.path for one in cards}
-    ports = {int(one.tcp.rpartition(":")[2]) for one in cards if one.tcp}
+    paths = {one.path for one in addresses}
+    ports = {int(one.tcp.rpartition(":")[2]) for one in addresses if one.tcp}
     default = socket.getdefaulttimeout()
     socket.setdefaulttimeout(None)  # a timeout would make the parent's sockets non-blocking too
-    for name in os.listdir("/dev/fd") if cards else ():
+    for name in os.listdir("/dev/fd") if addresses else ():
         with suppress(OSError):
             found = socket.socket(type=socket.SOCK_STREAM, fileno=int(name))
             try:

@@ -196,7 +196,7 @@ class WorkerMailbox(Mesh):
         if (reason := self._explain_absence(peer, receipt)) is None:
             return False
         label = receipt.label
-        self.need(peer)
+        self.mark_needed(peer)
         if label.number is not None and peer.lost is None and peer.listens and self.me.has_joined:
             peer.abandoned.setdefault(label.key, deque()).append(label)
         key = peer.rank, self.me.rank, receipt.channel

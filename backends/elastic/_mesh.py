@@ -22,7 +22,7 @@ from dectool.backends.bulk._sending import Departure
 from dectool.backends.elastic import _wire
 from dectool.backends.elastic._conversation import Conversation
 from dectool.backends.elastic._events import logger
-from dectool.backends.elastic._links import Card, LinkState, Sockets
+from dectool.backends.elastic._links import LinkState, PeerAddress, Sockets
 from dectool.backends.elastic._options import ElasticOptions
 from dectool.backends.elastic._peers import Peer, Status, WorkerReceipt
 from dectool.communicator import Channel, Message, Settings
@@ -62,8 +62,10 @@ class Mesh:
             "status": self._on_status,
             "exclude": lambda peer, message, rank, start: self.exclude(rank, start),
             "confirm": self._on_confirm,
-            "hello": lambda peer, message, card, status: self._on_status(peer, message, status),
-            "lost": lambda peer, message: self.lose(peer, "has closed its link to this worker"),
+            "hello": lambda peer, message, address, status: self._on_status(peer, message, status),
+            "lost": lambda peer, message: self.mark_lost(
+                peer, "has closed its link to this worker"
+            ),
         }
         self.observers: list[Callable[[Peer], None]] = []
         self.on_delay: Callable[[list[Peer], float], None] = lambda peers, seconds: None
@@ -88,21 +90,23 @@ class Mesh:
         """The other workers that are not lost."""
         return [one for one in [*self.peers.values()] if one is not self.me and one.lost is None]
 
-    def meet(self, rank: int, start: int, card: Card) -> Peer:
+    def add_peer(self, rank: int, start: int, address: PeerAddress) -> Peer:
         """Return the latest worker of a slot, after connecting to the given one if that is new."""
         with self.lock:
             known = self.peers.get(rank)
             if known is not None and (known.start >= start or known is self.me):
                 return known
-            peer = Peer(rank, start, card)
-            link = self.links.connect(card, self._heartbeat_timeout, partial(self._follow, peer))
+            peer = Peer(rank, start, address)
+            link = self.links.connect(
+                address, self._heartbeat_timeout, partial(self._on_link_state, peer)
+            )
             own, on_no_stream = (self.me.rank, self.me.start), partial(self._on_no_stream, peer)
             peer.conversation = Conversation(
-                own, self.links, card, link, self.options, on_no_stream
+                own, self.links, address, link, self.options, on_no_stream
             )
             if self.bases:
                 peer.life = start - self.bases[rank]
-            self.send(peer, "hello", self.links.card, self.me.status)
+            self.send(peer, "hello", self.links.address, self.me.status)
             self._replace(peer)
             self.exclude(rank, -1)
             return peer
@@ -112,17 +116,17 @@ class Mesh:
         with self.lock:
             last = self._excluded[rank] = max(start, self._excluded.get(rank, -1))
             if rank in self.peers and self.peers[rank].start <= last:
-                self.lose(self.peers[rank], "was left out")
+                self.mark_lost(self.peers[rank], "was left out")
 
     def _replace(self, peer: Peer) -> None:
         if (old := self.peers.get(peer.rank)) is not None:
-            self.lose(old, "was replaced by a new worker")
+            self.mark_lost(old, "was replaced by a new worker")
             if old.conversation is not None:
                 old.conversation.link.close()
         self.peers[peer.rank] = peer
         self.update(peer)
 
-    def lose(self, peer: Peer, cause: str) -> None:
+    def mark_lost(self, peer: Peer, cause: str) -> None:
         """Stop talking to a peer for good."""
         with self.lock:
             if peer.lost is not None or peer is self.me:
@@ -142,11 +146,11 @@ class Mesh:
 
     # -- outages ---------------------------------------------------------------------------------
 
-    def _follow(self, peer: Peer, state: LinkState) -> None:
+    def _on_link_state(self, peer: Peer, state: LinkState) -> None:
         with self.lock:
-            assert peer.conversation is not None  # `meet` has had the lock
+            assert peer.conversation is not None  # `add_peer` has had the lock
             is_up = state is LinkState.UP
-            peer.conversation.follow_link(is_up=is_up)
+            peer.conversation.on_link_state(is_up=is_up)
             peer.was_reached, peer.was_silent = (
                 peer.was_reached or is_up,
                 peer.was_silent or not is_up,
@@ -160,9 +164,9 @@ class Mesh:
                         threading.Thread(target=watch, daemon=True).start()
                 self.update(peer)
             if state is LinkState.REFUSED:
-                self.lose(peer, "has closed its connection")
+                self.mark_lost(peer, "has closed its connection")
 
-    def need(self, peer: Peer) -> None:
+    def mark_needed(self, peer: Peer) -> None:
         """Note that a peer's silence holds something up, if it is silent."""
         if peer.is_suspect:
             peer.needed_at = min(peer.needed_at, time.monotonic())
@@ -180,13 +184,13 @@ class Mesh:
                 if peer.changed_at != since or not peer.is_suspect or peer.lost is not None:
                     return
                 if self._is_needed(peer):
-                    self.need(peer)
+                    self.mark_needed(peer)
                 if (left := peer.needed_at + self._grace - time.monotonic()) <= 0:
-                    self.lose_silent(peer)
+                    self.mark_silent_lost(peer)
                     return
             time.sleep(min(left, self.options.collective_timeout / 20))
 
-    def lose_silent(self, peer: Peer) -> None:
+    def mark_silent_lost(self, peer: Peer) -> None:
         """Lose a silent peer, and the others of its outage, each of which would cost a timeout."""
         with self.lock:
             silent = [one for one in self.others if one.is_suspect]
@@ -194,12 +198,12 @@ class Mesh:
                 one.needed_at = one.changed_at
             for one in silent:
                 if one is peer or one.needed_at + self._grace <= time.monotonic():
-                    self.lose(one, "has fallen silent")
+                    self.mark_lost(one, "has fallen silent")
 
     def _on_no_stream(self, peer: Peer, where: str) -> None:
         is_steady = time.monotonic() - peer.changed_at > self.options.collective_timeout
         if is_steady and not peer.is_suspect:  # else it is an outage of all links
-            self.lose(peer, f"takes no stream at {where}")
+            self.mark_lost(peer, f"takes no stream at {where}")
 
     def is_back(self, peer: Peer) -> bool:
         """Return whether a lost peer is alive and reachable."""
@@ -217,7 +221,7 @@ class Mesh:
         with self.lock:
             theirs, own = status.get("generation"), self.me.status.get("generation")
             if theirs is not None and own not in (None, theirs):
-                self.lose(peer, "belongs to another generation")
+                self.mark_lost(peer, "belongs to another generation")
                 return
             if theirs is not None:
                 self.generations.add(theirs)
@@ -248,7 +252,7 @@ class Mesh:
             if peer.conversation is None or peer.lost is not None:
                 return
             if message is not None:
-                self.need(peer)
+                self.mark_needed(peer)
             for departure in peer.conversation.send(kind, args, message):
                 departure.call_when_done(partial(self._on_departed, peer.conversation, departure))
 
@@ -282,12 +286,12 @@ class Mesh:
             packet = _wire.decode(frames)
             rank, start = packet.sender
             if packet.kind == "hello" and 0 <= rank < self.settings.size:
-                self.meet(rank, start, Card(*packet.args[0]))
+                self.add_peer(rank, start, PeerAddress(*packet.args[0]))
             with self.lock:
                 peer = self.peers.get(rank)
                 if not (peer and peer.conversation and peer.start == start) or peer.lost:
                     return
-                self.need(peer)  # it talks, and gets no answer
+                self.mark_needed(peer)  # it talks, and gets no answer
                 arrivals = peer.conversation.receive(packet, sum(map(len, frames)))
             for arrival in arrivals:
                 arrival.call_when_done(partial(self._dispatch, peer))
@@ -364,14 +368,16 @@ class Mesh:
                         logger.warning("after %.0f s, %s", waited, self.describe_wait(missing()))
                     if waited > 0.1:
                         sources = {one.source for one in missing()}
-                        self._remind([one for one in self.others if one.rank in sources], waited)
+                        self._on_long_wait(
+                            [one for one in self.others if one.rank in sources], waited
+                        )
                     waiter.wait(min(timeout - waited, 1.0))
             finally:
                 del self._waiters[waiter]
                 if is_program:
                     self.active_at = time.monotonic()
 
-    def _remind(self, peers: list[Peer], waited: float) -> None:
+    def _on_long_wait(self, peers: list[Peer], waited: float) -> None:
         for peer in peers if waited > self.options.collective_timeout else ():
             if peer.conversation is not None:  # which tells it of a link that works only one way
                 peer.conversation.send_count()

@@ -30,7 +30,7 @@ class Meter:
         self._last: _Reading | None = None
         self._step = -1
 
-    def note(self, now: float, step: int, nbytes: int) -> None:
+    def record(self, now: float, step: int, nbytes: int) -> None:
         """Note the time [s], the run's step and the bytes sent so far."""
         if step == self._step:
             return

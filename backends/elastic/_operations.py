@@ -189,7 +189,7 @@ class ElasticOperations(StreamingOperations):
         if not (session.direct and session.native) or self.size == 1 or self.rejoining:
             return self.pack(x, rows)
         peers = [mailbox.peers.get(self.world(rank)) for rank in range(self.size)]
-        machines = {peer and peer.card and peer.card.machine for peer in peers}
+        machines = {peer and peer.address and peer.address.machine for peer in peers}
         is_fixed = not mailbox.survives or all(one and one.rank in mailbox.unit for one in peers)
         return pack(x, rows, dtypes if is_fixed and len(machines) == 1 else ())
 
@@ -288,9 +288,11 @@ class FallibleOperations(ElasticOperations, Fallible):
     @property
     def site(self) -> Site:
         """The slots of this worker's command; if that has all, those on its machine."""
-        options, own = self.mailbox.options, self.mailbox.links.card.machine
+        options, own = self.mailbox.options, self.mailbox.links.address.machine
         peers = [*self.mailbox.peers.values()]
-        ranks = options.slots or [one.rank for one in peers if one.card and one.card.machine == own]
+        ranks = options.slots or [
+            one.rank for one in peers if one.address and one.address.machine == own
+        ]
         kept = options.checkpoint_dir, options.checkpoint_every, options.resume, options.command
         return Site(ranks, *kept)
 

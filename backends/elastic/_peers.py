@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypedDict, final
 
 from dectool.backends.elastic import _wire
 from dectool.backends.elastic._conversation import Conversation
-from dectool.backends.elastic._links import Card
+from dectool.backends.elastic._links import PeerAddress
 from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.operations._membership import Numbered, Reliable, Ticket
 
@@ -164,7 +164,7 @@ class Peer:
 
     rank: int
     start: int
-    card: Card | None
+    address: PeerAddress | None
     life: int = -1
     conversation: Conversation | None = None
     status: Status = field(default_factory=Status)

@@ -1,6 +1,6 @@
 """How a worker finds the others, and founds a run or finds one to join.
 
-A worker writes its card to the store, then connects to all that are listed there; of any two, at
+A worker writes its address to the store, then connects to all that are listed there; of any two, at
 least one sees the other. If no member answers, the waiting workers found a new *generation*, whose
 programs start from the beginning. The first proposal for it counts.
 
@@ -25,7 +25,7 @@ import numpy as np
 
 from dectool._utils._text import listing
 from dectool.backends.elastic._events import LogEntry, logger
-from dectool.backends.elastic._links import Card, LinkState, probe
+from dectool.backends.elastic._links import LinkState, PeerAddress, probe
 from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._peers import Peer
 from dectool.backends.elastic._roll_call import RollCall
@@ -120,12 +120,12 @@ def _compare(keys: Keys, mine: dict[str, Any], theirs: dict[str, Any]) -> None:
             )
 
 
-def read_latest(keys: Keys, rank: int, known: int = -1) -> tuple[int, Card | None]:
-    """Return the number and the card of a slot's latest worker after a known one, if any."""
-    card = None
+def read_latest(keys: Keys, rank: int, known: int = -1) -> tuple[int, PeerAddress | None]:
+    """Return the number and the address of a slot's latest worker after a known one, if any."""
+    address = None
     while (found := keys.get(f"worker {rank} {known + 1}")) is not None:
-        known, card = known + 1, Card(*found)
-    return known, card
+        known, address = known + 1, PeerAddress(*found)
+    return known, address
 
 
 def await_endings(keys: Keys, size: int, seconds: float) -> None:
@@ -133,8 +133,10 @@ def await_endings(keys: Keys, size: int, seconds: float) -> None:
     deadline = time.monotonic() + seconds
     with suppress(BackendError):
         for rank in range(size):
-            start, card = read_latest(keys, rank)
-            while card and not keys.get(name_ending(rank, start)) and time.monotonic() < deadline:
+            start, address = read_latest(keys, rank)
+            while (
+                address and not keys.get(name_ending(rank, start)) and time.monotonic() < deadline
+            ):
                 time.sleep(0.05)
 
 
@@ -147,10 +149,14 @@ def serve_remaining(keys: Keys, size: int, patience: float, cancelled: threading
     with suppress(BackendError):
         while time.monotonic() < seen_at + patience and not keys.get("finished"):
             latest = [(rank, *read_latest(keys, rank)) for rank in range(size)]
-            found = [(card, keys.get(name_ending(rank, start))) for rank, start, card in latest]
+            found = [
+                (address, keys.get(name_ending(rank, start))) for rank, start, address in latest
+            ]
             if all(one and LogEntry(*one).kind in ("finish", "departed") for _, one in found):
                 return
-            states = (probe(card, min(patience, 5.0)) for card, one in found if card and not one)
+            states = (
+                probe(address, min(patience, 5.0)) for address, one in found if address and not one
+            )
             if LinkState.UP in states:
                 if not has_told:
                     logger.warning("keeping the store at %s for the other workers", keys.location)
@@ -167,19 +173,19 @@ def register(mailbox: WorkerMailbox, keys: Keys) -> None:
     Raises:
         BackendError: A live worker has it.
     """
-    me, own = mailbox.me, mailbox.links.card
-    start, card = read_latest(keys, me.rank)
-    if card is None or keys.get(name_ending(me.rank, start)) or not _answers(mailbox, card):
-        me.start, me.card = start + 1, own
-        card = Card(*keys.setdefault(f"worker {me.rank} {me.start}", own))
-    if card != own:
+    me, own = mailbox.me, mailbox.links.address
+    start, address = read_latest(keys, me.rank)
+    if address is None or keys.get(name_ending(me.rank, start)) or not _is_alive(mailbox, address):
+        me.start, me.address = start + 1, own
+        address = PeerAddress(*keys.setdefault(f"worker {me.rank} {me.start}", own))
+    if address != own:
         raise BackendError(
-            f"rank {me.rank} is already taken by process {card.pid} on {card.host}; give each "
-            "site its own slots, such as --slots 0-7 and --slots 8-15"
+            f"rank {me.rank} is already taken by process {address.pid} on {address.host}; give "
+            "each site its own slots, such as --slots 0-7 and --slots 8-15"
         )
 
 
-def _answers(mailbox: WorkerMailbox, card: Card) -> bool:
+def _is_alive(mailbox: WorkerMailbox, address: PeerAddress) -> bool:
     changed, states = threading.Event(), list[LinkState]()
 
     def note(state: LinkState) -> None:
@@ -187,7 +193,7 @@ def _answers(mailbox: WorkerMailbox, card: Card) -> bool:
         changed.set()
 
     timeout = mailbox.options.collective_timeout
-    link = mailbox.links.connect(card, timeout, note)
+    link = mailbox.links.connect(address, timeout, note)
     changed.wait(2 * timeout)
     link.close()
     return states[:1] == [LinkState.UP]
@@ -195,7 +201,7 @@ def _answers(mailbox: WorkerMailbox, card: Card) -> bool:
 
 def report_unreachable(mailbox: WorkerMailbox, keys: Keys, peer: Peer) -> bool:
     """Tell a lost peer through the store if no link to it was ever up; return whether so."""
-    if peer.was_reached or not (peer.card and peer.card.tcp):
+    if peer.was_reached or not (peer.address and peer.address.tcp):
         return False
     keys.setdefault(_name_unreachable(peer.rank, peer.start), [mailbox.me.rank, mailbox.me.start])
     return True
@@ -206,19 +212,27 @@ def _check_reachable(mailbox: WorkerMailbox, keys: Keys, leave: Callable[[str], 
 
     An address that has worked gets a second attempt, since that worker may have been frozen.
     """
-    me, own = mailbox.me, mailbox.links.card
+    me, own = mailbox.me, mailbox.links.address
     if own.tcp is None or (found := keys.get(_name_unreachable(me.rank, me.start))) is None:
         return
     peer = mailbox.peers.get(found[0])
-    if peer and peer.card and peer.start == found[1] and peer.was_reached and not peer.was_silent:
-        remote = [one for one in mailbox.others if one.card and one.card.machine != own.machine]
+    if (
+        peer
+        and peer.address
+        and peer.start == found[1]
+        and peer.was_reached
+        and not peer.was_silent
+    ):
+        remote = [
+            one for one in mailbox.others if one.address and one.address.machine != own.machine
+        ]
         has_worked = me.start > 0 or any(one.status for one in remote)
         if has_worked and keys.get(_name_unreachable(me.rank, me.start - 1)) is None:
             leave(f"cannot be reached by rank {peer.rank}")
         raise BackendError(
-            f"rank {peer.rank} on {peer.card.host} cannot connect to rank {me.rank} at {own.tcp}; "
-            "pass address= with the address at which other sites reach this machine, and ports= "
-            "with a range that its firewall opens"
+            f"rank {peer.rank} on {peer.address.host} cannot connect to rank {me.rank} at "
+            f"{own.tcp}; pass address= with the address at which other sites reach this machine, "
+            "and ports= with a range that its firewall opens"
         )
 
 
@@ -257,10 +271,10 @@ def enter_generation(
         lost = [one for one in [*mailbox.peers.values()] if one.lost is not None]
         unreachable = [one for one in lost if not keys.get(name_ending(one.rank, one.start))]
         for peer in unreachable:
-            if peer not in reported and peer.card and report_unreachable(mailbox, keys, peer):
+            if peer not in reported and peer.address and report_unreachable(mailbox, keys, peer):
                 reported.add(peer)
                 text = "rank %d cannot connect to rank %d at %s; check its address= and firewall"
-                logger.warning(text, mailbox.me.rank, peer.rank, peer.card.tcp)
+                logger.warning(text, mailbox.me.rank, peer.rank, peer.address.tcp)
         if any(map(mailbox.is_back, unreachable)):
             leave("can reach a worker again that it has lost")
         is_vacant = not unreachable or calls is None or calls.is_unanswered()
@@ -309,11 +323,11 @@ def _await_hellos(mailbox: WorkerMailbox, keys: Keys, leave: Callable[[str], NoR
 def _meet_all(mailbox: WorkerMailbox, keys: Keys) -> None:
     for rank in range(mailbox.settings.size):
         known = mailbox.peers[rank].start if rank in mailbox.peers else -1
-        start, card = read_latest(keys, rank, known)
-        if card is not None:
+        start, address = read_latest(keys, rank, known)
+        if address is not None:
             if keys.get(name_ending(rank, start)) is not None:
                 mailbox.exclude(rank, start)
-            mailbox.meet(rank, start, card)
+            mailbox.add_peer(rank, start, address)
 
 
 def _has_members(mailbox: WorkerMailbox, generation: Generation) -> bool:
@@ -348,7 +362,7 @@ def _propose(mailbox: WorkerMailbox, number: int, founders: list[int]) -> Genera
         peer = mailbox.peers.get(rank)
         start = 0 if peer is None else peer.start
         bases.append(start if rank in founders else start - 1)
-        machines.append(peer.card.machine if peer is not None and peer.card else rank)
+        machines.append(peer.address.machine if peer is not None and peer.address else rank)
     sizes = [len([*ranks]) for _, ranks in itertools.groupby(machines)]
     return Generation(number, bases, founders, sizes, time.time())
 

@@ -14,8 +14,8 @@ from dectool.backends.elastic._events import LogEntry
 from dectool.backends.elastic._link_services import call, describe_failure
 from dectool.backends.elastic._options import ElasticOptions, parse_join, place_store, read_token
 from dectool.backends.elastic._peers import Phase
+from dectool.backends.elastic._run_reader import Occupant, RunReader, find_run
 from dectool.backends.elastic._store import Keys, StoreUnreachableError
-from dectool.backends.elastic._visit import Occupant, Visit, find_run
 from dectool.errors import BackendError
 
 if TYPE_CHECKING:
@@ -134,14 +134,14 @@ def read_status(options: ElasticOptions, timeout: float) -> RunStatus:
     token = read_token(location)
     keys = Keys(place_store(location, options), token, timeout, 0.0)
     try:
-        if (visit := find_run(keys, token)) is None:
+        if (reader := find_run(keys, token)) is None:
             raise BackendError(
                 f"the store at {location} has no run; pass the same --join as to `dectool run`, "
                 "with the name of the run for etcd"
             )
-        occupants = visit.list_occupants()
+        occupants = reader.list_occupants()
         with ThreadPoolExecutor(min(len(occupants), _MOST_CALLS)) as pool:
-            answers = [*pool.map(partial(_ask, visit, timeout), occupants)]
+            answers = [*pool.map(partial(_query_slot, reader, timeout), occupants)]
         has_finished = bool(keys.get("finished"))
     except StoreUnreachableError as error:
         fix = "check the address, and that etcd is running"
@@ -166,28 +166,28 @@ def read_status(options: ElasticOptions, timeout: float) -> RunStatus:
     return RunStatus(str(location), state, slots, [newest[ranks] for ranks in sorted(newest)])
 
 
-def _ask(
-    visit: Visit, timeout: float, occupant: Occupant
+def _query_slot(
+    reader: RunReader, timeout: float, occupant: Occupant
 ) -> tuple[SlotStatus, list[list[int]], SiteCheckpoint | None]:
     """Return a slot, the rank and start of the peers that it does not hear, and its checkpoint."""
-    rank, start, card, ending = occupant
-    if card is None:
+    rank, start, address, ending = occupant
+    if address is None:
         return SlotStatus(rank, "never came"), [], None
-    slot = SlotStatus(rank, "not answering", card.host, card.pid, start)
+    slot = SlotStatus(rank, "not answering", address.host, address.pid, start)
     if ending is None:
-        address, checkpoint = visit.locate(card), None
+        listener, checkpoint = reader.locate(address), None
         try:
-            with call(address, visit.credentials, "status", timeout) as connection:
+            with call(listener, reader.credentials, "status", timeout) as connection:
                 about, silent = connection.read_json()
                 with suppress(OSError):
                     about["bytes_per_second"], site = connection.read_json()
                     if site is not None:
-                        checkpoint = SiteCheckpoint(site[0], card.host, *site[1] or ())
+                        checkpoint = SiteCheckpoint(site[0], address.host, *site[1] or ())
             return replace(slot, **about), silent, checkpoint
         except OSError as error:
-            where = "" if address.port is None else f" at {address}"
+            where = "" if listener.port is None else f" at {listener}"
             slot = replace(slot, cause=describe_failure(error) + where)
-        ending = visit.read_ending(rank, start)  # it may have ended meanwhile
+        ending = reader.read_ending(rank, start)  # it may have ended meanwhile
     return slot if ending is None else _apply_ending(slot, ending), [], None
 
 

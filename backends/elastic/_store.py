@@ -180,7 +180,7 @@ class Keys:
             # A TCPStore ignores its timeout if the server is frozen, so another thread asks it.
             answer: Future[bytes | None] = Future()
             client = self._client
-            start_thread(self._ask, client, key, value, answer)
+            start_thread(self._run_request, client, key, value, answer)
             try:
                 found = answer.result(self._attempt)
             except (OSError, RuntimeError, ValueError, LookupError) as error:
@@ -215,7 +215,7 @@ class Keys:
             return _TCPStore(self.location, self._attempt)
         return _File(self.location)
 
-    def _ask(
+    def _run_request(
         self, client: _Client | None, key: str, value: bytes | None, answer: Future[bytes | None]
     ) -> None:
         try:

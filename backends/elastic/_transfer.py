@@ -38,7 +38,7 @@ def send_pieces(mailbox: WorkerMailbox, receivers: Sequence[Peer], state: Messag
         try:
             mailbox.wait([receipt], timeout)
         except DeadlockError:
-            mailbox.lose(peer, f"has taken none of the state for {timeout:g} s")
+            mailbox.mark_lost(peer, f"has taken none of the state for {timeout:g} s")
 
     for piece in _cut(state.buffers):
         if all(peer.lost for peer in receivers):

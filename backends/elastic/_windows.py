@@ -144,7 +144,7 @@ class MessageStore(Store):
             (peer.rank, me.rank, self._channel), reason, self._ops.clock.now(), peer=True
         )
 
-    def _ask(
+    def _request(
         self, rank: int, kind: str, *args: Any, message: Message | None = None
     ) -> WorkerReceipt:
         mailbox, peer, start = self._mailbox, self._find(rank), time.perf_counter()
@@ -186,13 +186,15 @@ class MessageStore(Store):
         kept = Message(look(self.own).buffers if is_live else message.buffers, None)
         if any(dest == self._ops.rank for dest, _ in shares):
             kept = Message(own(kept.buffers), None)
-        return [self._ask(dest, "write", self._ops.rank, one, message=kept) for dest, one in shares]
+        return [
+            self._request(dest, "write", self._ops.rank, one, message=kept) for dest, one in shares
+        ]
 
     def read(self, sources: Sequence[int]) -> list[Pending]:
         """Request the value of each source."""
         nbytes = sum(buffer.nbytes for buffer in self.own.buffers)
         self._mailbox.count(len(sources), len(sources) * nbytes)
-        return [self._ask(source, "read") for source in sources]
+        return [self._request(source, "read") for source in sources]
 
     def wait(self, done: Callable[[], bool], sources: Sequence[int]) -> Missing | None:
         """Block until ``done()``, or until one of the sources is gone or has finished."""
@@ -211,7 +213,7 @@ class MessageStore(Store):
 
     def acquire(self, owner: int) -> Missing | None:
         """Lock the mutex of a rank."""
-        (content,) = self._ops.wait([self._ask(owner, "lock")])
+        (content,) = self._ops.wait([self._request(owner, "lock")])
         return content  # type: ignore[no-any-return]
 
     def release(self, owner: int) -> None:

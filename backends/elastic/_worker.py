@@ -12,7 +12,7 @@ from dectool.backends._jobs._trace import TraceRecorder
 from dectool.backends.devices import Session, has_device, own_device
 from dectool.backends.elastic import _rendezvous
 from dectool.backends.elastic._admission import Admission
-from dectool.backends.elastic._departure import Departure, Remainder
+from dectool.backends.elastic._departure import Departure, RemainingRun
 from dectool.backends.elastic._events import LogEntry
 from dectool.backends.elastic._failures import Arbiter
 from dectool.backends.elastic._link_services import offer_link_services
@@ -54,7 +54,7 @@ class WorkerProcess(abc.ABC):
     def end(self, *, restarts: bool) -> NoReturn:
         """End the process at once."""
 
-    def note(self, start: int, steps: int) -> None:  # noqa: B027 (only a launcher keeps them)
+    def record_progress(self, start: int, steps: int) -> None:  # noqa: B027 (only a launcher keeps them)
         """Keep the worker's number and its steps where they outlive it."""
 
     def was_terminated(self) -> bool:
@@ -119,16 +119,16 @@ class Worker:
         self.windows, self.notes = WindowServer(mailbox), Notes(mailbox)
         if settings.trace:
             mailbox.recorder = TraceRecorder()
-        address = None if token is None else find_own_address(location, options)
+        tcp = None if token is None else find_own_address(location, options)
         self.directory = directory
-        mailbox.links = Sockets(options, token, directory, address, mailbox.deliver)
+        mailbox.links = Sockets(options, token, directory, tcp, mailbox.deliver)
         self.meter = Meter()
         mailbox.links.streams.listener.services["status"] = partial(serve_status, self)
         offer_link_services(mailbox.links.streams, options.streams)
         mailbox.links.start()
         try:
             _rendezvous.register(mailbox, keys)
-            host.note(mailbox.me.start, 0)
+            host.record_progress(mailbox.me.start, 0)
             self.generation = generation = _rendezvous.enter_generation(mailbox, keys, self._leave)
             self._origin = mailbox.origin = self._find_origin()
         except BaseException:
@@ -202,10 +202,10 @@ class Worker:
             state = peer.start, peer.has_joined
             if peer.lost and peer.status:
                 self._lost_at.setdefault((peer.rank, peer.start), time.time())
-            if peer.lost or peer.card is None or seen.get(peer.rank) == state:
+            if peer.lost or peer.address is None or seen.get(peer.rank) == state:
                 return
             is_news, seen[peer.rank] = peer.rank in seen or not peer.has_joined, state
-            cause = f"process {peer.card.pid} on {peer.card.host}"
+            cause = f"process {peer.address.pid} on {peer.address.host}"
             event = LogEntry(peer.rank, peer.start, "join", mailbox.origin, 0, cause + again)
             if peer.life != 0:
                 kind, steps = "rejoin" if peer.has_joined else "restart", peer.status.get("steps")
@@ -230,9 +230,9 @@ class Worker:
         """Note the end of a step."""
         mailbox, steps = self.mailbox, self.admission.count_steps()
         mailbox.active_at = now = time.monotonic()
-        self.host.note(mailbox.me.start, steps)
+        self.host.record_progress(mailbox.me.start, steps)
         if mailbox.me.has_joined:
-            self.meter.note(now, steps, mailbox.bytes)
+            self.meter.record(now, steps, mailbox.bytes)
         self.host.was_terminated()
         self.departure.note_step()
 
@@ -269,7 +269,7 @@ class Worker:
             self.departure.record_finish(is_complete=is_complete)
         self.close_training(finished=is_complete)
 
-    def abandon(self, error: BaseException) -> Remainder | None:
+    def abandon(self, error: BaseException) -> RemainingRun | None:
         """Let the others go on without a worker that has raised; ``None`` if they cannot."""
         if not self.mailbox.survives or self.arbiter.stranded or self.departure.has_left:
             return None

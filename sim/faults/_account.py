@@ -25,7 +25,7 @@ class Account:
         self._seconds: dict[int, float] = {}
 
     @property
-    def struck(self) -> bool:
+    def has_faults(self) -> bool:
         """Whether a message was lost, or a rank crashed or joined."""
         return bool(self._events or self._messages)
 

@@ -49,9 +49,9 @@ class FaultyEngine(MortalEngine):
 
     def wait(self, task: Task, pending: Sequence[Any]) -> list[Any]:
         """Block a task until all receipts are complete; raise the error of a background task."""
-        self._stay(task)
+        self._exit_if_crashed(task)
         contents = super().wait(task, pending)
-        self._stay(task)
+        self._exit_if_crashed(task)
         for content in contents:
             if isinstance(content, MessageLostError):
                 raise content
@@ -59,25 +59,25 @@ class FaultyEngine(MortalEngine):
 
     def ready(self, task: Task, pending: Sequence[Any]) -> bool:
         """Let other ranks catch up; return whether all receipts are then complete."""
-        self._stay(task)
+        self._exit_if_crashed(task)
         return super().ready(task, pending)
 
     def catch_up(self, task: Task) -> None:
         """Suspend a task until every event before its clock has happened."""
-        self._stay(task)
+        self._exit_if_crashed(task)
         super().catch_up(task)
-        self._stay(task)
+        self._exit_if_crashed(task)
 
     def elapse(self, task: Task, seconds: float, kind: str) -> None:
         """Advance a task's clock, by more than ``seconds`` while its rank is slow."""
-        self._stay(task)
+        self._exit_if_crashed(task)
         if self._life(task).replaying:
             return
         delay = self.plan.delay(task.state.rank, task.clock, seconds)
         if delay:
             self.account.slow(task.state.rank, delay)
         super().elapse(task, seconds + delay, kind)
-        self._stay(task)
+        self._exit_if_crashed(task)
 
     def background(self, parent: Task, name: str, work: Callable[[Task], Any]) -> Receipt:
         """Start a background task; a lost message raises in the task that waits for it."""
@@ -90,16 +90,16 @@ class FaultyEngine(MortalEngine):
             finally:
                 life = self._life(task)
                 life.finished_at = max(life.finished_at, task.clock)
-                self._maybe_silent(life)
+                self._notify_if_silent(life)
 
-        self._stay(parent)
+        self._exit_if_crashed(parent)
         return super().background(parent, name, guarded)
 
     # -- messages ------------------------------------------------------------------------------
 
     def post(self, task: Task, message: Message, keys: Sequence[Key]) -> None:
         """Send a message, or drop it according to the fault plan."""
-        self._stay(task)
+        self._exit_if_crashed(task)
         state, nbytes, factor = task.state, message.nbytes, 1.0
         for key in keys:
             source, dest, _ = key
@@ -112,11 +112,11 @@ class FaultyEngine(MortalEngine):
                 self.catch_up(task)
             if self._send_overhead and not task.untimed:
                 task.clock += self._send_overhead
-                self._stay(task)
+                self._exit_if_crashed(task)
             state.messages += 1
             state.bytes += nbytes
             at, token = task.clock, (key, message)
-            self._flying[key] += 1
+            self._in_flight[key] += 1
             if task.untimed:
                 self._on_posted(token, at, at, at)
             elif self._traffic is None:
@@ -131,34 +131,34 @@ class FaultyEngine(MortalEngine):
         """Deliver or drop a message whose times are known."""
         key, message = token
         source, dest, channel = key
-        loss = self._fate(key, start, released, arrival)
-        if loss is not None and loss.told and channel[-2:-1] == ("window",):
+        loss = self._find_loss(key, start, released, arrival)
+        if loss is not None and loss.is_reported and channel[-2:-1] == ("window",):
             loss = None  # a handshake is repeated until it arrives; simulated as one message
         if loss is None and self._serial_receive and self._traffic is None:
             self._take_in(key, message.nbytes, start, arrival, self._for_mailbox(key, message))
             return
-        self._land(key)
+        self._end_flight(key)
         if loss is not None:
             self._lose(key, message.nbytes, loss, arrival)
             return
         if self.trace is not None:
             self.trace.message(source, dest, message.nbytes, start, arrival, channel)
-        self._deliver_to_its_life(key, message, arrival, arrival)
+        self._deliver_to_incarnation(key, message, arrival, arrival)
 
-    def _land(self, key: Key) -> None:
+    def _end_flight(self, key: Key) -> None:
         """Stop counting a message as in flight."""
-        left = self._flying.pop(key) - 1
+        left = self._in_flight.pop(key) - 1
         if left:
-            self._flying[key] = left
+            self._in_flight[key] = left
 
     def _slowdown(self, source: int, dest: int, at: float) -> float:
         return self.plan.slowness(source, dest, at)
 
     def _for_mailbox(self, key: Key, message: Message) -> Callable[[float], None]:
         def come(arrival: float) -> None:
-            self._land(key)
+            self._end_flight(key)
             if self.plan.gap(key[1], arrival) is None:
-                self._deliver_to_its_life(key, message, arrival, arrival)
+                self._deliver_to_incarnation(key, message, arrival, arrival)
             else:
                 self.account.lose(key[0], key[1], "receiver crashed", message.nbytes)
 
@@ -172,7 +172,7 @@ class FaultyEngine(MortalEngine):
             self._awaited[key[0]] -= 1
             self.complete(receipt, content, arrival)
 
-    def _deliver_to_its_life(self, key: Key, content: Any, arrival: float, seen: float) -> None:
+    def _deliver_to_incarnation(self, key: Key, content: Any, arrival: float, seen: float) -> None:
         """Deliver now, or after the restart if the receiver will have crashed by the arrival.
 
         Args:
@@ -196,28 +196,34 @@ class FaultyEngine(MortalEngine):
 
     def _expect(self, keys: Sequence[Key]) -> list[Receipt]:
         """Return a receipt per key, completed with :class:`Missing` if no message can arrive."""
-        clock = self._running().clock
+        clock = self._current_task().clock
         return [self._expect_one(key, clock) for key in keys]
 
     def _expect_one(self, key: Key, clock: float) -> Receipt:
         source, _, channel = key
         if channel[0] in self.membership.revoked:
-            return self._told(key, REVOKED, max(clock, self.membership.revoked[channel[0]]))
+            return self._failed_receipt(
+                key, REVOKED, max(clock, self.membership.revoked[channel[0]])
+            )
         waiting = self._mailbox.waiting(key)
-        if waiting >= self._flying[key]:
+        if waiting >= self._in_flight[key]:
             if type(channel[0]) is Reliable and channel[0].lives is not None:
                 end = self._ends.get((source, channel[0].lives[source]))
                 if end is not None:
-                    return self._told(key, end.words, max(clock, end.start + self._detection))
+                    return self._failed_receipt(
+                        key, end.reason, max(clock, end.start + self._detection)
+                    )
             gap, life = self.plan.gap(source, clock), self.lives[source]
             # Clocks run ahead: until the crash event, the other rank may still send.
             if gap is not None and life.over and life.dies_at == gap.start:
-                return self._told(key, gap.words, max(clock, gap.start + self._detection))
+                return self._failed_receipt(
+                    key, gap.reason, max(clock, gap.start + self._detection)
+                )
             if life.silent:
-                told = max(clock, life.finished_at + self._detection)
-                return self._told(key, life.words, told)
-            if life.came_after(channel):
-                return self._told(key, life.words, clock)
+                time = max(clock, life.finished_at + self._detection)
+                return self._failed_receipt(key, life.reason, time)
+            if life.joined_after(channel):
+                return self._failed_receipt(key, life.reason, clock)
         (receipt,) = self._mailbox.take((key,))
         if receipt.content is MISSING:
             self._awaited[source] += 1
@@ -226,24 +232,24 @@ class FaultyEngine(MortalEngine):
             self.account.received += 1
         return receipt
 
-    def _told(self, key: Key, words: str, told: float) -> Receipt:
-        return Receipt(key, 0.0, Missing(key, words, told, peer=True), told)
+    def _failed_receipt(self, key: Key, reason: str, time: float) -> Receipt:
+        return Receipt(key, 0.0, Missing(key, reason, time, peer=True), time)
 
     def _lose(self, key: Key, nbytes: int, loss: Loss, arrival: float) -> None:
         source, dest, _ = key
         self.account.lose(source, dest, loss.kind, nbytes)
-        if loss.told:
-            told = arrival + self._detection
-            missing = Missing(key, loss.words, told, peer=False)
-            self._deliver_to_its_life(key, missing, arrival, told)
+        if loss.is_reported:
+            time = arrival + self._detection
+            missing = Missing(key, loss.reason, time, peer=False)
+            self._deliver_to_incarnation(key, missing, arrival, time)
 
-    def _fate(self, key: Key, start: float, released: float, arrival: float) -> Loss | None:
+    def _find_loss(self, key: Key, start: float, released: float, arrival: float) -> Loss | None:
         source, dest, channel = key
         tag, within = channel[0], source in self.membership.unit(dest)
         if type(tag) is Reliable or within:
             # Not numbered, so that a checkpoint does not change which other messages are lost.
             loss = self.plan.loss(source, dest, None, start, released, arrival)
-            return None if loss and loss.told and (within or tag.lives is None) else loss
+            return None if loss and loss.is_reported and (within or tag.lives is None) else loss
         number = self._sent[source, dest]
         self._sent[source, dest] = number + 1
         return self.plan.loss(source, dest, number, start, released, arrival)
@@ -270,11 +276,11 @@ class FaultyEngine(MortalEngine):
         lost: Callable[[str, float], None],
     ) -> bool:
         source, dest, _ = key
-        loss = self._fate(key, start, released, arrival)
+        loss = self._find_loss(key, start, released, arrival)
         if loss is None:
             return False
         self.account.lose(source, dest, loss.kind, nbytes)
-        lost(loss.words, arrival + self._detection)
+        lost(loss.reason, arrival + self._detection)
         return True
 
     def _if_there(
@@ -290,7 +296,7 @@ class FaultyEngine(MortalEngine):
                 come(arrival)
             else:
                 self.account.lose(key[0], key[1], "receiver crashed", nbytes)
-                lost(gap.words, arrival + self._detection)
+                lost(gap.reason, arrival + self._detection)
 
         return taken_in
 
@@ -301,13 +307,13 @@ class FaultyEngine(MortalEngine):
         for come_in in list(self._incoming.values()):
             come_in()
         self._mailbox.sweep(lambda one: isinstance(one.content, Missing) or _is_internal(one.key))
-        if not self.account.struck:
+        if not self.account.has_faults:
             return super().unreceived()
         for receipt in self._mailbox.sweep(lambda one: one.content is not MISSING):
             source, dest, channel = receipt.key
             life = self.lives[dest]
             reason = "receiver crashed" if life.gone else "not received"
-            if not life.gone and life.came_after(channel):
+            if not life.gone and life.joined_after(channel):
                 reason = "not taking part yet"
             self.account.lose(source, dest, reason, receipt.content.nbytes)
         return []

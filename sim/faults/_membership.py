@@ -12,7 +12,7 @@ from typing import NamedTuple, final
 from dectool.communicator.operations._membership import STEP, Lives, Reliable, Ticket
 from dectool.sim._mailbox import Receipt
 from dectool.sim._scheduler import Scheduler
-from dectool.sim.faults._life import Life
+from dectool.sim.faults._incarnation import Incarnation
 from dectool.sim.faults._plan import FaultPlan
 
 _FOUNDING = STEP << 32
@@ -25,7 +25,7 @@ class _Request(NamedTuple):
 
 
 @final
-class Service:
+class MembershipService:
     """The keys and the waiting lists of a run; ranks are those of the whole run.
 
     Args:
@@ -40,21 +40,21 @@ class Service:
         tickets: Each life that was admitted after the start, with its ticket.
         donors: The life that sends its state to one that it has admitted.
         units: For a rank that does not fail alone, the ranks that fail together.
-        most_trained: The highest :attr:`Life.trained` so far.
+        most_trained: The highest :attr:`Incarnation.trained` so far.
     """
 
     def __init__(
-        self, scheduler: Scheduler, lives: Sequence[Life], plan: FaultPlan, min_workers: int
+        self, scheduler: Scheduler, lives: Sequence[Incarnation], plan: FaultPlan, min_workers: int
     ) -> None:
         self._scheduler, self._lives, self._plan = scheduler, lives, plan
         self.min_workers = min_workers
         self.decisions: dict[Hashable, Lives | None] = {}
         self.revoked: dict[Reliable, float] = {}
-        self.tickets: list[tuple[Life, Ticket]] = []
-        self.donors: dict[Life, Life] = {}
+        self.tickets: list[tuple[Incarnation, Ticket]] = []
+        self.donors: dict[Incarnation, Incarnation] = {}
         self.units: dict[int, Sequence[int]] = {}
-        self._requests: dict[Life, _Request] = {}
-        self._paused: dict[Life, Receipt] = {}
+        self._requests: dict[Incarnation, _Request] = {}
+        self._paused: dict[Incarnation, Receipt] = {}
         self.most_trained = self._foundings = 0
 
     def unit(self, rank: int) -> Sequence[int]:
@@ -63,14 +63,14 @@ class Service:
 
     # -- rejoining -------------------------------------------------------------------------------
 
-    def request(self, life: Life, donors: Sequence[int]) -> Receipt:
+    def request(self, life: Incarnation, donors: Sequence[int]) -> Receipt:
         """Return the receipt of a ticket, or of ``None`` if the training has ended."""
         answer = Receipt((life.rank, life.rank, ("the state of a peer",)), 0.0)
         self._requests[life] = _Request(donors, answer)
         self.update()
         return answer
 
-    def _complete_units(self) -> list[Life]:
+    def _complete_units(self) -> list[Incarnation]:
         """Return the lives that ask together with all of their unit."""
         return [
             life
@@ -78,7 +78,7 @@ class Service:
             if all(self._lives[rank] in self._requests for rank in self.unit(life.rank))
         ]
 
-    def admissible(self, donor: Life, time: float) -> list[Life]:
+    def admissible(self, donor: Incarnation, time: float) -> list[Incarnation]:
         """Return the lives that can join after the donor's present step."""
 
         def ready(rank: int) -> bool:
@@ -92,7 +92,7 @@ class Service:
             and all(map(ready, (donor.rank, life.rank, *self.unit(life.rank))))
         ]
 
-    def admit(self, life: Life, ticket: Ticket, trained: int, time: float) -> None:
+    def admit(self, life: Incarnation, ticket: Ticket, trained: int, time: float) -> None:
         """Let a life take part after ``trained`` steps of the run, and tell it so."""
         life.trained, life.first_step = trained, 0
         life.floor = life.base
@@ -100,12 +100,12 @@ class Service:
         self._enroll(life, ticket)
         self._scheduler.complete(answer, ticket, time)
 
-    def enroll(self, life: Life, ticket: Ticket) -> None:
+    def enroll(self, life: Incarnation, ticket: Ticket) -> None:
         """Make a life a member that needs no peer's state."""
         self._enroll(life, ticket)
         self.update()
 
-    def _enroll(self, life: Life, ticket: Ticket) -> None:
+    def _enroll(self, life: Incarnation, ticket: Ticket) -> None:
         life.admitted = True
         self.tickets.append((life, ticket))
 
@@ -124,7 +124,7 @@ class Service:
         gaps = (self._plan.gap(life.rank, now) for life in self._lives if not life.finished)
         return len(self._lives) - sum(gap is not None and gap.stop == math.inf for gap in gaps)
 
-    def pause(self, life: Life) -> Receipt:
+    def pause(self, life: Incarnation) -> Receipt:
         """Return a receipt that completes with the next :meth:`update`."""
         receipt = self._paused[life] = Receipt((life.rank, life.rank, ("min_workers",)), 0.0)
         return receipt
@@ -142,13 +142,13 @@ class Service:
                 del self._requests[life]
                 self._scheduler.complete(answer, None, now)
             elif life in self._complete_units():
-                self._found(life, now)
+                self._continue_without_donor(life, now)
         paused, self._paused = self._paused, {}
         for life, receipt in paused.items():
             if not life.over:
                 self._scheduler.complete(receipt, None, now)
 
-    def _found(self, first: Life, now: float) -> None:
+    def _continue_without_donor(self, first: Incarnation, now: float) -> None:
         """Let a unit continue from its own state, with numbers that no earlier life has used."""
         self._foundings += 1
         trained = self.most_trained = self.most_trained + 1

@@ -26,8 +26,8 @@ from dectool.sim._mailbox import MISSING, Key, Mailbox, Receipt
 from dectool.sim._task import RankState, Task
 from dectool.sim.compute import ComputeTimes
 from dectool.sim.faults._account import Account
-from dectool.sim.faults._life import Life
-from dectool.sim.faults._membership import Service
+from dectool.sim.faults._incarnation import Incarnation
+from dectool.sim.faults._membership import MembershipService
 from dectool.sim.faults._plan import FaultPlan, Gap
 from dectool.sim.network import NetworkModel
 from dectool.sim.trace import Trace
@@ -75,10 +75,10 @@ class MortalEngine(Engine):
         self.highest = -1
         self._detection = detection
         self._ends: dict[tuple[int, int], Gap] = {}
-        self.lives = [Life(rank, plan.next_death(rank, 0.0)) for rank in range(size)]
+        self.lives = [Incarnation(rank, plan.next_death(rank, 0.0)) for rank in range(size)]
         self.ranks = list[RankState](self.lives)
-        self.membership = Service(self, self.lives, plan, min_workers)
-        self._flying: Counter[Key] = Counter()
+        self.membership = MembershipService(self, self.lives, plan, min_workers)
+        self._in_flight: Counter[Key] = Counter()
         self._awaited: Counter[int] = Counter()
         self._by_greenlet: weakref.WeakKeyDictionary[Any, Task] = weakref.WeakKeyDictionary()
         self._programs: dict[int, tuple[Callable[[Task], Any], list[Any]]] = {}
@@ -97,7 +97,7 @@ class MortalEngine(Engine):
             self.lives[rank].dies_at = 0.0
             self.lives[rank].over = True
             self._ends[rank, 0] = absent
-            self._leave(self.lives[rank], absent)
+            self._record_departure(self.lives[rank], absent)
 
     def _schedule_gap(self, rank: int, gap: Gap) -> None:
         def unless_absorbed(act: Callable[[int, Gap], None]) -> Callable[[], None]:
@@ -106,7 +106,7 @@ class MortalEngine(Engine):
         if gap.crashed:
             self.at(gap.start, unless_absorbed(self._crash))
         if gap.stop < math.inf:
-            self.at(gap.stop, unless_absorbed(self._revive))
+            self.at(gap.stop, unless_absorbed(self._restart))
 
     def expel(self, task: Task, until: float = 0.0) -> NoReturn:
         """End the life of a task. Its rank restarts once it is connected, and not before a time."""
@@ -116,7 +116,7 @@ class MortalEngine(Engine):
         gap = self.plan.leave_out(life.rank, task.clock, self.plan.reconnects(life.rank, soonest))
         life.dies_at = gap.start
         self._schedule_gap(life.rank, gap)
-        self._end(task, life)
+        self._end_task(task, life)
         raise greenlet.GreenletExit
 
     def _launch(self, task: Task, body: Callable[[Any], None]) -> None:
@@ -128,9 +128,9 @@ class MortalEngine(Engine):
     ) -> Callable[[Any], None]:
         def whole(task: Task) -> Any:
             value = program(task)
-            self._stay(task)
+            self._exit_if_crashed(task)
             life = self._life(task)
-            if life.alone and not life.joined:
+            if life.has_worked_alone and not life.joined:
                 raise UnsupportedOperation(
                     f"rank {life.rank} started again, and its program returned before it reached "
                     "the step of the other ranks, so it has worked alone; write the loop as "
@@ -138,25 +138,25 @@ class MortalEngine(Engine):
                 )
             life.finished = True
             life.finished_at = max(life.finished_at, task.clock)
-            self._maybe_silent(life)
+            self._notify_if_silent(life)
             self.membership.update()
             return value
 
         return super()._main_body(task, whole, values)
 
-    def _running(self) -> Task:
+    def _current_task(self) -> Task:
         """Return the running task, even from a greenlet its program created."""
         line = greenlet.getcurrent()
         while line not in self._by_greenlet:
             line = line.parent
         return self._by_greenlet[line]
 
-    def _life(self, task: Task) -> Life:
+    def _life(self, task: Task) -> Incarnation:
         life = task.state
-        assert isinstance(life, Life)
+        assert isinstance(life, Incarnation)
         return life
 
-    def _maybe_silent(self, life: Life) -> None:
+    def _notify_if_silent(self, life: Incarnation) -> None:
         """Notify ranks that wait for this one if its last task is about to return."""
         if not life.finished or life.tasks > 1:
             return
@@ -164,7 +164,7 @@ class MortalEngine(Engine):
         if not self._awaited[life.rank]:
             return
         for receipt in self._mailbox.sweep(self._waits_for(life.rank, math.inf), life.rank):
-            self._tell(receipt, life.words, life.finished_at + self._detection)
+            self._fail_receive(receipt, life.reason, life.finished_at + self._detection)
 
     def _waits_for(self, rank: int, before: float) -> Callable[[Receipt], bool]:
         """Return a predicate for receipts that wait on ``rank`` for a message it never sent.
@@ -182,7 +182,7 @@ class MortalEngine(Engine):
             of_life = type(tag) is Reliable and tag.lives is not None
             if of_life and tag.lives[rank] != self.lives[rank].number:
                 return False
-            return seen[receipt.key] > self._flying[receipt.key] and (
+            return seen[receipt.key] > self._in_flight[receipt.key] and (
                 of_life or receipt.arrival < before
             )
 
@@ -191,23 +191,23 @@ class MortalEngine(Engine):
     def _complete_background(self) -> None:
         """Do nothing: failures after all programs have returned are irrelevant."""
 
-    def _stay(self, task: Task) -> None:
+    def _exit_if_crashed(self, task: Task) -> None:
         """End a task whose clock has reached the crash of its rank."""
         life = self._life(task)
         if task.clock >= life.dies_at:
-            self._end(task, life)
+            self._end_task(task, life)
             raise greenlet.GreenletExit
 
-    def _end(self, task: Task, life: Life) -> None:
+    def _end_task(self, task: Task, life: Incarnation) -> None:
         if task in self._tasks:
             self._tasks.discard(task)
             life.tasks -= 1
             if not task.name and not life.gone:
                 gap = self.plan.gap(life.rank, life.dies_at)
                 assert gap is not None
-                self._leave(life, gap)
+                self._record_departure(life, gap)
 
-    def _leave(self, life: Life, gap: Gap) -> None:
+    def _record_departure(self, life: Incarnation, gap: Gap) -> None:
         """Stop waiting for a terminated rank, in observations and at the end of the run."""
         life.gone = True
         if gap.crashed:
@@ -217,7 +217,7 @@ class MortalEngine(Engine):
             gathering = self._observations.get(step)
             if gathering is None or gathering.values[life.rank] is not None:
                 continue
-            if life.comes_to(step):
+            if life.is_observed_at(step):
                 gathering.left -= 1
                 if not gathering.left and self._hand_over(step):
                     return
@@ -240,9 +240,9 @@ class MortalEngine(Engine):
         own = [task for task in self._tasks if task.state is life]
         for task in sorted(own, key=lambda task: task.name):
             task.clock = max(task.clock, gap.start)
-            self._end(task, life)
+            self._end_task(task, life)
             task.kill()
-        for receipt in self._mailbox.sweep(lambda one: self._dies_with(one, rank, gap), rank):
+        for receipt in self._mailbox.sweep(lambda one: self._is_lost_with(one, rank, gap), rank):
             source, _, _ = receipt.key
             if receipt.content is MISSING:
                 self._awaited[source] -= 1
@@ -255,9 +255,9 @@ class MortalEngine(Engine):
                 self._crash(mate.rank, shared)
                 self._schedule_gap(mate.rank, shared)
         for receipt in self._mailbox.sweep(self._waits_for(rank, gap.stop), rank):
-            self._tell(receipt, gap.words, gap.start + self._detection)
+            self._fail_receive(receipt, gap.reason, gap.start + self._detection)
         for window in self.windows.values():
-            window.lose(rank, gap.words, gap.start + self._detection)
+            window.lose(rank, gap.reason, gap.start + self._detection)
         self.membership.update()
 
     def revoke(self, tag: Reliable, time: float) -> None:
@@ -268,9 +268,9 @@ class MortalEngine(Engine):
         for receipt in self._mailbox.sweep(
             lambda one: one.content is MISSING and one.key[2][0] == tag
         ):
-            self._tell(receipt, REVOKED, time)
+            self._fail_receive(receipt, REVOKED, time)
 
-    def _dies_with(self, receipt: Receipt, rank: int, gap: Gap) -> bool:
+    def _is_lost_with(self, receipt: Receipt, rank: int, gap: Gap) -> bool:
         """Return whether a receipt belongs to the incarnation of ``rank`` that crashed."""
         if receipt.key[1] != rank:
             return False
@@ -279,7 +279,7 @@ class MortalEngine(Engine):
         late = self._detection if isinstance(receipt.content, Missing) else 0.0
         return receipt.content is MISSING or receipt.arrival - late < gap.stop
 
-    def _revive(self, rank: int, gap: Gap) -> None:
+    def _restart(self, rank: int, gap: Gap) -> None:
         """Start the program of a rank that restarts or joins late."""
         old = self.lives[rank]
         if old.finished:
@@ -292,19 +292,19 @@ class MortalEngine(Engine):
         else:
             life.joins = {channel: number + 1 for channel, number in self.begun.items()}
         self.lives[rank] = self.ranks[rank] = life
-        self.skip(life)
+        self.fail_earlier_receives(life)
         program, values = self._programs[rank]
         task = Task(life, gap.stop, "")
         self._launch(task, self._main_body(task, program, values))
 
-    def skip(self, life: Life) -> None:
+    def fail_earlier_receives(self, life: Incarnation) -> None:
         """Notify ranks that wait for this one in operations before its first."""
         waits = self._waits_for(life.rank, math.inf)
         early = self._mailbox.sweep(
-            lambda one: waits(one) and life.came_after(one.key[2]), life.rank
+            lambda one: waits(one) and life.joined_after(one.key[2]), life.rank
         )
         for receipt in early:
-            self._tell(receipt, life.words, receipt.arrival)
+            self._fail_receive(receipt, life.reason, receipt.arrival)
 
     def enter(self, task: Task, step: int) -> int:
         """Begin a step and return it; a restarted rank begins the next that no rank has begun."""
@@ -322,14 +322,14 @@ class MortalEngine(Engine):
             # do.
             life.floor = (step + 1) * STEP
             if self._awaited[life.rank]:
-                self.skip(life)
+                self.fail_earlier_receives(life)
         life.step = step
         return step
 
-    def _tell(self, receipt: Receipt, words: str, told: float) -> None:
-        told = max(told, receipt.arrival)
+    def _fail_receive(self, receipt: Receipt, reason: str, time: float) -> None:
+        time = max(time, receipt.arrival)
         self._awaited[receipt.key[0]] -= 1
-        self.complete(receipt, Missing(receipt.key, words, told, peer=True), told)
+        self.complete(receipt, Missing(receipt.key, reason, time, peer=True), time)
 
     def absent(self, clock: float) -> frozenset[int]:
         """Return the ranks known to be down at a rank's clock."""
@@ -339,11 +339,11 @@ class MortalEngine(Engine):
 
     def observe(self, task: Task, step: int, value: Any) -> None:
         """Add one rank's value to the observation of a step."""
-        self._stay(task)
+        self._exit_if_crashed(task)
         super().observe(task, step, value)
 
     def _expected(self, step: int) -> int:
-        return sum(not life.gone and life.comes_to(step) for life in self.lives)
+        return sum(not life.gone and life.is_observed_at(step) for life in self.lives)
 
     def _hand_over(self, step: int) -> bool:
         gathering = self._observations[step]

@@ -14,7 +14,7 @@ from dectool.sim._engine import Engine
 from dectool.sim._operations import SimOperations
 from dectool.sim._task import Task
 from dectool.sim.faults._engine import FaultyEngine
-from dectool.sim.faults._life import Life
+from dectool.sim.faults._incarnation import Incarnation
 
 
 @final
@@ -45,8 +45,8 @@ class FaultyOperations(SimOperations, Fallible):
         return tuple(rank for rank in range(self.size) if self.world(rank) in absent)
 
     @property
-    def _life(self) -> Life:
-        return cast(Life, self.task.state)
+    def _life(self) -> Incarnation:
+        return cast(Incarnation, self.task.state)
 
     @property
     def _world_engine(self) -> FaultyEngine:
@@ -74,7 +74,7 @@ class FaultyOperations(SimOperations, Fallible):
         life, service = self._life, self._world_engine.membership
         life.trained = max(life.trained, 0)
         if not life.joined:
-            life.replaying = life.alone = life.replaying or steps > 0
+            life.replaying = life.has_worked_alone = life.replaying or steps > 0
         elif not self.hazards.isdisjoint(RETURNS):
             life.trained += steps
             service.most_trained = max(service.most_trained, life.trained)
@@ -169,7 +169,7 @@ class FaultyOperations(SimOperations, Fallible):
         engine, life = self._world_engine, self._life
         engine.catch_up(self.task)
         life.first_step = life.floor = math.inf
-        engine.skip(life)
+        engine.fail_earlier_receives(life)
         donors = [*map(self.world, range(self.size))]
         (ticket,) = self.wait([engine.membership.request(life, donors)])
         if ticket is None:
@@ -182,13 +182,13 @@ class FaultyOperations(SimOperations, Fallible):
             self.leave()
         return ticket, state
 
-    def _key_of_state(self, donor: Life, life: Life) -> tuple[int, int, Channel]:
+    def _key_of_state(self, donor: Incarnation, life: Incarnation) -> tuple[int, int, Channel]:
         tag = Reliable("state", {donor.rank: donor.number})
         return donor.rank, life.rank, (tag, "the state of a peer", life.number)
 
     def note_solo_collective(self) -> None:
         """Note a collective before this rank has rejoined."""
-        self._life.alone = True
+        self._life.has_worked_alone = True
 
     def resume(self) -> None:
         """Take part in the steps from here on."""

@@ -35,7 +35,7 @@ class Gap(NamedTuple):
     left_out: bool = False
 
     @property
-    def words(self) -> str:
+    def reason(self) -> str:
         """Text that follows "rank 3" in error messages."""
         if self.left_out:
             return f"which was left out at t = {self.start:.9g} s"
@@ -48,8 +48,8 @@ class Loss(NamedTuple):
     """Cause of a message loss: category, error text, and whether the receiver is notified."""
 
     kind: str
-    words: str
-    told: bool
+    reason: str
+    is_reported: bool
 
 
 @final
@@ -208,11 +208,11 @@ class FaultPlan:
         """
         death = self.next_death(source, start)
         if self.gap(source, start) is not None or released > death:
-            return Loss("sender crashed", "which crashed", told=False)
+            return Loss("sender crashed", "which crashed", is_reported=False)
         gap = self.gap(dest, arrival)
         if gap is not None:
             kind = "receiver crashed" if gap.crashed else "receiver not there yet"
-            return Loss(kind, gap.words, told=False)
+            return Loss(kind, gap.reason, is_reported=False)
         link = self._link(source, dest)
         if any(period.meets(start, arrival) for period in link.cuts):
             return Loss("partition", f"because of a partition (sent at t = {start:.9g} s)", True)
@@ -220,12 +220,14 @@ class FaultPlan:
             return None
         if any(period.meets(start, arrival) for period in link.down):
             return Loss(
-                "link down", f"because the link was down (sent at t = {start:.9g} s)", told=True
+                "link down",
+                f"because the link was down (sent at t = {start:.9g} s)",
+                is_reported=True,
             )
         for key, probability in link.losses:
             if uniform(*key, number) < probability:
-                words = f"whose message was lost (sent at t = {start:.9g} s)"
-                return Loss("lost at random", words, told=True)
+                reason = f"whose message was lost (sent at t = {start:.9g} s)"
+                return Loss("lost at random", reason, is_reported=True)
         return None
 
     def _link(self, source: int, dest: int) -> _Link:

@@ -88,11 +88,11 @@ def train_each(comm, strategies, steps):
 
 
 def serve(comm, directory):
-    """Publish this worker's card, and average until the file "stop" exists."""
-    card = comm._operations.mailbox.links.card
-    text = f"{card.tcp} {card.key} {card.pid} {card.stream_port} {card.name}"
+    """Publish this worker's address, and average until the file "stop" exists."""
+    address = comm._operations.mailbox.links.address
+    text = f"{address.tcp} {address.key} {address.pid} {address.stream_port} {address.name}"
     Path(directory, f"draft {comm.rank}").write_text(text)
-    os.rename(Path(directory, f"draft {comm.rank}"), Path(directory, f"card {comm.rank}"))
+    os.rename(Path(directory, f"draft {comm.rank}"), Path(directory, f"address {comm.rank}"))
     sums = set()
     for _ in comm.steps(10**6):
         sums.update(np.unique(comm.allreduce(np.full(1 << 16, comm.rank + 1), "sum")).tolist())

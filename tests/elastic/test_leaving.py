@@ -186,7 +186,7 @@ def test_children_neither_hide_a_death_nor_outlive_it(elastic):
 
 def test_a_worker_rejoins_after_the_temporary_directory_is_removed(elastic):
     def program(comm):
-        directory = Path(comm._operations.mailbox.links.card.path).parent
+        directory = Path(comm._operations.mailbox.links.address.path).parent
         plan = {(0, 1): lambda: shutil.rmtree(directory), (1, 3): signal.SIGKILL}
         return programs.count(comm, 30, plan, True)[1][29]
 

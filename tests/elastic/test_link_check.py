@@ -12,7 +12,7 @@ import dectool
 from dectool.backends.bulk._connection import Address
 from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.bulk._streams import Streams
-from dectool.backends.elastic import _link_services as services, _visit
+from dectool.backends.elastic import _link_services as services, _run_reader
 from dectool.backends.elastic._link_check import check_links
 from dectool.backends.elastic._options import parse_join
 from dectool.backends.elastic._store import RUN, Keys, host_store
@@ -83,7 +83,7 @@ def test_a_waiting_run_is_checked_and_then_begins(elastic, join, ports, monkeypa
             await_status(join, have_states("waiting", "waiting", "never came"))
             keys = store.num_keys()
             assert "no worker of the run is on another machine" in invoke(doctor)[1]
-            monkeypatch.setattr(_visit, "_identify_machine", lambda: "another")
+            monkeypatch.setattr(_run_reader, "_identify_machine", lambda: "another")
 
             with socket.create_server(("127.0.0.1", ports[1])):
                 code, report = invoke_json(f"{doctor},encrypt=false")

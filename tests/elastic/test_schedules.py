@@ -88,7 +88,7 @@ def test_a_seed_has_one_trace():
 def test_the_sample_finds_a_planted_split_brain(monkeypatch):
     # Each side of a partition follows its own proposal, and ignores the verdicts of the other.
     monkeypatch.setattr(Arbiter, "decide", lambda self, key, proposal, minority: proposal)
-    monkeypatch.setattr(Arbiter, "_settle", lambda *args: True)
+    monkeypatch.setattr(Arbiter, "_try_verdict", lambda *args: True)
     found = (text for seed in SAMPLE for text in list_violations(World(draw_schedule(seed)).run()))
     assert any(text.startswith("split brain: at step") for text in found)
 
@@ -123,15 +123,15 @@ def test_an_address_that_has_worked_is_tried_twice(monkeypatch, starts, ending):
     connect, start = MemorySockets.connect, MemorySockets.start
 
     def start_with_an_address(self):
-        self.card = self.card._replace(tcp=f"{self.machine}:1")
+        self.address = self.address._replace(tcp=f"{self.machine}:1")
         start(self)
 
-    def connect_or_fail(self, card, timeout, changed):
-        target = world.lives[card.pid]
-        if target.rank == 2 and sum(one.rank == 2 for one in world.lives[: card.pid]) in starts:
+    def connect_or_fail(self, address, timeout, changed):
+        target = world.lives[address.pid]
+        if target.rank == 2 and sum(one.rank == 2 for one in world.lives[: address.pid]) in starts:
             world.kernel.call_later(TIMEOUT, lambda: self.put(changed, LinkState.SILENT))
             return SimpleNamespace(send=lambda frames: None, close=lambda: None)
-        return connect(self, card, timeout, changed)
+        return connect(self, address, timeout, changed)
 
     monkeypatch.setattr(MemorySockets, "connect", connect_or_fail)
     monkeypatch.setattr(MemorySockets, "start", start_with_an_address)
@@ -158,7 +158,7 @@ def test_a_joiner_does_not_leave_out_a_member_that_it_has_never_heard(monkeypatc
 
     def send_or_break(self, peer, kind, *args, **options):
         if (self.me.rank, self.me.start, peer.rank) == (2, 1, 0):
-            self.lose(peer, "has closed its connection")
+            self.mark_lost(peer, "has closed its connection")
         send(self, peer, kind, *args, **options)
 
     monkeypatch.setattr(Mesh, "send", send_or_break)

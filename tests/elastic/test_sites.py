@@ -68,8 +68,8 @@ def test_strangers_change_nothing(elastic, port, tmp_path, monkeypatch, caplog):
     with ThreadPoolExecutor() as pool:
         running = pool.submit(dectool.run, programs.serve, 2, backend=elastic(join), **options)
         try:
-            wait_until(lambda: running.done() or len([*tmp_path.glob("card *")]) == 2)
-            address, key, pid, stream_port, name = (tmp_path / "card 0").read_text().split()
+            wait_until(lambda: running.done() or len([*tmp_path.glob("address *")]) == 2)
+            address, key, pid, stream_port, name = (tmp_path / "address 0").read_text().split()
             assert list_listening(pid) == {"0100007F"}
             assert TOKEN.encode() not in Path(f"/proc/{pid}/cmdline").read_bytes()
 

@@ -24,7 +24,7 @@ def fill(meter, steps, seconds, sent, start=(0.0, 0, 0)):
     now, first, nbytes = start
     for step in range(first + 1, first + steps + 1):
         now, nbytes = now + seconds, nbytes + sent(step)
-        meter.note(now, step, nbytes)
+        meter.record(now, step, nbytes)
         yield now, step, nbytes
 
 
@@ -52,7 +52,7 @@ def test_rates_forget_the_past_and_fall_to_zero_in_a_stall():
 def test_a_loaded_checkpoint_is_no_progress():
     meter = Meter()
     for now, step in enumerate([0, 5000, 5001, 5001]):
-        meter.note(min(now, 2), step, 0)
+        meter.record(min(now, 2), step, 0)
     assert meter.measure_rates(2.0) == (1, 0)
 
 

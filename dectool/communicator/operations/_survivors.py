@@ -42,7 +42,7 @@ RETURNS = frozenset({"restart", "join"})
 
 _VOTES = [Message((np.array([done], np.uint8),), None) for done in (False, True)]
 
-_FRUITLESS = 8
+_MOST_FRUITLESS_ATTEMPTS = 8
 """Attempts in a row that fail without any loss of a member, after which the error is raised."""
 
 _LOOP = STEP << 24
@@ -153,7 +153,7 @@ class Survivors:
         """Return the ticket of a rank that takes part in all collectives that this one will."""
         return Ticket(self._first, dict(self._numbers), ops.me)
 
-    def follow(self, ticket: Ticket) -> None:
+    def apply_ticket(self, ticket: Ticket) -> None:
         """Continue with the collectives of a ticket."""
         self._first, self._numbers, self._donor = ticket.first, dict(ticket.numbers), ticket.donor
 
@@ -162,7 +162,7 @@ class Survivors:
         if self.loop is None and step != self._step and not ops.hazards.isdisjoint(RETURNS):
             self._loops += step < self._step  # keys are written once, so numbers never repeat
             self._step = step
-            self.follow(Ticket(self._loops * _LOOP + (step + 1) * STEP))
+            self.apply_ticket(Ticket(self._loops * _LOOP + (step + 1) * STEP))
 
     def steps(self, ops: Fallible, stop: int, start: int) -> Iterator[int]:
         """Do :meth:`Communicator.steps`."""
@@ -199,12 +199,12 @@ class Survivors:
             return lambda ops: (work(ops, everyone), everyone)
         if ops.rejoining:
             alone = (Reliable(), *context, name)
-            return lambda ops: _among(ops, (ops.rank,), alone, work)
+            return lambda ops: _run_among(ops, (ops.rank,), alone, work)
         group = self._groups.get(context) or self._open(ops)
         if group.running is not None:
             members, ranks = group.running
             nested = (*members.context, name, members.count(name))
-            return lambda ops: _among(ops, ranks, nested, work)
+            return lambda ops: _run_among(ops, ranks, nested, work)
         number = self._numbers.get(context, self._first)
         self._numbers[context] = number + 1
         collective = _Collective(group, context, name, number, work, background=background)
@@ -213,7 +213,7 @@ class Survivors:
     def _open(self, ops: Fallible) -> _Group:
         view = None
         if ops.can_shrink and not self._late:
-            view = _view(ops, tuple((rank, 0) for rank in range(ops.size)), ops.context)
+            view = _create_view(ops, tuple((rank, 0) for rank in range(ops.size)), ops.context)
         elif ops.can_shrink and self._donor not in (None, *map(ops.world, range(ops.size))):
             raise UnsupportedOperation(
                 f"rank {ops.me} has rejoined with the state of rank {self._donor}, so it cannot "
@@ -246,7 +246,7 @@ class _Collective:
         group, view = self._group, self._group.view
         outcome = self._attempt(ops, view, first=True)
         if self._waits:
-            ops.wait([ops.expect(ops.rank, self._turn(self._previous))])
+            ops.wait([ops.expect(ops.rank, self._turn_channel(self._previous))])
             if group.view is not view:
                 view = group.view
                 outcome = self._attempt(ops, view, first=True)
@@ -255,32 +255,32 @@ class _Collective:
             lives = self._agree(ops, view, attempt, done=outcome is not None)
             if lives is None:
                 break
-            if (ops.rank, self._life(ops, view)) not in lives:
+            if (ops.rank, self._own_life(ops, view)) not in lives:
                 ops.leave()
             if view is not None:
                 ops.revoke(view.tag)  # later collectives may be in their first attempt
                 fruitless = fruitless + 1 if lives == view.lives else 0
-            if fruitless >= _FRUITLESS and self._error is not None:
+            if fruitless >= _MOST_FRUITLESS_ATTEMPTS and self._error is not None:
                 raise self._error  # the work needs a rank outside the group
-            view = group.view = _view(ops, lives, (self._context, self._number, attempt))
+            view = group.view = _create_view(ops, lives, (self._context, self._number, attempt))
             outcome = self._attempt(ops, view, first=False)
         if outcome is None:
             ops.leave()
         if self._background:
-            ops.post(_VOTES[True], ops.rank, self._turn(self._number))
+            ops.post(_VOTES[True], ops.rank, self._turn_channel(self._number))
         return outcome
 
-    def _turn(self, number: int) -> Channel:
+    def _turn_channel(self, number: int) -> Channel:
         """Return the channel on which a collective tells the next that it has concluded."""
         return (Reliable(), *self._context, "the previous collective", number)
 
-    def _life(self, ops: Fallible, view: _View | None) -> int:
-        return (self._everyone(ops) if view is None else dict(view.lives))[ops.rank]
+    def _own_life(self, ops: Fallible, view: _View | None) -> int:
+        return (self._list_everyone(ops) if view is None else dict(view.lives))[ops.rank]
 
-    def _everyone(self, ops: Fallible) -> dict[int, int]:
+    def _list_everyone(self, ops: Fallible) -> dict[int, int]:
         return ops.roster(self._context, -2, self._number)
 
-    def _joiners(self, ops: Fallible) -> dict[int, int]:
+    def _list_joiners(self, ops: Fallible) -> dict[int, int]:
         return ops.roster(self._context, self._previous, self._number)
 
     def _run(self, ops: Fallible, ranks: Sequence[int], tag: Reliable) -> tuple[Any, Sequence[int]]:
@@ -293,7 +293,7 @@ class _Collective:
             finally:
                 self._group.running = None
 
-        return _among(ops, ranks, (tag, *self._context, self._name, self._number), work)
+        return _run_among(ops, ranks, (tag, *self._context, self._name, self._number), work)
 
     def _attempt(
         self, ops: Fallible, view: _View | None, *, first: bool
@@ -301,7 +301,7 @@ class _Collective:
         """Return the result in a view and its ranks, or ``None`` if there is none."""
         if view is None:
             return None
-        if not (first and self._joiners(ops)) and set(ops.gone).isdisjoint(view.ranks):
+        if not (first and self._list_joiners(ops)) and set(ops.gone).isdisjoint(view.ranks):
             try:
                 return self._run(ops, view.ranks, view.tag)
             except MessageLostError as error:
@@ -316,7 +316,7 @@ class _Collective:
         """Return the members of the next attempt, or ``None`` to commit this one."""
         key = (self._context, self._number, attempt)
         if view is None:
-            return ops.decide(key, _alive(ops, self._everyone(ops)), False)
+            return ops.decide(key, _drop_gone(ops, self._list_everyone(ops)), False)
         place = view.ranks.index(ops.rank)
         others = view.ranks[place + 1 :] + view.ranks[:place]
         channel = (Reliable("votes", view.tag.lives), *self._context, self._name, *key[1:])
@@ -329,24 +329,24 @@ class _Collective:
                 votes[rank] = bool(vote.buffers[0][0])
         if all(votes.values()) and len(votes) == len(view.ranks):
             return None
-        joiners = self._joiners(ops) if attempt == 0 else {}
+        joiners = self._list_joiners(ops) if attempt == 0 else {}
         proposal = None
         if joiners or not all(votes.values()):
-            proposal = _alive(ops, {r: life for r, life in view.lives if r in votes} | joiners)
+            proposal = _drop_gone(ops, {r: life for r, life in view.lives if r in votes} | joiners)
         return ops.decide(key, proposal, 2 * len(votes) <= len(view.ranks))
 
 
-def _alive(ops: Fallible, lives: dict[int, int]) -> Lives:
+def _drop_gone(ops: Fallible, lives: dict[int, int]) -> Lives:
     gone = set(ops.gone) - {ops.rank}
     return tuple(sorted(pair for pair in lives.items() if pair[0] not in gone))
 
 
-def _view(ops: Fallible, lives: Lives, name: Any) -> _View:
+def _create_view(ops: Fallible, lives: Lives, name: Any) -> _View:
     tag = Reliable(name, {ops.world(rank): life for rank, life in lives})
     return _View(lives, tuple(rank for rank, _ in lives), tag)
 
 
-def _among(
+def _run_among(
     ops: Fallible, ranks: Sequence[int], context: Channel, work: Work
 ) -> tuple[Any, Sequence[int]]:
     members = ops.subgroup(ranks, context)

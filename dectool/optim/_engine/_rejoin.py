@@ -358,7 +358,7 @@ class Recovery:
     def _fetch(self) -> None:
         self._received = None  # which frees an earlier state before the next arrives
         ticket, message = self._ops.request_state(not self.is_behind)
-        self._ops.survivors.follow(ticket)
+        self._ops.survivors.apply_ticket(ticket)
         if message is None:
             self._ops.resume()  # nobody is left, so the run continues from this rank's own state
         else:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from dectool.backends.bulk._receiving import Inbox
-from dectool.backends.elastic._links import Card, LinkState
+from dectool.backends.elastic._links import LinkState, PeerAddress
 from dectool.backends.elastic._store import Keys, StoreUnreachableError
 from tests.elastic.virtual.kernel import Condition, Kernel, Thread
 
@@ -54,8 +54,10 @@ class MemorySockets:
     def __init__(self, network: Network, deliver: Callable[[list[Any]], None]) -> None:
         self.network, self.deliver, self.process = network, deliver, network.kernel.current.process
         self.machine, number = self.process.machine, len(network.sockets)
-        self.card = Card(self.machine, self.machine, number, f"socket {number}", None, None)
-        network.sockets[self.card.path] = self
+        self.address = PeerAddress(
+            self.machine, self.machine, number, f"socket {number}", None, None
+        )
+        network.sockets[self.address.path] = self
         self.streams = SimpleNamespace(find_inbox=lambda name: Inbox(0))  # all messages are small
         self.streams.listener = SimpleNamespace(services={}, credentials=None)
         self._inbox: deque[tuple[Callable[[Any], None], Any]] = deque()
@@ -72,8 +74,8 @@ class MemorySockets:
         self._is_closed = True
         self.network.review()
 
-    def connect(self, card: Card, timeout: float, changed: Any) -> Link:
-        link = Link(self, self.network.sockets[card.path], timeout, changed)
+    def connect(self, address: PeerAddress, timeout: float, changed: Any) -> Link:
+        link = Link(self, self.network.sockets[address.path], timeout, changed)
         self.network.links.append(link)
         link.review()
         return link

@@ -40,7 +40,7 @@ def train(comm, method, life):
         ops.request_state(joins=False)
         life.compute(0.1)
         ticket, message = ops.request_state(joins=True)
-        ops.survivors.follow(ticket)
+        ops.survivors.apply_ticket(ticket)
         state = np.concatenate(message.buffers)
         life.restore(state, ticket.donor)
         life.compute(0.1)  # the dry step, for which the others wait

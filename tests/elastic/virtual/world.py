@@ -110,7 +110,7 @@ class Life(Process, _worker.WorkerProcess):
     def report_stall(self, start: float, end: float) -> None:
         pass
 
-    def note(self, start: int, steps: int) -> None:
+    def record_progress(self, start: int, steps: int) -> None:
         self.start = start
 
     def end(self, *, restarts: bool) -> NoReturn:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, final
 from dectool.backends.bulk._connection import Address
 from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.elastic._events import LogEntry
-from dectool.backends.elastic._links import Card, _identify_machine, _is_own_file
+from dectool.backends.elastic._links import PeerAddress, _identify_machine, _is_own_file
 from dectool.backends.elastic._options import derive_key
 from dectool.backends.elastic._rendezvous import name_ending, read_latest
 from dectool.backends.elastic._store import RUN, Keys
@@ -24,12 +24,12 @@ class Occupant(NamedTuple):
 
     rank: int
     start: int
-    card: Card | None
+    address: PeerAddress | None
     ending: LogEntry | None
 
 
 @final
-class Visit:
+class RunReader:
     """The workers of a run.
 
     Args:
@@ -50,8 +50,8 @@ class Visit:
         """Return one for each slot; raises like :meth:`Keys.get`."""
 
         def read(rank: int) -> Occupant:
-            start, card = read_latest(self.keys, rank)
-            return Occupant(rank, start, card, card and self.read_ending(rank, start))
+            start, address = read_latest(self.keys, rank)
+            return Occupant(rank, start, address, address and self.read_ending(rank, start))
 
         with ThreadPoolExecutor(_READERS) as pool:
             return [*pool.map(read, range(self.run["n"]))]
@@ -61,16 +61,16 @@ class Visit:
         found = self.keys.get(name_ending(rank, start))
         return None if found is None else LogEntry(*found)
 
-    def is_here(self, card: Card) -> bool:
+    def is_here(self, address: PeerAddress) -> bool:
         """Return whether a worker is on this machine."""
-        return card.machine == self._machine
+        return address.machine == self._machine
 
-    def locate(self, card: Card) -> Address:
+    def locate(self, address: PeerAddress) -> Address:
         """Return a worker's listener; a machine behind NAT may not reach its own address."""
-        return card.locate_streams(is_near=self.is_here(card) and _is_own_file(card.path))
+        return address.locate_streams(is_near=self.is_here(address) and _is_own_file(address.path))
 
 
-def find_run(keys: Keys, token: str | None) -> Visit | None:
+def find_run(keys: Keys, token: str | None) -> RunReader | None:
     """Return the run in a store, if there is one.
 
     Raises:
@@ -87,4 +87,4 @@ def find_run(keys: Keys, token: str | None) -> Visit | None:
             f"{run.get('protocol')}, but this machine has protocol {PROTOCOL}; install the same"
         )
     keys.location = keys.location._replace(run=signed)
-    return Visit(keys, run, token)
+    return RunReader(keys, run, token)

@@ -10,7 +10,7 @@ from dectool.sim._task import RankState
 
 
 @final
-class Life(RankState):
+class Incarnation(RankState):
     """State of a rank from a start to the next crash.
 
     Args:
@@ -33,17 +33,17 @@ class Life(RankState):
         trained: Optimizer steps of the run at its position; -1 without a distributed optimizer.
         missed: Highest number of a neighbor operation whose messages it may have missed.
         replaying: Whether its loop is catching up with the others, which takes no time.
-        alone: Whether it has run a collective or a step by itself, before it joined.
+        has_worked_alone: Whether it has run a collective or a step by itself, before it joined.
     """
 
     __slots__ = (
         "admitted",
-        "alone",
         "dies_at",
         "finished",
         "first_step",
         "floor",
         "gone",
+        "has_worked_alone",
         "joined",
         "joins",
         "missed",
@@ -67,7 +67,7 @@ class Life(RankState):
         self.number = 0
         self.admitted = True
         self.trained = self.missed = -1
-        self.replaying = self.alone = False
+        self.replaying = self.has_worked_alone = False
         self.step = -1
         self.first_step = 0.0
         self.joined = True
@@ -91,13 +91,13 @@ class Life(RankState):
         return first_number(self.trained)
 
     @property
-    def words(self) -> str:
+    def reason(self) -> str:
         """Text that follows "rank 3" in errors of ranks that wait for a message it never sends."""
         if self.silent:
             return f"whose program returned at t = {self.finished_at:.9g} s"
         return "which only participates in later operations"
 
-    def comes_to(self, step: int) -> bool:
+    def is_observed_at(self, step: int) -> bool:
         """Return whether the rank is observed at a step."""
         return self.first_step <= step
 
@@ -105,7 +105,7 @@ class Life(RankState):
         """Return the number of the first operation on a channel that the rank participates in."""
         return max(self.floor, self.joins.get(channel, 0))
 
-    def came_after(self, channel: Any) -> bool:
+    def joined_after(self, channel: Any) -> bool:
         """Return whether a channel belongs to an operation before the rank's first one."""
         last = channel[-1]
         return isinstance(last, Numbered) and last.number < self.first_number(channel[:-1])
