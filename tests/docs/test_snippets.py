@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import doctest
 import importlib.util
+import json
+import os
 import re
 import sys
 from pathlib import Path
@@ -40,32 +42,47 @@ reader = load_reader()
 SNIPPETS = {page: reader.snippets(page.read_text(encoding="utf-8")) for page in PAGES}
 
 
+def has_picture(page: Path) -> bool:
+    """Return whether the manual's build runs the blocks of a page."""
+    return "```{picture}" in page.read_text(encoding="utf-8")
+
+
 def marked(page: Path) -> Any:
     """Return a page as a parameter; one that starts processes runs alone."""
     mpi = re.compile("""backend="mpi"|'--backend', 'mpi'""")
-    starts = any(mpi.search(s.code) for s in SNIPPETS[page] if not s.not_run)
-    return pytest.param(
-        page, id=page.relative_to(ROOT).as_posix(), marks=[pytest.mark.processes] * starts
-    )
+    marks = [pytest.mark.manual] if has_picture(page) else []
+    if any(mpi.search(s.code) for s in SNIPPETS[page] if not s.not_run):
+        marks.append(pytest.mark.processes)
+    return pytest.param(page, id=page.relative_to(ROOT).as_posix(), marks=marks)
+
+
+def collect_outputs(page: Path) -> dict[int, str]:
+    """Return what each block prints, by its line: from the manual's build, or by running it."""
+    if (built := os.environ.get("DECTOOL_BUILT_MANUAL")) and has_picture(page):
+        name = page.relative_to(ROOT / "docs").with_suffix(".json")
+        saved = json.loads(Path(built, "html/.doctrees/outputs", name).read_text(encoding="utf-8"))
+        return {int(line): printed for line, printed in saved.items()}
+    module = ModuleType("__main__")
+    try:
+        with reader.script(module):
+            return {s.line: reader.run(s, page, module) for s in SNIPPETS[page] if not s.not_run}
+    finally:
+        pyplot.close("all")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [marked(page) for page in PAGES if SNIPPETS[page]])
 def test_blocks_print_what_the_page_shows(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    checker, module = doctest.OutputChecker(), ModuleType("__main__")
-    try:
-        with reader.script(module):
-            for snippet in SNIPPETS[page]:
-                if snippet.not_run:
-                    continue
-                printed = reader.run(snippet, page, module)
-                if snippet.output is not None:
-                    same = checker.check_output(snippet.output, printed, doctest.ELLIPSIS)
-                    where = f"{page.name}, line {snippet.line}"
-                    assert same, f"{where} prints\n{printed}\nand the page shows\n{snippet.output}"
-    finally:
-        pyplot.close("all")
+    outputs = collect_outputs(page)
+    for snippet in SNIPPETS[page]:
+        if snippet.not_run:
+            continue
+        printed = outputs[snippet.line]
+        if snippet.output is not None:
+            same = doctest.OutputChecker().check_output(snippet.output, printed, doctest.ELLIPSIS)
+            where = f"{page.name}, line {snippet.line}"
+            assert same, f"{where} prints\n{printed}\nand the page shows\n{snippet.output}"
 
 
 def test_blocks_with_numbers_are_found():
