@@ -16,24 +16,23 @@ import dectool
 from dectool import optim
 from examples.train_lm import CONTEXT, Transformer, corpus
 
-BATCH, EVALUATIONS = 8, 10
+BATCH = 8
+
+EVALUATE_EVERY = 90
+"""Steps between evaluations: three rounds, at whose end rank 0 has the mean of all replicas."""
 
 text = cache(corpus)
 
 
 def iid(
-    comm: dectool.Communicator,
-    strategy: Any,
-    lr: float,
-    steps: int = 300,
-    beta1: float = 0.9,
+    comm: dectool.Communicator, strategy: Any, lr: float, steps: int = 300
 ) -> Iterator[dict[str, float]]:
     """Train with AdamW, a warm-up and a linear decay; yield the loss of rank 0's model."""
     train, held_out = text()
     windows = train.flatten().unfold(0, CONTEXT + 1, 1)
     held_out = held_out.flatten().unfold(0, CONTEXT + 1, 10 * CONTEXT)
     model = Transformer()
-    adamw = torch.optim.AdamW(model.parameters(), lr, betas=(beta1, 0.95), fused=True)
+    adamw = torch.optim.AdamW(model.parameters(), lr, betas=(0.9, 0.95), fused=True)
     optimizer = optim.DistributedOptimizer(adamw, comm, strategy, model)
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda k: min(20 * (k + 1) / steps, 1.0 - k / steps)
@@ -43,7 +42,7 @@ def iid(
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
-        if comm.rank == 0 and step % (steps // EVALUATIONS) == 0:
+        if comm.rank == 0 and (step % EVALUATE_EVERY == 0 or step == steps):
             with torch.no_grad():
                 loss = model(held_out).item()
             yield {"val_loss": loss}
