@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dectool.backends._cores import core_numbers
+from dectool._utils._cores import core_numbers
 from dectool.backends._jobs._endings import FAILED, RETURNED, STOPPED, Ended
 from dectool.backends._jobs._pack import pack_value
 from dectool.backends._jobs._records import StepRecord, draw_compute_times, observation

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool.backends._cores import usable_cores
+from dectool._utils._cores import usable_cores
 from dectool.backends.mpi.memory._shared_memory import MOST_RANKS, Place, SharedMemory, attach
 from dectool.communicator import Channel
 from dectool.communicator.arrays._digest import digest

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dectool.backends._cores import usable_cores
+from dectool._utils._cores import usable_cores
 from dectool.backends.mpi.memory._shared_memory import MOST_RANKS, Place, SharedMemory, attach
 from dectool.backends.mpi.messages import _wire
 from dectool.communicator import Channel, Message

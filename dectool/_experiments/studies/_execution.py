@@ -23,7 +23,7 @@ from dectool._display._tracebacks import UsersTraceback
 from dectool._experiments.studies._fingerprint import fingerprint, move_path
 from dectool._experiments.studies._workers import dumps, here, in_processes, on_executor
 from dectool._io._atomic import written_whole
-from dectool.backends._cores import usable_cores
+from dectool._utils._cores import usable_cores
 from dectool.comparison._run import Run, from_json, label, to_json
 from dectool.errors import ArgumentError
 
