@@ -11,7 +11,7 @@ import functools
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import FrameType, SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -130,30 +130,13 @@ def optimizer_hooks(optimizer: torch.optim.Optimizer, event: str) -> list[Callab
     return list(getattr(optimizer, f"_optimizer_{event}_hooks").values())
 
 
-def wrap_backward(wrapper: Callable[[Callable[[], Any]], Any]) -> None:
-    """Route every outermost run of the autograd engine through ``wrapper(run)``."""
-    original = getattr(torch.autograd, RUN_BACKWARD)
-
-    @_patches.BACKWARD.replace(torch.autograd, RUN_BACKWARD)
-    def run_backward(*args: Any, **kwargs: Any) -> Any:
-        run = functools.partial(original, *args, **kwargs)
-        return wrapper(run) if graph_task_id() == -1 else run()
-
-
-def roots_of_backward(run: Any) -> list[Any] | None:
-    """Return the roots of a ``run`` of :func:`wrap_backward`; ``None`` for ``autograd.grad``."""
-    if not run.keywords.get("accumulate_grad"):
-        return None
-    return [root for root in run.args[0] if isinstance(root, _torch.Tensor)]
-
-
 next_node_number: Callable[[], int] = _autograd._get_sequence_nr
 """Return the number of the next autograd node that this thread creates."""
 
 
-def find_node_numbers(run: Any) -> Iterator[int]:
-    """Yield the numbers of the nodes behind the roots of a ``run`` of :func:`wrap_backward`."""
-    roots = [x.grad_fn if isinstance(x, torch.Tensor) else x.node for x in run.args[0]]
+def find_node_numbers(outputs: Iterable[Any]) -> Iterator[int]:
+    """Yield the numbers of the autograd nodes behind some tensors or gradient edges."""
+    roots: list[Any] = [x.grad_fn if isinstance(x, torch.Tensor) else x.node for x in outputs]
     waiting, seen = [node for node in roots if node is not None], {None, *roots}
     while waiting:
         node = waiting.pop()
@@ -443,11 +426,6 @@ def has_native_products(dtype: torch.dtype) -> bool:
     """Return whether this CPU has instructions for matrix products in float16 or bfloat16."""
     check = "_is_avx512_bf16_supported" if dtype == torch.bfloat16 else "_is_amx_fp16_supported"
     return bool(getattr(torch.cpu, check, bool)())
-
-
-def count_autograd_nodes() -> int:
-    """Return the number that the next autograd node of this thread will have."""
-    return int(_autograd._get_sequence_nr())
 
 
 def get_running_node_number() -> int | None:

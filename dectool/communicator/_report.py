@@ -12,7 +12,9 @@ from typing import Any
 from dectool.errors import BackendError
 
 _PACKAGE_DIR = Path(__file__).resolve().parent
-_OWN = [_PACKAGE_DIR.parent / name for name in ("communicator", "optim", "testing/devices")]
+_OWN = [
+    _PACKAGE_DIR.parent / name for name in ("communicator", "optim", "_utils", "testing/devices")
+]
 _MANAGERS = contextlib.__file__
 """Standard library module whose frames lie between a program and its context managers."""
 

@@ -209,7 +209,7 @@ def behind(monkeypatch):
 
 
 def backward():
-    _dry_batches._count_pass(lambda: None)
+    _dry_batches._count_pass(None)
 
 
 @pytest.mark.slow

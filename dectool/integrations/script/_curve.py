@@ -13,11 +13,10 @@ from typing import Any, final
 
 import numpy as np
 import torch
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from dectool._experiments.studies._logs import RankLog
 from dectool._utils._script_patches import LOSS_SCALE, SEEDS
-from dectool._utils._torch_compat import roots_of_backward, wrap_backward
+from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
 from dectool.integrations.script import _clock, _state
 from dectool.optim._params._timing import Spent, costs_of
 
@@ -157,12 +156,12 @@ active: CurveRecorder | None = None
 def install(seed: int) -> None:
     """Report passes and steps to the recorder; shift the seeds that the script sets by a run's."""
 
-    def backward(run: Callable[[], Any]) -> Any:
-        if active is not None and (roots := roots_of_backward(run)) is not None:
+    def before_backward(backward: BackwardPass) -> None:
+        if active is not None and backward.accumulates:
+            roots = (one for one in backward.roots if isinstance(one, torch.Tensor))
             active.backward([one for one in roots if one.numel() == 1 and not one.is_meta])
-        return run()
 
-    def stepped(optimizer: Any, *args: Any) -> None:
+    def after_step(optimizer: torch.optim.Optimizer | None) -> None:
         if active is not None:
             active.step(optimizer)
 
@@ -177,11 +176,11 @@ def install(seed: int) -> None:
 
     @LOSS_SCALE.replace(scaler, "update")
     def updated(self: Any, *args: Any, **named: Any) -> Any:
-        stepped(None)
+        after_step(None)
         return update(self, *args, **named)
 
-    wrap_backward(backward)
-    register_optimizer_step_post_hook(torch.compiler.disable(stepped))  # type: ignore[no-untyped-call]
+    subscribe_to_backward(before_backward)
+    subscribe_to_steps(after=after_step)
     seeders = (torch, "manual_seed"), (torch.random, "manual_seed"), (np.random, "seed")
     for module, name in (*seeders, (random, "seed")) if seed else ():
         SEEDS.set(module, name, _shift(getattr(module, name), _SEED_STRIDE * seed))

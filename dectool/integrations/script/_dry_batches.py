@@ -20,6 +20,7 @@ import torch
 
 from dectool._utils import _torch_compat
 from dectool._utils._tensors import find_leaves
+from dectool._utils._training_events import subscribe_to_backward
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import is_in_source
 
@@ -27,10 +28,9 @@ _passes = 0
 """Number of backward passes."""
 
 
-def _count_pass(run: Callable[[], Any]) -> Any:
+def _count_pass(backward: object) -> None:
     global _passes
     _passes += 1
-    return run()
 
 
 def _is_behind() -> bool:
@@ -117,5 +117,5 @@ def _restart(iterator: Any, run: Callable[[], Any]) -> Any:
 @functools.cache
 def install() -> None:
     """Follow every loader, and the backward passes."""
-    _torch_compat.wrap_backward(_count_pass)
+    subscribe_to_backward(_count_pass)
     _torch_compat.wrap_loaders(_restart, _fetch)

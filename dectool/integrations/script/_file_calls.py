@@ -323,13 +323,9 @@ def _replace(routes: list[tuple[str, _Call, tuple[str, ...]]], module: Any) -> N
 
 
 def _follow_backward(torch: Any) -> None:
-    from dectool._utils._torch_compat import wrap_backward
+    from dectool._utils._training_events import subscribe_to_backward
 
-    def backward(run: Callable[[], Any]) -> Any:
-        begin_pass(True)
-        return run()
-
-    wrap_backward(backward)
+    subscribe_to_backward(lambda backward: begin_pass(True))
 
 
 @functools.cache

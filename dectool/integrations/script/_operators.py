@@ -11,14 +11,11 @@ from collections.abc import Callable
 from typing import Any, final
 
 import torch
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
 
 from dectool._utils import _torch_compat
 from dectool._utils._meter import Meter
 from dectool._utils._script_patches import COMPILED_CODE, LOADER_OPERATORS
+from dectool._utils._training_events import StepArguments, subscribe_to_steps
 from dectool._utils._work import Operator
 from dectool.communicator import Communicator
 from dectool.sim import ComputeModel
@@ -55,13 +52,13 @@ class _CompiledCode:
     def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(function)
         def run(*args: Any, **named: Any) -> Any:
-            first = _torch_compat.count_autograd_nodes()
+            first = _torch_compat.next_node_number()
             self._depth += 1
             try:
                 return function(*args, **named)
             finally:
                 self._depth -= 1
-                if not self._depth and first < (end := _torch_compat.count_autograd_nodes()):
+                if not self._depth and first < (end := _torch_compat.next_node_number()):
                     self._bounds += first, end
                     del self._bounds[:-_REMEMBERED]
 
@@ -105,10 +102,10 @@ class _Counter:
     def synchronize(self) -> None:
         self._ahead = 0.0
 
-    def begin_step(self, *args: Any) -> None:
+    def begin_step(self, optimizer: torch.optim.Optimizer, arguments: StepArguments) -> None:
         self._depth += 1
 
-    def end_step(self, *args: Any) -> None:
+    def end_step(self, optimizer: torch.optim.Optimizer) -> None:
         self._depth = max(0, self._depth - 1)
         if not self._depth:
             self.synchronize()  # scripts read the loss of each step
@@ -122,8 +119,7 @@ def start(model: ComputeModel, comm: Communicator) -> Meter:
     with stopwatch.paused():
         stopwatch.read = lambda: float(counter.seconds)
         stopwatch.owed = 0.0  # the host's time until here, which varies from run to run
-    register_optimizer_step_pre_hook(counter.begin_step)
-    register_optimizer_step_post_hook(counter.end_step)
+    subscribe_to_steps(before=counter.begin_step, after=counter.end_step)
     meter = Meter(counter.add)
     _exclude_loaders(meter)
     meter.__enter__()  # type: ignore[no-untyped-call]

@@ -9,17 +9,16 @@ import sys
 import traceback
 import warnings
 import weakref
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from statistics import median
 from typing import Any, final
 
 import torch
 import torch.distributed as dist
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from dectool._utils._script_patches import DDP_CLASS, TOKEN_COUNTS
-from dectool._utils._torch_compat import wrap_backward
+from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError, ContractError
 from dectool.integrations.script import _clock, _saving, _state
@@ -107,26 +106,32 @@ class _Progress:
         self._stepped = False
         self._bucket_bytes = 0
 
-    def backward(self, run: Callable[[], Any]) -> Any:
+    def on_backward(self, backward: BackwardPass) -> AbstractContextManager[None] | None:
+        """Return the block that puts a backward pass on the simulated clock, if it needs one."""
         rank, clock = _state.rank, _clock.active
         if rank is None:
-            return run()
+            return None
         stepped, self._stepped = self._stepped, False
         if stepped:
             _saving.note_replica(rank)
         if clock is None or not clock.is_programs_thread():
-            return run()
+            return None
         if stepped:
             with suppress(ArgumentError):  # see ScriptClock.settle
                 clock.stopwatch.end_step(clock.clock.modeled)
-        if rank.optimizers:  # they let the time pass, and overlap messages with it
-            clock.stopwatch.begin_pass()
-            result = run()
-            clock.stopwatch.end_pass()
-            return result
-        return run() if clock.stopwatch.measured else self._modeled(rank, clock, run)
+        if rank.optimizers:
+            return self._measure_pass(clock)
+        return None if clock.stopwatch.measured else self._model_pass(rank, clock)
 
-    def _modeled(self, rank: _state.Rank, clock: _clock.ScriptClock, run: Callable[[], Any]) -> Any:
+    @contextmanager
+    def _measure_pass(self, clock: _clock.ScriptClock) -> Iterator[None]:
+        """Set the time of a pass aside; a strategy lets it elapse while its messages travel."""
+        clock.stopwatch.begin_pass()
+        yield
+        clock.stopwatch.end_pass()
+
+    @contextmanager
+    def _model_pass(self, rank: _state.Rank, clock: _clock.ScriptClock) -> Iterator[None]:
         """Let a pass elapse in proportion to the gradients that PyTorch's DDP has sent."""
         seconds, share, sent = clock.clock.modeled(), 0.0, 0
 
@@ -142,12 +147,13 @@ class _Progress:
 
         rank.sent_in_pass = send
         try:
-            return run()
+            yield
         finally:
             rank.sent_in_pass, self._bucket_bytes = None, sent or self._bucket_bytes
             advance(1.0)
 
-    def step(self, optimizer: Any, *args: Any) -> None:
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Record the time of a step, and check after a few that the ranks train together."""
         rank, clock = _state.rank, _clock.active
         if rank is None:
             return
@@ -168,8 +174,8 @@ _progress = _Progress()
 
 def install() -> None:
     """Follow backward passes and steps."""
-    wrap_backward(_progress.backward)
-    register_optimizer_step_post_hook(torch.compiler.disable(_progress.step))  # type: ignore[no-untyped-call]
+    subscribe_to_backward(_progress.on_backward)
+    subscribe_to_steps(after=_progress.after_step)
 
 
 def _check_framework(rank: _state.Rank) -> None:

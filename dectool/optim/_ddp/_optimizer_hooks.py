@@ -15,12 +15,9 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any, final
 
 import torch
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
 
 from dectool._utils import _torch_compat
+from dectool._utils._training_events import StepArguments, subscribe_to_steps
 from dectool.errors import UnsupportedOperation
 from dectool.optim._ddp import _module, _saved_state
 from dectool.optim._ddp._engine import DDPEngine
@@ -39,9 +36,7 @@ _FORWARDING = {"accelerate", "dectool", "lightning", "pytorch_lightning"}
 @functools.cache
 def install() -> None:
     """Install the hooks for the rest of the process."""
-    # A compiled optimizer calls them too, between its graphs.
-    register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))  # type: ignore[no-untyped-call]
-    register_optimizer_step_post_hook(torch.compiler.disable(_after_step))  # type: ignore[no-untyped-call]
+    subscribe_to_steps(before=_before_step, after=_after_step)
     _torch_compat.wrap_unscaling(_unscale)
     _torch_compat.report_skipped_steps(skip_step)
 
@@ -198,7 +193,9 @@ def is_in_step(module: WrappedModule) -> bool:
     return module.running is not None
 
 
-def _before_step(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
+def _before_step(
+    optimizer: torch.optim.Optimizer, arguments: StepArguments
+) -> StepArguments | None:
     if not _module._all or id(optimizer) in stepping:
         return None
     parameters = parameters_of(optimizer)
@@ -211,7 +208,7 @@ def _before_step(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> An
         return None
     if _torch_compat.is_initializing_state():
         return None
-    step = _StepCall(optimizer, modules)
+    step, (args, kwargs) = _StepCall(optimizer, modules), arguments
     if len(args) > 1 and callable(args[1]):
         return (args[0], step.after(args[1]), *args[2:]), kwargs
     if callable(kwargs.get("closure")):
@@ -220,7 +217,7 @@ def _before_step(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> An
     return None
 
 
-def _after_step(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+def _after_step(optimizer: torch.optim.Optimizer) -> None:
     for module in _module._all.values():
         step: _StepCall | None = module.running
         if step is not None and step.optimizer is optimizer:

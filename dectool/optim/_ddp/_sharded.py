@@ -7,13 +7,15 @@ the outermost sharded module, which the first forward pass shows.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, final
 
 import torch
 
 from dectool._utils import _torch_compat
 from dectool._utils._script_patches import ZERO_GRAD
+from dectool._utils._training_events import BackwardPass, subscribe_to_backward
 from dectool.communicator import _ambient
 from dectool.optim._ddp import _optimizer_hooks, _saved_state, _worker_state
 from dectool.optim._ddp._module import WrappedModule, find_modules
@@ -75,7 +77,7 @@ class ShardedTraining:
         _optimizer_hooks.install()
         _dcp.load_saved_entries()
         _worker_state.install(workers)
-        _torch_compat.wrap_backward(self._backward)
+        subscribe_to_backward(self._follow_pass)
         if not strategy.only_averages_gradients:
             _watch_zero_grad()
         get_recovery(workers.peers, strategy, workers)
@@ -98,11 +100,12 @@ class ShardedTraining:
         if torch.is_grad_enabled() and root.before_forward() and not root.reports_gradients:
             self._unreported[root] = None
 
-    def _backward(self, run: Callable[[], Any]) -> Any:
-        result, roots, self._unreported = run(), self._unreported, {}
+    @contextmanager
+    def _follow_pass(self, backward: BackwardPass) -> Iterator[None]:
+        yield
+        roots, self._unreported = self._unreported, {}
         for root in roots:
             root.report_pass()
-        return result
 
 
 @final

@@ -12,12 +12,14 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Protocol
 
 import torch
 
 from dectool._utils import _torch_compat
+from dectool._utils._training_events import BackwardPass, subscribe_to_backward
 from dectool.communicator import Communicator
 from dectool.optim._params._hooks import bind_weakly
 
@@ -102,32 +104,33 @@ _owners: weakref.WeakValueDictionary[int, BackwardPasses] = weakref.WeakValueDic
 _due: dict[int, dict[int, Callable[[], None]]] = {}
 """By thread, what to call when its backward pass has finished, by the age of the optimizer."""
 
-_running: dict[int, Callable[[], Any]] = {}
+_running: dict[int, BackwardPass] = {}
 """By thread, its call of the autograd engine."""
 
 _numbers = itertools.count()
 
 
-@functools.cache
-def _report_finished_passes() -> None:
-    """Call what is due once the autograd engine has returned.
+@contextmanager
+def _follow_pass(backward: BackwardPass) -> Iterator[None]:
+    """Call the end callbacks once the autograd engine has returned.
 
     The engine's own final callback is too early: simulated ranks cannot switch inside the engine.
     """
+    thread = threading.get_ident()
+    _running[thread] = backward
+    try:
+        yield
+    finally:
+        # Before any callback blocks, since the next simulated rank runs on this thread.
+        _running.pop(thread, None)
+        callbacks = _due.pop(thread, {})
+    for number in sorted(callbacks):
+        callbacks[number]()
 
-    def backward(run: Callable[[], Any]) -> Any:
-        thread = threading.get_ident()
-        _running[thread] = run
-        try:
-            result = run()
-        finally:
-            _running.pop(thread, None)
-            due = _due.pop(thread, {})
-        for number in sorted(due):
-            due[number]()
-        return result
 
-    _torch_compat.wrap_backward(backward)
+@functools.cache
+def _report_finished_passes() -> None:
+    subscribe_to_backward(_follow_pass)
 
 
 def _remove(handles: dict[int, Any]) -> None:
@@ -224,8 +227,8 @@ class BackwardPasses:
 
     def find_nodes(self) -> Iterator[int]:
         """Yield the numbers of the running pass's autograd nodes; it needs ``reports_end``."""
-        if (run := _running.get(self._program)) is not None:
-            yield from _torch_compat.find_node_numbers(run)
+        if (backward := _running.get(self._program)) is not None:
+            yield from backward.find_node_numbers()
 
     def add(self) -> None:
         """Count a pass that was not run."""
