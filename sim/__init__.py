@@ -26,6 +26,7 @@ from dectool.sim.faults import (
     RandomSlowPeriods,
     SlowLink,
     SlowPeriod,
+    Steps,
 )
 from dectool.sim.gpu import GPU
 from dectool.sim.network import AlphaBeta, Codec, LogGP, NetworkModel
@@ -60,5 +61,6 @@ __all__ = [
     "ShiftedExponential",
     "SlowLink",
     "SlowPeriod",
+    "Steps",
     "Trace",
 ]

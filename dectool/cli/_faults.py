@@ -1,7 +1,8 @@
-"""Parser of faults on the command line, such as ``crash:3,at=1.5``."""
+"""Parser of faults on the command line, such as ``crash:3,at=1.5`` or ``crash:3,at=40steps``."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from dectool import sim
@@ -19,8 +20,8 @@ def parse_faults(texts: Sequence[str] | None) -> list[Fault]:
         ArgumentError: A fault is unknown or has invalid arguments.
 
     Example:
-        >>> parse_faults(["crash:3,at=1.5", "late_join:4,at=2"])
-        [Crash(rank=3, at=1.5, restart_after=None), LateJoin(rank=4, at=2.0)]
+        >>> parse_faults(["crash:3,at=1.5", "late_join:4,at=20steps"])
+        [Crash(rank=3, at=1.5, restart_after=None), LateJoin(rank=4, at=Steps(20))]
     """
     return [parse_spec("fault", text, FAULTS) for text in texts or ()]
 
@@ -51,8 +52,27 @@ def _parse_ranks(text: str) -> range:
     return range(parse_int(first), parse_int(last if dash else first) + 1)
 
 
+def _parse_time(text: str) -> float | sim.Steps:
+    """Parse a time, or a number of steps such as "40steps" or "step 40"."""
+    number, has_steps = re.subn(r"^\s*steps?|steps?\s*$", "", text, count=1, flags=re.IGNORECASE)
+    if not has_steps:
+        try:
+            return seconds(text)
+        except ArgumentError as error:
+            raise ArgumentError(f"{error}; or give steps, such as 40steps") from None
+    if not number.strip().isdecimal() or not int(number):
+        raise ArgumentError(f"{text!r} is not a positive integer number of steps, such as 40steps")
+    return sim.Steps(int(number))
+
+
+def _parse_mean(text: str) -> float:
+    if "step" in text.lower():
+        raise ArgumentError(f"{text!r} is in steps, but random faults take times, such as 10s")
+    return seconds(text)
+
+
 _ENDS = {"source": parse_int, "dest": parse_int}
-_PERIOD = {"start": seconds, "stop": seconds}
+_PERIOD = {"start": _parse_time, "stop": _parse_time}
 
 FAULTS = {
     "message_loss": Form(
@@ -75,7 +95,7 @@ FAULTS = {
     ),
     "random_link_down": Form(
         sim.RandomLinkDown,
-        {"mean_up": seconds, "mean_down": seconds, **_ENDS},
+        {"mean_up": _parse_mean, "mean_down": _parse_mean, **_ENDS},
         "random_link_down:mean_up=10,mean_down=0.5",
         ("mean_up", "mean_down"),
     ),
@@ -93,24 +113,37 @@ FAULTS = {
     ),
     "random_slow_periods": Form(
         sim.RandomSlowPeriods,
-        {"factor": parse_float, "mean_between": seconds, "mean_length": seconds, "rank": parse_int},
+        {
+            "factor": parse_float,
+            "mean_between": _parse_mean,
+            "mean_length": _parse_mean,
+            "rank": parse_int,
+        },
         "random_slow_periods:5,mean_between=10,mean_length=1",
         ("factor", "mean_between", "mean_length"),
     ),
     "crash": Form(
         sim.Crash,
-        {"rank": parse_int, "at": seconds, "restart_after": seconds},
-        "crash:3,at=1.5",
+        {"rank": parse_int, "at": _parse_time, "restart_after": _parse_time},
+        "crash:3,at=40steps,restart_after=1.5s",
         ("rank", "at"),
     ),
     "random_crashes": Form(
         sim.RandomCrashes,
-        {"mean_uptime": seconds, "restart_after": seconds, "most": parse_int, "rank": parse_int},
+        {
+            "mean_uptime": _parse_mean,
+            "restart_after": _parse_mean,
+            "most": parse_int,
+            "rank": parse_int,
+        },
         "random_crashes:100,restart_after=5",
         ("mean_uptime",),
     ),
     "late_join": Form(
-        sim.LateJoin, {"rank": parse_int, "at": seconds}, "late_join:3,at=1.5", ("rank", "at")
+        sim.LateJoin,
+        {"rank": parse_int, "at": _parse_time},
+        "late_join:3,at=40steps",
+        ("rank", "at"),
     ),
 }
 """Syntax of each of the simulator's faults, by name."""

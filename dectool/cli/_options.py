@@ -105,8 +105,9 @@ Faults = Annotated[
     typer.Option(
         "--fault",
         metavar="SPEC",
-        help="Fault to inject (sim only; repeatable): message_loss:0.1, crash:3,at=1.5, "
-        "partition:2-3,start=500ms,stop=2, slow_period:3,factor=4, late_join:3,at=1.5, ...",
+        help="Fault to inject (sim only; repeatable), at a simulated time or after a number of "
+        "steps: crash:3,at=1.5, crash:3,at=40steps,restart_after=10steps, message_loss:0.1, "
+        "partition:2-3,start=500ms,stop=2, slow_period:3,factor=4, late_join:3,at=20steps, ...",
         show_default=False,
     ),
 ]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dectool.sim.faults._fault import Fault
+from dectool.sim.faults._fault import Fault, Steps
 from dectool.sim.faults._messages import LinkDown, MessageLoss, Partition, RandomLinkDown, SlowLink
 from dectool.sim.faults._ranks import Crash, LateJoin, RandomCrashes, RandomSlowPeriods, SlowPeriod
 
@@ -18,4 +18,5 @@ __all__ = [
     "RandomSlowPeriods",
     "SlowLink",
     "SlowPeriod",
+    "Steps",
 ]

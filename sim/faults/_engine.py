@@ -45,6 +45,13 @@ class FaultyEngine(MortalEngine):
         self.expect = self._expect
         self._sent: Counter[tuple[int, int]] = Counter()
 
+    def run(self, programs: Sequence[Callable[[Task], Any]]) -> list[Any]:
+        """Run one program per rank to completion; return their values."""
+        values = super().run(programs)
+        if not self._stopped:
+            self.plan.triggers.warn_of_unreached()
+        return values
+
     # -- what tasks do -----------------------------------------------------------------------
 
     def wait(self, task: Task, pending: Sequence[Any]) -> list[Any]:

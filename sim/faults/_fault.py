@@ -3,10 +3,43 @@
 from __future__ import annotations
 
 import abc
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, final
 
 from dectool._utils._checks import check_int, check_scalar
 from dectool.errors import ArgumentError
+
+
+@final
+@dataclass(frozen=True)
+class Steps:
+    """A number of completed steps, which a fault accepts in place of a time.
+
+    Steps are those of :func:`dectool.solve`, of distributed optimizers, or of a script's optimizer;
+    in other programs, the iterations of :meth:`Communicator.steps`. :class:`Crash` and
+    :class:`SlowPeriod` count the steps of their rank. Everything else, including a restart, happens
+    when the first rank has completed that many.
+
+    Args:
+        count: The number of steps, at least 1.
+
+    Example:
+        >>> import dectool
+        >>> def program(comm):
+        ...     for _ in comm.steps(10):
+        ...         comm.elapse(0.5)
+        >>> crash = dectool.sim.Crash(rank=1, at=Steps(4), restart_after=Steps(2))
+        >>> [(e.kind, e.time) for e in dectool.run(program, 2, faults=[crash]).faults.events]
+        [('crash', 2.0), ('restart', 3.0)]
+    """
+
+    count: int
+
+    def __post_init__(self) -> None:
+        check_int("Steps: count", self.count, 1)
+
+    def __repr__(self) -> str:
+        return f"Steps({self.count})"
 
 
 class Fault(abc.ABC):
@@ -35,7 +68,9 @@ class Fault(abc.ABC):
 
 
 def check_time(fault: Fault, name: str, *, finite: bool = True) -> None:
-    """Raise unless an argument is a time of at least 0 seconds."""
+    """Raise unless an argument is a time of at least 0 seconds, or :class:`Steps`."""
+    if isinstance(getattr(fault, name), Steps):
+        return
     label = f"{type(fault).__name__}: {name}"
     check_scalar(label, getattr(fault, name), least=0, finite=finite, unit="seconds")
 
@@ -48,10 +83,13 @@ def check_durations(fault: Fault, *names: str) -> None:
 
 
 def check_period(fault: Any) -> None:
-    """Raise unless ``start`` is below ``stop``."""
+    """Raise unless ``start`` is below ``stop``, as far as they can be compared."""
     check_time(fault, "start")
     check_time(fault, "stop", finite=False)
-    if not fault.start < fault.stop:
+    if isinstance(fault.start, Steps) != isinstance(fault.stop, Steps):
+        return
+    start, stop = (getattr(end, "count", end) for end in (fault.start, fault.stop))
+    if not start < stop:
         raise ArgumentError(
             f"{type(fault).__name__}: start={fault.start} must be below stop={fault.stop}"
         )

@@ -31,6 +31,7 @@ class Incarnation(RankState):
         number: Number of its earlier lives, with the absence before a late join.
         admitted: Whether it is a member, or has been admitted and will be.
         trained: Optimizer steps of the run at its position; -1 without a distributed optimizer.
+        optimizer_steps: The same as ``trained``, but also counted if no rank can return.
         missed: Highest number of a neighbor operation whose messages it may have missed.
         replaying: Whether its loop is catching up with the others, which takes no time.
         has_worked_alone: Whether it has run a collective or a step by itself, before it joined.
@@ -48,6 +49,7 @@ class Incarnation(RankState):
         "joins",
         "missed",
         "number",
+        "optimizer_steps",
         "over",
         "replaying",
         "restarts",
@@ -64,7 +66,7 @@ class Incarnation(RankState):
         self.finished = False
         self.silent = False
         self.restarts = 0
-        self.number = 0
+        self.number = self.optimizer_steps = 0
         self.admitted = True
         self.trained = self.missed = -1
         self.replaying = self.has_worked_alone = False

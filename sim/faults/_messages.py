@@ -11,6 +11,7 @@ from dectool._utils._checks import check_scalar
 from dectool.errors import ArgumentError
 from dectool.sim.faults._fault import (
     Fault,
+    Steps,
     check_durations,
     check_ends,
     check_factor,
@@ -66,8 +67,8 @@ class LinkDown(Fault):
     Args:
         source: Rank at one end of the link.
         dest: Rank at the other end.
-        start: Time at which it fails [s].
-        stop: Time at which it recovers [s].
+        start: Time at which it fails, in seconds or :class:`Steps`.
+        stop: Time at which it recovers, in seconds or :class:`Steps`.
         both: Whether messages from ``dest`` to ``source`` are lost too.
 
     Raises:
@@ -80,8 +81,8 @@ class LinkDown(Fault):
 
     source: int
     dest: int
-    start: float = 0.0
-    stop: float = math.inf
+    start: float | Steps = 0.0
+    stop: float | Steps = math.inf
     both: bool = True
 
     def _check(self) -> None:
@@ -100,8 +101,8 @@ class Partition(Fault):
 
     Args:
         ranks: The rank that is cut off, or several, which still reach each other.
-        start: Beginning of the period [s].
-        stop: End of the period [s].
+        start: Beginning of the period, in seconds or :class:`Steps`.
+        stop: End of the period, in seconds or :class:`Steps`.
 
     Raises:
         ArgumentError: ``start`` is not below ``stop``, or ``ranks`` is empty or has all ranks.
@@ -112,8 +113,8 @@ class Partition(Fault):
     """
 
     ranks: Any
-    start: float = 0.0
-    stop: float = math.inf
+    start: float | Steps = 0.0
+    stop: float | Steps = math.inf
 
     def _check(self) -> None:
         ranks = tuple(self.ranks) if isinstance(self.ranks, Iterable) else (self.ranks,)
@@ -175,8 +176,8 @@ class SlowLink(Fault):
         factor: Slowdown of both times for messages sent during the period, at least 1.
         source: Sending rank; default: all ranks.
         dest: Receiving rank; default: all ranks.
-        start: Beginning of the period [s].
-        stop: End of the period [s].
+        start: Beginning of the period, in seconds or :class:`Steps`.
+        stop: End of the period, in seconds or :class:`Steps`.
 
     Raises:
         ArgumentError: ``factor`` is below 1, or ``start`` not below ``stop``.
@@ -189,8 +190,8 @@ class SlowLink(Fault):
     factor: float
     source: int | None = None
     dest: int | None = None
-    start: float = 0.0
-    stop: float = math.inf
+    start: float | Steps = 0.0
+    stop: float | Steps = math.inf
 
     def _check(self) -> None:
         check_factor(self)

@@ -5,6 +5,9 @@ clock reaches the crash. The crash is also an event: it ends the rank's waiting 
 mailbox and notifies ranks that wait for it. No rank is notified earlier, because the crashing rank
 may be behind them and still send. A rank whose program has returned counts as unavailable too;
 otherwise a rank that restarts late would wait for it in a deadlock.
+
+A fault that is given in steps gets its time from the task that completes the step, once the event
+loop has reached that task's clock.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
 import greenlet
@@ -26,9 +29,12 @@ from dectool.sim._mailbox import MISSING, Key, Mailbox, Receipt
 from dectool.sim._task import RankState, Task
 from dectool.sim.compute import ComputeTimes
 from dectool.sim.faults._account import Account
+from dectool.sim.faults._fault import Steps
 from dectool.sim.faults._incarnation import Incarnation
 from dectool.sim.faults._membership import MembershipService
-from dectool.sim.faults._plan import FaultPlan, Gap
+from dectool.sim.faults._messages import Partition
+from dectool.sim.faults._plan import FaultPlan, Gap, make_gap
+from dectool.sim.faults._ranks import Crash, LateJoin
 from dectool.sim.network import NetworkModel
 from dectool.sim.trace import Trace
 
@@ -88,7 +94,7 @@ class MortalEngine(Engine):
     def _begin(self, state: RankState, program: Callable[[Task], Any], values: list[Any]) -> None:
         rank = state.rank
         self._programs[rank] = (program, values)
-        for gap in self.plan.gaps[rank]:
+        for gap in self.plan.list_timed_gaps(rank):
             self._schedule_gap(rank, gap)
         absent = self.plan.gap(rank, 0.0)
         if absent is None:
@@ -99,11 +105,11 @@ class MortalEngine(Engine):
             self._ends[rank, 0] = absent
             self._record_departure(self.lives[rank], absent)
 
-    def _schedule_gap(self, rank: int, gap: Gap) -> None:
+    def _schedule_gap(self, rank: int, gap: Gap, *, has_begun: bool = False) -> None:
         def unless_absorbed(act: Callable[[int, Gap], None]) -> Callable[[], None]:
             return lambda: act(rank, gap) if gap in self.plan.gaps[rank] else None
 
-        if gap.crashed:
+        if gap.crashed and not has_begun:
             self.at(gap.start, unless_absorbed(self._crash))
         if gap.stop < math.inf:
             self.at(gap.stop, unless_absorbed(self._restart))
@@ -114,10 +120,59 @@ class MortalEngine(Engine):
         life = self._life(task)
         soonest = max(until, task.clock + max(self._detection, _RESTART))
         gap = self.plan.leave_out(life.rank, task.clock, self.plan.reconnects(life.rank, soonest))
+        self._end_now(task, gap)
+
+    def _end_now(self, task: Task, gap: Gap) -> NoReturn:
+        life = self._life(task)
         life.dies_at = gap.start
         self._schedule_gap(life.rank, gap)
         self._end_task(task, life)
         raise greenlet.GreenletExit
+
+    def reach_step(self, task: Task, steps: int) -> None:
+        """Begin and end the faults that wait for the task's rank to complete this many steps."""
+        plan, rank = self.plan, task.state.rank
+        if not plan.triggers.find_due(rank, steps):
+            return
+        self.catch_up(task)  # another rank may get there at an earlier time
+        crash = None
+        for trigger in plan.triggers.find_due(rank, steps):
+            plan.fire(trigger, task.clock)
+            fault, ends = trigger.fault, trigger.argument in ("stop", "restart_after")
+            if isinstance(fault, Crash) and not ends:
+                crash = fault
+            elif isinstance(fault, Partition) and ends:
+                self._end_gaps(fault.ranks, task.clock, own=False)
+            elif isinstance(fault, Crash | LateJoin) and plan.triggers.has_fired(fault, "at"):
+                self._end_gaps([fault.rank], task.clock, own=True)
+        if crash is not None:
+            gap = make_gap(crash, task.clock)
+            if isinstance(crash.restart_after, Steps):
+                # A faster rank may have passed the step of the restart already.
+                restart = plan.triggers.get_time(crash, "restart_after")
+                gap = gap._replace(stop=max(restart, task.clock + _RESTART))
+            self._end_now(task, plan.add_gap(rank, gap))
+
+    def _end_gaps(self, ranks: Sequence[int], time: float, *, own: bool) -> None:
+        """Restart those of some ranks, and of their units, that are left out for ever.
+
+        With ``own``, the given ranks also return from a crash or join.
+        """
+        mates = (mate for rank in ranks for mate in self.membership.unit(rank))
+        for rank in sorted({*ranks, *mates}):
+            life, gap = self.lives[rank], self.plan.gap(rank, time)
+            if gap is None or gap.stop < math.inf or life.finished:
+                continue
+            if gap.left_out:
+                stop = self.plan.reconnects(rank, max(time, gap.start + _RESTART))
+            elif own and rank in ranks:
+                stop = max(time, gap.start + _RESTART)
+            else:
+                continue
+            gap = self.plan.end_gap(rank, gap, stop)
+            if life.gone and gap.stop < math.inf:
+                self._main_left += 1  # the run had stopped waiting for it
+            self._schedule_gap(rank, gap, has_begun=life.over)
 
     def _launch(self, task: Task, body: Callable[[Any], None]) -> None:
         super()._launch(task, body)

@@ -64,6 +64,7 @@ class FaultyOperations(SimOperations, Fallible):
         life = self._life
         if life.trained >= 0 or step == life.step:
             return step
+        self.reach_step(step)
         step = self._world_engine.enter(self.task, step)
         if life.joined:
             self.begin_step(step)
@@ -78,6 +79,13 @@ class FaultyOperations(SimOperations, Fallible):
         elif not self.hazards.isdisjoint(RETURNS):
             life.trained += steps
             service.most_trained = max(service.most_trained, life.trained)
+        life.optimizer_steps = life.trained or life.optimizer_steps + steps * life.joined
+        self.reach_step(life.optimizer_steps)
+
+    def reach_step(self, steps: int) -> None:
+        """Begin and end the faults that wait for this rank to complete so many steps."""
+        if self._world_engine.plan.triggers.pending and self._life.joined:
+            self._world_engine.reach_step(self.task, steps)
 
     def numbered(self, operation: str, peer: int | None = None) -> tuple[Channel, int]:
         """Return a channel that ends in the number of the call, and that number."""

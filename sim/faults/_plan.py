@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool.sim.faults._fault import Fault
+from dectool.sim.faults._fault import Fault, Steps
 from dectool.sim.faults._keyed_random import Periods, exponential, uniform
 from dectool.sim.faults._messages import (
     LinkDown,
@@ -24,6 +24,7 @@ from dectool.sim.faults._ranks import (
     RandomSlowPeriods,
     SlowPeriod,
 )
+from dectool.sim.faults._triggers import Trigger, Triggers
 
 
 class Gap(NamedTuple):
@@ -41,6 +42,8 @@ class Gap(NamedTuple):
             return f"which was left out at t = {self.start:.9g} s"
         if self.crashed:
             return f"which crashed at t = {self.start:.9g} s"
+        if self.stop == math.inf:
+            return "which has not joined yet"
         return f"which does not join until t = {self.stop:.9g} s"
 
 
@@ -61,6 +64,10 @@ class FaultPlan:
         size: Number of ranks.
         seed: Seed of the run.
 
+    Attributes:
+        triggers: The times that are given in steps; :meth:`fire` changes the answers from then on.
+        returns: Number of planned restarts and late joins.
+
     Raises:
         ArgumentError: A fault names a rank that does not exist.
     """
@@ -70,24 +77,44 @@ class FaultPlan:
             fault.check_size(size)
         self._seed = seed
         self._faults = list(enumerate(faults))
-        self.gaps = [self._gaps_of(rank) for rank in range(size)]
+        self.triggers = Triggers(faults)
+        self.gaps = [self.list_timed_gaps(rank) for rank in range(size)]
         self.partitions = [fault for fault in faults if isinstance(fault, Partition)]
-        self.hazards = self._hazards(faults)
+        planned = [(rank, gap) for rank, gaps in enumerate(self.gaps) for gap in gaps]
+        planned += _outline_gaps_in_steps(faults)
+        self.returns = sum(gap.stop < math.inf for _, gap in planned)
+        self.hazards = self._hazards(faults, planned)
         self._index_gaps()
+        for fault in faults:
+            if isinstance(fault, LateJoin) and isinstance(fault.at, Steps):
+                self.add_gap(fault.rank, Gap(0.0, math.inf, crashed=False))
         self._links: dict[tuple[int, int], _Link] = {}
         self._slow = [self._slow_of(rank) for rank in range(size)]
 
-    def _hazards(self, faults: Sequence[Fault]) -> frozenset[str]:
+    def fire(self, trigger: Trigger, time: float) -> None:
+        """Give a trigger its time [s], at which the period of its fault begins or ends."""
+        self.triggers.fire(trigger, time)
+        self._links.clear()
+        if trigger.rank is not None:
+            self._slow[trigger.rank] = self._slow_of(trigger.rank)
+
+    def _get_period(self, fault: Fault) -> _Once:
+        start, stop = (self.triggers.get_time(fault, name) for name in ("start", "stop"))
+        return _Once(start, stop) if start < stop else _Once(math.inf, math.inf)
+
+    def _hazards(self, faults: Sequence[Fault], planned: list[tuple[int, Gap]]) -> frozenset[str]:
         """Return what the faults can cause; see :attr:`Membership.hazards`."""
-        gaps = [gap for gaps in self.gaps for gap in gaps]
-        gaps += [Gap(one.start, one.stop, crashed=True) for one in self.partitions]
+        for one in self.partitions:
+            stop = math.inf if one.stop == math.inf else 0.0
+            planned = [*planned, *((rank, Gap(0.0, stop, crashed=True)) for rank in one.ranks)]
+        gaps = [gap for _, gap in planned]
         lossy = (MessageLoss, LinkDown, RandomLinkDown, Partition)
         found = {
             "loss": any(isinstance(fault, lossy) for fault in faults),
             "crash": any(gap.crashed for gap in gaps),
             "restart": any(gap.crashed and gap.stop < math.inf for gap in gaps),
             "join": any(not gap.crashed for gap in gaps),
-            "loss of rank 0": bool(self.gaps[0]) or any(0 in one.ranks for one in self.partitions),
+            "loss of rank 0": any(rank == 0 for rank, _ in planned),
         }
         return frozenset(name for name, there in found.items() if there)
 
@@ -98,22 +125,33 @@ class FaultPlan:
         self._all_gaps = np.array(every).reshape(-1, 3)
 
     def leave_out(self, rank: int, start: float, stop: float) -> Gap:
+        """Add a period in which the other ranks go on without one; see :meth:`add_gap`."""
+        return self.add_gap(rank, Gap(start, stop, crashed=True, left_out=True))
+
+    def end_gap(self, rank: int, gap: Gap, stop: float) -> Gap:
+        """Give an endless gap an end [s]; the timed gaps that begin after it apply again."""
+        earlier = [one for one in self.gaps[rank] if one.start < gap.start]
+        later = [one for one in self.list_timed_gaps(rank) if one.start >= gap.start]
+        self.gaps[rank] = earlier + later
+        return self.add_gap(rank, gap._replace(stop=stop))
+
+    def add_gap(self, rank: int, added: Gap) -> Gap:
         """Add a period in which a rank is down; it absorbs the planned ones that begin in it."""
-        kept = []
+        start, stop, kept = added.start, added.stop, []
         for gap in self.gaps[rank]:
             if start <= gap.start <= stop:
                 stop = max(stop, gap.stop)
             else:
                 kept.append(gap)
-        added = Gap(start, stop, crashed=True, left_out=True)
+        added = added._replace(stop=stop)
         self.gaps[rank] = sorted([*kept, added])
         self._index_gaps()
         return added
 
     def reconnects(self, rank: int, time: float) -> float:
         """Return the first time from ``time`` on at which no partition cuts a rank off [s]."""
-        for one in sorted(self.partitions, key=lambda one: one.start):
-            if rank in one.ranks and one.start <= time < one.stop:
+        for one in sorted(self._get_period(cut) for cut in self.partitions if rank in cut.ranks):
+            if one.start <= time < one.stop:
                 time = one.stop
         return time
 
@@ -146,19 +184,20 @@ class FaultPlan:
             time = change
         return delay
 
-    def _gaps_of(self, rank: int) -> list[Gap]:
+    def list_timed_gaps(self, rank: int) -> list[Gap]:
+        """Return the gaps of a rank that are given in seconds."""
         found = []
         for index, fault in self._faults:
             if isinstance(fault, LateJoin) and fault.rank == rank:
-                found.append(Gap(0.0, fault.at, crashed=False))
+                found += [] if isinstance(fault.at, Steps) else [Gap(0.0, fault.at, crashed=False)]
             elif isinstance(fault, Crash) and fault.rank == rank:
-                found.append(Gap(fault.at, _after(fault.at, fault.restart_after), crashed=True))
+                found += [] if isinstance(fault.at, Steps) else [make_gap(fault, fault.at)]
             elif isinstance(fault, RandomCrashes) and fault.rank in (None, rank):
                 time = 0.0
                 for number in range(fault.most):
                     key = (self._seed, "crash", index, rank, number)
                     time += exponential(fault.mean_uptime, *key)
-                    found.append(Gap(time, _after(time, fault.restart_after), crashed=True))
+                    found.append(make_gap(fault, time))
                     time = found[-1].stop
                     if time == math.inf:
                         break
@@ -172,7 +211,7 @@ class FaultPlan:
         slow: list[tuple[float, Any]] = []
         for index, fault in self._faults:
             if isinstance(fault, SlowPeriod) and fault.rank == rank:
-                slow.append((fault.factor, _Once(fault.start, fault.stop)))
+                slow.append((fault.factor, self._get_period(fault)))
             elif isinstance(fault, RandomSlowPeriods) and fault.rank in (None, rank):
                 key = (self._seed, "slow", index, rank)
                 periods = Periods(fault.mean_between, fault.mean_length, *key)
@@ -248,16 +287,16 @@ class FaultPlan:
             elif isinstance(fault, LinkDown):
                 named = (fault.source, fault.dest)
                 if ends == named or (fault.both and ends == named[::-1]):
-                    link.down.append(_Once(fault.start, fault.stop))
+                    link.down.append(self._get_period(fault))
             elif isinstance(fault, Partition):
                 if (source in fault.ranks) != (dest in fault.ranks):
-                    link.cuts.append(_Once(fault.start, fault.stop))
+                    link.cuts.append(self._get_period(fault))
             elif isinstance(fault, RandomLinkDown):
                 if _matches(fault, source, dest) or _matches(fault, dest, source):
                     key = (self._seed, "link", index, min(ends), max(ends))
                     link.down.append(Periods(fault.mean_up, fault.mean_down, *key))
             elif isinstance(fault, SlowLink) and _matches(fault, source, dest):
-                link.slow.append((fault.factor, _Once(fault.start, fault.stop)))
+                link.slow.append((fault.factor, self._get_period(fault)))
         return link
 
 
@@ -301,5 +340,16 @@ def _matches(fault: Any, source: int, dest: int) -> bool:
     return fault.source in (None, source) and fault.dest in (None, dest)
 
 
-def _after(time: float, seconds: float | None) -> float:
-    return math.inf if seconds is None else time + seconds
+def make_gap(fault: Crash | RandomCrashes, start: float) -> Gap:
+    """Return the gap of a crash at a time [s]; it is endless while a restart waits for steps."""
+    away = fault.restart_after
+    stop = math.inf if away is None or isinstance(away, Steps) else start + away
+    return Gap(start, stop, crashed=True)
+
+
+def _outline_gaps_in_steps(faults: Sequence[Fault]) -> Iterator[tuple[int, Gap]]:
+    """Yield the rank of each gap that is given in steps, and a gap of its kind, ending or not."""
+    for fault in faults:
+        if isinstance(fault, Crash | LateJoin) and isinstance(fault.at, Steps):
+            is_endless = isinstance(fault, Crash) and fault.restart_after is None
+            yield fault.rank, Gap(0.0, math.inf if is_endless else 0.0, isinstance(fault, Crash))

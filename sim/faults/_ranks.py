@@ -11,6 +11,7 @@ import numpy as np
 from dectool.errors import ArgumentError
 from dectool.sim.faults._fault import (
     Fault,
+    Steps,
     check_durations,
     check_factor,
     check_period,
@@ -27,8 +28,8 @@ class SlowPeriod(Fault):
     Args:
         rank: The rank.
         factor: Multiplier of its compute time, at least 1.
-        start: Beginning of the period [s].
-        stop: End of the period [s].
+        start: Beginning of the period, in seconds or :class:`Steps`.
+        stop: End of the period, in seconds or :class:`Steps`.
 
     Raises:
         ArgumentError: ``factor`` is below 1, or ``start`` not below ``stop``.
@@ -42,8 +43,8 @@ class SlowPeriod(Fault):
 
     rank: int
     factor: float
-    start: float = 0.0
-    stop: float = math.inf
+    start: float | Steps = 0.0
+    stop: float | Steps = math.inf
 
     def _check(self) -> None:
         check_ranks(self, "rank")
@@ -92,11 +93,11 @@ class Crash(Fault):
 
     Args:
         rank: The rank.
-        at: Time of the crash [s].
-        restart_after: Seconds until it restarts; default: never.
+        at: Time of the crash, in seconds or :class:`Steps`.
+        restart_after: Seconds until it restarts, or :class:`Steps` if ``at`` is; default: never.
 
     Raises:
-        ArgumentError: A time is negative, or ``restart_after`` is 0.
+        ArgumentError: A time is negative, or ``restart_after`` is 0, or only it is in steps.
 
     Example:
         >>> import dectool
@@ -109,13 +110,19 @@ class Crash(Fault):
     """
 
     rank: int
-    at: float
-    restart_after: float | None = None
+    at: float | Steps
+    restart_after: float | Steps | None = None
 
     def _check(self) -> None:
         check_ranks(self, "rank")
         check_time(self, "at")
-        if self.restart_after is not None:
+        if isinstance(self.restart_after, Steps):
+            if not isinstance(self.at, Steps):
+                raise ArgumentError(
+                    f"Crash: restart_after is in steps, but at={self.at} is in seconds; give both "
+                    "in steps, or restart_after in seconds"
+                )
+        elif self.restart_after is not None:
             check_durations(self, "restart_after")
 
 
@@ -160,7 +167,7 @@ class LateJoin(Fault):
 
     Args:
         rank: The rank.
-        at: Time of its start [s]; must be positive.
+        at: Time of its start, in seconds or :class:`Steps`; must be positive.
 
     Raises:
         ArgumentError: ``at`` is not positive and finite.
@@ -173,8 +180,9 @@ class LateJoin(Fault):
     """
 
     rank: int
-    at: float
+    at: float | Steps
 
     def _check(self) -> None:
         check_ranks(self, "rank")
-        check_durations(self, "at")
+        if not isinstance(self.at, Steps):
+            check_durations(self, "at")

@@ -224,6 +224,7 @@ class FaultyRemoteOperations(RemoteOperations, Fallible):
     leave = _forward_after_work("leave")
     fail_together = _forward_after_work("fail_together")
     advance = _forward_after_work("advance")
+    reach_step = _forward_after_work("reach_step")
     is_behind = _forward("is_behind")
     request_state = _forward_after_work("request_state")
     resume = _forward_after_work("resume")

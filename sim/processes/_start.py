@@ -7,7 +7,6 @@ import contextlib
 import gc
 import io
 import itertools
-import math
 import multiprocessing
 import os
 import pickle
@@ -110,7 +109,7 @@ def _most_restarts(settings: Settings) -> int:
     if not settings.faults:
         return 0
     plan, local = FaultPlan(settings.faults, settings.size, settings.seed), settings.local_size or 1
-    returns = sum(gap.stop < math.inf for gaps in plan.gaps for gap in gaps)
+    returns = plan.returns
     together = local if local < settings.size else 1
     return (returns + min(returns, 4)) * together + 2 * settings.size * len(plan.partitions)
 

@@ -45,6 +45,14 @@ def test_models_are_passed_on(cli, tmp_path, backend):
     assert dectool.History.load(target).last["time"] == pytest.approx(30 * 2.5, rel=0.25)
 
 
+@pytest.mark.parametrize("at", ["12steps", "12 Steps", "step12"])
+def test_a_fault_at_a_step(cli, at):
+    words = "solve ATC --problem quadratic:3 -n 4 --steps 30 --backend sim --compute constant:2"
+    result = cli(f"{words} --missing self --json --fault", f"crash:3,at={at},restart_after=1")
+    assert result.exit_code == 0, result.output
+    assert json.loads(result.stdout)["faults"]["events"] == [[3, "crash", 24], [3, "restart", 25]]
+
+
 def test_final_table(cli):
     out = cli(QUICK).stdout
     for name in ("status", "completed", "gap", "consensus error", "worst rank", "rate per step"):
@@ -218,6 +226,10 @@ def test_divergence_is_a_warning_and_a_status(cli):
         (f"{QUICK} --set lr=fast", ["lr='fast' must be a number or a function of the step"]),
         (f"{QUICK} --set lr", ["--set 'lr' must be NAME=VALUE"]),
         (f"{QUICK} --lr 0.1 --set lr=0.2", ["--lr 0.1 and --set lr=0.2 are mutually exclusive"]),
+        (f"{QUICK} --fault crash:1,at=1.5steps", ["not a positive integer number of steps"]),
+        (f"{QUICK} --fault crash:1,at=3epochs", ["not a duration", "such as 40steps"]),
+        (f"{QUICK} --fault crash:1,step=3", ["unknown parameter 'step'", "at=40steps"]),
+        (f"{QUICK} --fault random_crashes:30steps", ["random faults take times"]),
         (f"{QUICK} --detection 0.5", ["--detection 0.5 has no effect", "--fault"]),
         (f"{QUICK} --l2 0.5", ["--l2 0.5 applies to datasets, but --problem quadratic has none"]),
         (

@@ -294,3 +294,24 @@ def test_a_script_survives_a_restart_with_its_own_collectives(tmp_path):
     assert sorted(saved) == [0, 1, *range(5, 12)]  # it has the state at the end of step 5
     assert saved[0] != saved[1] != saved[5]  # dry steps have not overwritten them
     assert "pass --strategy allreduce" in call(*command, "--", tmp_path, succeeds=False)
+
+
+STEPPING = """
+    import torch, torch.distributed as dist
+    dist.init_process_group("gloo")
+    net = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
+    for step in range(8):
+        net(torch.ones(1)).sum().backward()
+        optimizer.step()
+"""
+
+
+@pytest.mark.slow
+def test_faults_at_a_step_of_a_script(tmp_path):
+    command = [*DECTOOL, written(tmp_path, STEPPING), "-n", 2, "--compute", "constant:1"]
+    slow = call(*command, "--fault", "slow_period:1,factor=3,start=2steps,stop=5steps")
+    assert re.search(r"1 +6 s +\d", slow)
+    crash = "--fault", "crash:1,at=3steps,restart_after=2steps", "--detection", "0"
+    output = call(*command, *crash, "--missing", "self", "--strategy", "localsgd:every=2")
+    assert re.search(r"1 +crash +3 s\s+1 +restart +5 s\s+1 +rejoin", output)

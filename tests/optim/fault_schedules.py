@@ -1,6 +1,7 @@
 """Training under seeded random schedules of crashes, restarts, late joins and partitions.
 
-``python -m tests.optim.fault_schedules FIRST COUNT`` runs more of them than the tests do.
+``python -m tests.optim.fault_schedules FIRST COUNT`` runs more of them than the tests do; with
+``--steps``, most faults are given in steps.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import collections
 import contextlib
 import sys
 import traceback
+from dataclasses import replace
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -137,22 +139,41 @@ def draw(seed: int) -> tuple[Program, dict[str, Any], bool]:
     return program, settings, bool(rng.random() < 0.25)
 
 
-def check(seed: int) -> dectool.Result:
+def convert_to_steps(fault: Any, rng: np.random.Generator) -> Any:
+    """Return a fault whose times are mostly steps."""
+    first, length = int(rng.integers(1, STEPS - 1)), int(rng.integers(1, 4))
+    if isinstance(fault, sim.MessageLoss) or rng.random() < 0.25:
+        return fault
+    if isinstance(fault, sim.Partition):
+        return replace(fault, start=sim.Steps(first), stop=sim.Steps(first + length))
+    if getattr(fault, "restart_after", None) and rng.random() < 0.7:
+        return replace(fault, at=sim.Steps(first), restart_after=sim.Steps(length))
+    return replace(fault, at=sim.Steps(first))
+
+
+def check(seed: int, *, in_steps: bool = False) -> dectool.Result:
     """Run a schedule, and assert that the ranks which finish agree on all that they should."""
     program, settings, as_hosts = draw(seed)
+    if in_steps:  # paused ranks would never reach the step of a return
+        rng = np.random.default_rng([seed, 1])
+        faults = [convert_to_steps(fault, rng) for fault in settings["faults"]]
+        settings |= {"faults": faults, "min_workers": 1}
     threads = mock.patch.object(FaultyOperations, "has_thread", True, create=True)
     with threads if as_hosts else contextlib.nullcontext():
         result = dectool.run(program, **settings)
     agreed: dict[Any, Any] = {}
     for rank, seen in enumerate(result.values):
         if seen is None:
-            assert any(event.rank == rank for event in result.faults.events)
+            # A rank never joins if all others are down before they reach its step.
+            late = [one.rank for one in settings["faults"] if isinstance(one, sim.LateJoin)]
+            assert rank in [*(event.rank for event in result.faults.events), *late * in_steps]
         else:
             assert ("loop", STEPS - 1) in seen, f"rank {rank} has not ended with the others"
             assert np.isfinite(seen["mean"][0]).all()
             for key, value in seen.items():
                 assert agreed.setdefault(key, value) == value, f"rank {rank} differs in {key}"
-    if not any(getattr(fault, "restart_after", 0) is None for fault in settings["faults"]):
+    is_final = (getattr(fault, "restart_after", 0) is None for fault in settings["faults"])
+    if not (in_steps or any(is_final)):
         assert agreed, "no rank has finished"
     return result
 
@@ -163,7 +184,8 @@ if __name__ == "__main__":
     failed = []
     for seed in range(first, first + count):
         try:
-            events.update(event.kind for event in check(seed).faults.events)
+            result = check(seed, in_steps="--steps" in sys.argv)
+            events.update(event.kind for event in result.faults.events)
         except Exception:
             failed.append(seed)
             print(f"seed {seed}: {draw(seed)}", traceback.format_exc()[-2500:], sep="\n")

@@ -328,6 +328,13 @@ def test_random_schedules(seed):
     fault_schedules.check(seed)
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:step .* was never reached")
+@pytest.mark.parametrize("seed", range(0, len(fault_schedules.STRATEGIES), 3))
+def test_random_schedules_in_steps(seed):
+    fault_schedules.check(seed, in_steps=True)
+
+
 def test_a_rank_whose_node_has_finished_stays_out():
     def train(comm):
         step(*wrapped(comm, optim.Hierarchical()))

@@ -122,6 +122,9 @@ class Membership(abc.ABC):
         """This rank's site; ``None`` in a simulation, which writes no checkpoints."""
         return None
 
+    def reach_step(self, steps: int) -> None:  # noqa: B027
+        """Tell injected faults how many steps of a plain optimizer this rank has completed."""
+
     # -- agreement -------------------------------------------------------------------------------
 
     @abc.abstractmethod

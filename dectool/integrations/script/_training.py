@@ -20,6 +20,7 @@ import torch.distributed as dist
 from dectool._utils._script_patches import DDP_CLASS, TOKEN_COUNTS
 from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
 from dectool.communicator import when_imported
+from dectool.communicator.operations._membership import Membership
 from dectool.errors import ArgumentError, ContractError
 from dectool.integrations.script import _clock, _saving, _state
 from dectool.integrations.script._lines import is_in_source, package
@@ -161,6 +162,8 @@ class _Progress:
         times = self.times.setdefault(optimizer, [])
         times.append(clock.clock.peek() if clock else rank.comm.now())
         self.longest = max(self.longest, times, key=len)
+        if not rank.optimizers and isinstance(ops := rank.comm._operations, Membership):
+            ops.reach_step(len(self.longest))
         if len(times) == _TRIAL_STEPS:
             _check_framework(rank)
             # Local steps may be a warm-up or a search for the learning rate, before the wrapper.

@@ -1,0 +1,77 @@
+"""The times of faults that are given in steps, which become known only during the run.
+
+Until its step is reached, such a time is infinite: the fault has not begun, or it lasts for ever.
+So a run whose ranks stop short of the step ends as it would without that part of the fault.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple, final
+
+from dectool.sim.faults._fault import Fault, Steps
+from dectool.sim.faults._ranks import Crash, SlowPeriod
+
+
+class Trigger(NamedTuple):
+    """An argument of a fault that waits for ``rank``, or for any rank, to complete some steps."""
+
+    fault: Fault
+    argument: str
+    rank: int | None
+    steps: int
+
+
+@final
+class Triggers:
+    """The triggers of a run's faults.
+
+    Attributes:
+        pending: Those whose steps have not been completed.
+    """
+
+    def __init__(self, faults: Sequence[Fault]) -> None:
+        self.pending = [trigger for fault in faults for trigger in _list_triggers(fault)]
+        self._times: dict[tuple[Fault, str], float] = {}
+        self._most_steps = 0
+
+    def get_time(self, fault: Fault, argument: str) -> float:
+        """Return an argument of a fault as a time [s]; ``inf`` while its trigger is pending."""
+        value: float | Steps = getattr(fault, argument)
+        return self._times.get((fault, argument), math.inf) if isinstance(value, Steps) else value
+
+    def has_fired(self, fault: Fault, argument: str) -> bool:
+        """Return whether the step of an argument has been reached."""
+        return (fault, argument) in self._times
+
+    def find_due(self, rank: int, steps: int) -> list[Trigger]:
+        """Note that a rank has completed some steps; return the triggers that wait for that."""
+        self._most_steps = max(self._most_steps, steps)
+        return [one for one in self.pending if one.rank in (None, rank) and one.steps <= steps]
+
+    def fire(self, trigger: Trigger, time: float) -> None:
+        """Record the time of a pending trigger [s]."""
+        self.pending.remove(trigger)
+        self._times[trigger.fault, trigger.argument] = time
+
+    def warn_of_unreached(self) -> None:
+        """Warn of each fault that begins, or restarts its rank, beyond the end of the run."""
+        for fault, argument, _, steps in self.pending:
+            is_restart = argument == "restart_after" and self.has_fired(fault, "at")
+            if (argument in ("at", "start") or is_restart) and steps > self._most_steps:
+                reason = f"the run ended after {self._most_steps} steps"
+                if not self._most_steps:
+                    reason = "the program has neither a distributed optimizer nor comm.steps"
+                message = f"step {steps} of {fault!r} was never reached: {reason}"
+                warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+
+def _list_triggers(fault: Fault) -> Iterator[Trigger]:
+    rank = fault.rank if isinstance(fault, Crash | SlowPeriod) else None
+    for argument in ("at", "start", "stop"):
+        if isinstance(value := getattr(fault, argument, None), Steps):
+            yield Trigger(fault, argument, rank, value.count)
+            if isinstance(away := getattr(fault, "restart_after", None), Steps):
+                yield Trigger(fault, "restart_after", None, value.count + away.count)
