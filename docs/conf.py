@@ -14,6 +14,7 @@ extensions = [
     "gpu_results",
     "myst_nb",
     "options",
+    "patches",
     "pictures",
     "search_words",
     "sphinx.ext.autodoc",

@@ -19,6 +19,7 @@ from typing import Any
 import greenlet
 import numpy as np
 
+from dectool._utils._patches import GLOBAL_GENERATORS
 from dectool.communicator import process_seed
 
 PYTHON: Any = random._inst
@@ -272,9 +273,10 @@ def own_generators() -> Iterator[None]:
         if not _RUNS:
             _TURNS.begin()
             _FUNCTIONS.update((name, getattr(random, name)) for name in _COMPILED)
-            PYTHON.__class__ = _Random
-            vars(random).update((name, getattr(PYTHON, name)) for name in _COMPILED)
-            np.random.set_state = _set_state
+            GLOBAL_GENERATORS.set(PYTHON, "__class__", _Random)
+            for name in _COMPILED:
+                GLOBAL_GENERATORS.set(random, name, getattr(PYTHON, name))
+            GLOBAL_GENERATORS.set(np.random, "set_state", _set_state)
         _RUNS += 1
     try:
         yield

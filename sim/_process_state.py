@@ -19,6 +19,7 @@ from contextlib import ExitStack
 from types import ModuleType
 from typing import Any, Self
 
+from dectool._utils._patches import PROCESS_STATE
 from dectool.communicator import when_imported
 from dectool.sim._global_rng import RNGState, current_rng_state, own_generators
 from dectool.sim._torch import SavedTorchState, TorchModes
@@ -223,7 +224,8 @@ class _ProcessWatch:
         with self._guard:
             if not self._runs:
                 self._functions = {name: getattr(os, name) for name in _MOVES}
-                vars(os).update({n: self._count_calls(f) for n, f in self._functions.items()})
+                for name, function in self._functions.items():
+                    PROCESS_STATE.set(os, name, self._count_calls(function))
             self._runs += 1
 
     def __exit__(self, *error: object) -> None:

@@ -16,6 +16,7 @@ from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
 from typing import Any
 
+from dectool._utils._patches import CHILD_PICKLER
 from dectool.backends._jobs._pack import dump_with_names, load_with_names, pickler_class
 
 
@@ -39,7 +40,7 @@ def send_definitions_to_children(chosen: Callable[[Any], bool] = _is_missing_in_
             pickler.definitions = _Sender()
         return _Receiver.load, (pickler.definitions, pickler.definitions.dump(value))
 
-    ForkingPickler.reducer_override = reduce  # type: ignore[method-assign]
+    CHILD_PICKLER.set(ForkingPickler, "reducer_override", reduce)
 
 
 class _Sender:

@@ -4,7 +4,7 @@ Code applies a patch through its row, which refuses a name that it does not list
 the rows that can affect a user's own process. Those of ``integrations``, and others that apply only
 in the processes of a script, belong in ``_script_patches.py``. Neither module imports a target.
 ``docs/patches.md`` is generated from both, so the texts are Markdown, and
-``tests/test_patch_table.py`` compares both with the installed libraries.
+``tests/patches.py`` compares both with the installed libraries.
 """
 
 from __future__ import annotations
@@ -61,10 +61,10 @@ _PLANNERS = "torch.distributed.checkpoint.default_planner"
 
 # -- importing dectool.optim -------------------------------------------------------------------
 
-OPTIMIZER_STATE = Patch(
-    ("torch.optim.Optimizer.load_state_dict", "torch.optim.Optimizer.state_dict"),
-    "Keeps a strategy's state in the `state_dict` of a plain optimizer. PyTorch would drop it, and "
-    "a script may load it before it wraps anything.",
+LOADED_STATE = Patch(
+    ("torch.optim.Optimizer.load_state_dict",),
+    "Keeps a strategy's state that a plain optimizer loads. PyTorch would drop it, and a script "
+    "may load it before it wraps anything.",
     "importing `dectool.optim`",
 )
 OPTIMIZER_REGISTRY = Patch(
@@ -83,11 +83,17 @@ SCHEDULER_REGISTRY = Patch(
 
 # -- the wrappers ------------------------------------------------------------------------------
 
+SAVED_STATE = Patch(
+    ("torch.optim.Optimizer.state_dict",),
+    "Adds the strategy's state to the `state_dict` of an optimizer that wraps another, such as "
+    "Lookahead.",
+    "`DistributedDataParallel`, when it gets an optimizer; loading a strategy's state",
+)
 BACKWARD = Patch(
     ("torch.autograd._engine_run_backward",),
     "Reports the start and end of each backward pass. The autograd engine's own final callback is "
     "too early, because simulated ranks cannot switch inside the engine.",
-    f"{_WRAPPERS}, if it acts at the end of a backward pass; any script",
+    '`DistributedDataParallel`; `DistributedOptimizer` with `sync="backward"`; any script',
 )
 UNSCALING = Patch(
     ("torch.amp.GradScaler._unscale_grads_",),
@@ -128,7 +134,30 @@ LOAD_PLANNER = Patch(
 SAVED_TENSOR_HOOKS = Patch(
     tuple(f"torch._C._autograd._{name}_saved_tensors_default_hooks" for name in ("push", "pop")),
     "Mirrors the stack of saved-tensor hooks, so that each simulated rank can have its own.",
-    "any use of dectool with PyTorch before 2.8, which cannot read that stack",
+    "`dectool.optim` or a simulation, with PyTorch before 2.8, which cannot read that stack",
+)
+GLOBAL_GENERATORS = Patch(
+    (
+        *(f"random.{name}" for name in ("getrandbits", "getstate", "random", "seed", "setstate")),
+        *("random._inst.__class__", "numpy.random.set_state"),
+    ),
+    "Gives each simulated rank its own global random generators. NumPy's bit generator is "
+    "exchanged too.",
+    'a run on `"sim"`',
+    undone="when the run ends",
+)
+PROCESS_STATE = Patch(
+    ("os.chdir", "os.fchdir", "os.putenv", "os.unsetenv"),
+    "Notices changes of the working directory and the environment, which are kept per rank.",
+    'a run on `"sim"`',
+    undone="when the run ends",
+)
+CHILD_PICKLER = Patch(
+    ("multiprocessing.reduction.ForkingPickler.reducer_override",),
+    "Sends classes and functions by value to a child process that cannot import them, such as a "
+    "worker of a `DataLoader`.",
+    'a rank of `dectool.run` on `"mpi"`; a script',
+    may_be_absent=True,
 )
 BAGUA = Patch(
     ("torch.Tensor.*bagua*", "torch.nn.Module.with_bagua"),

@@ -14,49 +14,52 @@ from torch.optim.lr_scheduler import ExponentialLR, LRScheduler
 
 import dectool
 from dectool import optim
+from dectool._utils import _patches
+from tests import patches
 
-PATCHED = {
-    "torch.autograd._engine_run_backward",
-    *("Module._apply", "LRScheduler.optimizer"),
-    *("Optimizer.__init__", "Optimizer.state_dict", "Optimizer.load_state_dict"),
-    *("GradScaler._unscale_grads_", "GradScaler._maybe_opt_step"),
-    *("Join.__init__", "Join.__enter__", "Join.__exit__"),
-    *("DefaultSavePlanner.create_global_plan", "DefaultLoadPlanner.set_up_planner"),
+ROWS = patches.list_rows(_patches)
+
+STAGES = {
+    "import dectool": set(),
+    "from dectool import optim": {"LOADED_STATE", "OPTIMIZER_REGISTRY", "SCHEDULER_REGISTRY"},
+    "from tests.optim.test_patches import *; dectool.run(train_optimizer, 2)": {
+        *("UNSCALING", "SAVE_PLANNER")
+    },
+    "dectool.run(train, 2)": {
+        *("SAVED_STATE", "BACKWARD", "UNSCALING", "SKIPPED_STEPS", "CONVERSIONS"),
+        *("JOIN", "LOAD_PLANNER"),
+    },
+    "import dectool.compat.bagua.torch_api": {"BAGUA"},
 }
-"""Each has a test below."""
+"""Statements that run in turn, each with the rows of the table that it applies."""
 
 FIND_PATCHES = """
-import sys, types
+import sys
+import numpy.random
 import torch, torch._dynamo, torch.distributed.algorithms.join, torch.distributed.checkpoint
-
-def read(modules):
-    found = {}
-    for module in modules:
-        for name, value in vars(module).items():
-            found[module, f"{module.__name__}.{name}"] = value
-            if issubclass(type(value), type) and str(value.__module__).startswith("torch"):
-                found |= {(value, f"{value.__name__}.{k}"): v for k, v in vars(value).items()}
-    return found
+from tests.patches import Snapshot, _patches, find_rows, list_rows
 
 torch.optim.SGD([torch.zeros(1)]).step()
-modules = [module for name, module in sys.modules.items() if name.partition(".")[0] == "torch"]
-before = read(modules)
-import dectool
-from tests.optim.test_patches import train
-dectool.run(train, 2)
-for key, value in read(modules).items():
-    if value is not before.get(key) and not isinstance(value, (int, types.ModuleType)):
-        print(key[1])
+snapshot, rows = Snapshot("torch", "os", "random"), list_rows(_patches)
+for statement in sys.argv[1:]:
+    exec(statement)
+    changes = snapshot.take_changes().items()
+    found = [find_rows(rows, owner, name) or {path} for path, (owner, name, _) in changes]
+    print(*set().union(*found) - {"SAVED_TENSOR_HOOKS"})  # which depends on the version
 """
 
 
-def train(comm):
-    """Train in all ways that patch PyTorch, and keep a wrapper."""
+def train_optimizer(comm):
     module = nn.Linear(3, 5)
     sgd = torch.optim.SGD(module.parameters(), lr=0.1)
     optimizer = optim.DistributedOptimizer(sgd, comm, optim.AWC(), module)
     module(torch.randn(3)).sum().backward()
     optimizer.step()
+
+
+def train(comm):
+    """Train in all ways that patch PyTorch, and keep a wrapper."""
+    train_optimizer(comm)
     model = optim.DistributedDataParallel(nn.Linear(3, 5), optim.ATC(overlap=True), comm)
     model.sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     model(torch.randn(3)).sum().backward()
@@ -77,9 +80,20 @@ def finished_run():
 
 
 @pytest.mark.slow
-def test_a_run_replaces_nothing_else():
-    done = subprocess.run([sys.executable, "-c", FIND_PATCHES], capture_output=True, text=True)
-    assert set(done.stdout.split()) == PATCHED, done.stderr
+def test_what_changes_is_what_the_table_lists():
+    command = [sys.executable, "-c", FIND_PATCHES, *STAGES]
+    done = subprocess.run(command, capture_output=True, text=True)
+    found = [set(line.split()) for line in done.stdout.splitlines()]
+    assert found == [*STAGES.values()], done.stderr
+
+
+def test_every_target_exists():
+    assert patches.find_missing(ROWS) == []
+
+
+def test_a_row_refuses_a_name_that_it_does_not_list():
+    with pytest.raises(AssertionError, match="'eval' is not a target"):
+        _patches.CONVERSIONS.set(nn.Module, "eval", None)
 
 
 def plan_save(state, **options):

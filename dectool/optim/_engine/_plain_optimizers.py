@@ -1,14 +1,14 @@
 """What must be known of plain optimizers before any wrapper has met them.
 
-Importing this module patches three methods of ``torch.optim.Optimizer``. ``load_state_dict`` would
-drop a strategy's state, and scripts may call it before they wrap anything. ``state_dict`` of a
-wrapping optimizer, which is never met, would lack that state. ``__init__`` notes the optimizer,
-for ``DistributedDataParallel.optimizers`` and ``join()`` before its first step. An optimizer does
-not know its schedulers, which a rejoin needs, so their attribute ``optimizer`` notes them.
+Invariant: every optimizer and scheduler created since the import of ``dectool.optim`` is known in
+the order of creation, and a strategy's state that an optimizer loads is kept until a wrapper takes
+it. A script may do both before it wraps anything, so these patches are applied on import. A later
+search of the heap could not recover the order, on which the ranks must agree.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -18,7 +18,12 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.weak import WeakIdKeyDictionary
 
-from dectool._utils._patches import OPTIMIZER_REGISTRY, OPTIMIZER_STATE, SCHEDULER_REGISTRY
+from dectool._utils._patches import (
+    LOADED_STATE,
+    OPTIMIZER_REGISTRY,
+    SAVED_STATE,
+    SCHEDULER_REGISTRY,
+)
 from dectool.optim._engine import _dcp
 from dectool.optim._engine._serialization import KEY
 from dectool.optim._engine._wrapping import find_innermost
@@ -48,6 +53,7 @@ def watch(
     """Register hooks of ``state_dict`` and ``load_state_dict``, once for each optimizer."""
     if optimizer not in _watched:
         _watched[optimizer] = None
+        _patch_state_dict()
         optimizer.register_state_dict_post_hook(after_save)
         optimizer.register_load_state_dict_post_hook(after_load)
 
@@ -115,11 +121,12 @@ class _NotesScheduler:
             schedulers[scheduler] = None
 
 
-def _patch() -> None:
-    SCHEDULER_REGISTRY.set(LRScheduler, "optimizer", _NotesScheduler())
-    construct, save, load = Optimizer.__init__, Optimizer.state_dict, Optimizer.load_state_dict
+@functools.cache
+def _patch_state_dict() -> None:
+    """Add the entry of the inner optimizer to the ``state_dict`` of one that wraps it."""
+    save = Optimizer.state_dict
 
-    @OPTIMIZER_STATE.replace(Optimizer, "state_dict")
+    @SAVED_STATE.replace(Optimizer, "state_dict")
     def state_dict(optimizer: Optimizer) -> dict[str, Any]:
         state: dict[str, Any] = save(optimizer)
         owner = _find_owner(optimizer) if _watched or loaded else optimizer
@@ -127,17 +134,23 @@ def _patch() -> None:
             state.update({key: one for key, one in save(owner).items() if key == KEY})
         return state
 
+
+def _patch_at_import() -> None:
+    SCHEDULER_REGISTRY.set(LRScheduler, "optimizer", _NotesScheduler())
+    construct, load = Optimizer.__init__, Optimizer.load_state_dict
+
     @OPTIMIZER_REGISTRY.replace(Optimizer, "__init__")
     def __init__(optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:  # noqa: N807
         construct(optimizer, *args, **kwargs)
         created[optimizer] = None
 
-    @OPTIMIZER_STATE.replace(Optimizer, "load_state_dict")
+    @LOADED_STATE.replace(Optimizer, "load_state_dict")
     def load_state_dict(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
         state_dict, entry = _dcp.pop_entry(state_dict)
         if entry is None:
             load(optimizer, state_dict)
             return
+        _patch_state_dict()
         owner = _find_owner(optimizer)
         if owner not in _keeping:
             _keeping[owner] = None
@@ -151,4 +164,4 @@ def _patch() -> None:
             raise
 
 
-_patch()
+_patch_at_import()
