@@ -1,5 +1,8 @@
 """Where a worker is in the run, and how one that has restarted becomes a member.
 
+Invariant: a joiner has one donor for each request. That donor tells all members of the admission
+before its next vote, so every member that gets the vote knows of the joiner.
+
 All requests are fields of a worker's status, which every peer has a copy of. In training, members
 answer a request with an offer at the end of a step. The joiner accepts that of the nearest, and
 that donor admits it at the end of its next step, so members wait only for the transfer. In a plain
@@ -13,12 +16,12 @@ import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, NoReturn, final
+from typing import NamedTuple, NoReturn, final
 
 from dectool.backends.elastic import _wire
 from dectool.backends.elastic._events import logger
 from dectool.backends.elastic._mailbox import WorkerMailbox
-from dectool.backends.elastic._peers import Peer, Phase, Request
+from dectool.backends.elastic._peers import EncodedTicket, Peer, Phase, Request
 from dectool.backends.elastic._transfer import Assembly, send_pieces
 from dectool.communicator import Message
 from dectool.communicator.operations import Missing
@@ -106,6 +109,7 @@ class Admission:
         return max(self.trained, self.step, 0)
 
     def _observe(self, peer: Peer) -> None:
+        """Enroll a peer that says it was admitted, and leave if this worker cannot go on."""
         mailbox, me = self._mailbox, self._me
         if peer.ticket is None and (admitted := peer.status.get("admitted")) is not None:
             self._enroll(peer, *admitted)
@@ -113,7 +117,9 @@ class Admission:
             return
         for mate in (mailbox.peers.get(rank) for rank in mailbox.unit):
             if me.ticket is not None:
-                is_gone = mate is None or not (mate.is_member or mate.has_finished or _is_due(mate))
+                is_gone = mate is None or not (
+                    mate.is_member or mate.has_finished or _is_about_to_be_admitted(mate)
+                )
             else:  # a donor that has died may have told only the members of its admission
                 is_gone = bool(mate and mate.lost and mate.status.get("donor") is not None)
             if is_gone:
@@ -130,12 +136,12 @@ class Admission:
                     self.dismiss()
                 self.leave("has no member left to rejoin")
 
-    def _enroll(self, peer: Peer, floor: int, described: list[Any]) -> None:
+    def _enroll(self, peer: Peer, floor: int, described: EncodedTicket) -> None:
         """Count on a worker from a neighbor operation and the collectives of a ticket on."""
-        if peer.ticket is None:
+        if peer.ticket is None:  # the donor and the joiner both announce it
             peer.floor, peer.ticket = floor, _decode_ticket(described)
             self.tickets[peer.rank].append((peer.start, peer.ticket))
-            kept = peer.abandoned.items()
+            kept = peer.abandoned.items()  # gossip from before its floor will never come
             peer.abandoned = {key: one for key, one in kept if (one[0].number or 0) >= floor}
             if peer is self._me:
                 for other in self._mailbox.peers.values():
@@ -160,6 +166,7 @@ class Admission:
 
     def _listen(self, *, holds: bool = False) -> list[_Position]:
         """Make all peers send their gossip from now on; return their positions."""
+        # Packets are ordered, so each peer has seen this status when it tells its position.
         self._mailbox.publish(listens=True, holds=holds)
         positions = self._collect_positions()
         for peer, position in positions.items():
@@ -183,9 +190,10 @@ class Admission:
                 return step  # it rejoins when it creates its optimizer
             step = self.step = max([step, *(1 + one.step for one in positions)])
             first = (step + 1) * STEP
-            mailbox.publish(admitted=[first, _encode_ticket(Ticket(first))])
+            mailbox.publish(admitted=(first, _encode_ticket(Ticket(first))))
             self.resume()
         with mailbox.lock:
+            # A joiner is choosing its step from the positions that it was told, so none may change.
             mailbox.block(lambda: not any(one.status.get("holds") for one in mailbox.others))
             self.step = step
         return step
@@ -249,8 +257,8 @@ class Admission:
 
     def _has_lost_donor(self) -> bool:
         ticket = self._me.ticket
-        rank: Any = self._me.status["donor"] if ticket is None else ticket.donor
-        donor = self._mailbox.peers.get(rank)
+        rank = self._me.status["donor"] if ticket is None else ticket.donor
+        donor = None if rank is None else self._mailbox.peers.get(rank)
         return donor is not None and (not donor.is_member or donor.has_finished)
 
     def _list_applicants(self, peer: Peer) -> list[Peer]:
@@ -275,28 +283,41 @@ class Admission:
             ]
             # Members' local states differ, so a replay needs the same donor: the lowest rank.
             nearest = min(able, key=lambda one: (self._is_remote(one), one.rank), default=None)
+            # An offer may be late, and answer an earlier request.
             if is_open and me.request and me.request.number == number and peer is nearest:
                 self._mailbox.publish(donor=peer.rank)
 
     def _is_remote(self, peer: Peer) -> bool:
         return peer.address is None or peer.address.machine != self._mailbox.links.address.machine
 
-    def _on_admitted(self, donor: Peer, message: None, workers: Any, *admitted: Any) -> None:
+    def _on_admitted(
+        self,
+        donor: Peer,
+        message: None,
+        workers: list[list[int]],
+        floor: int,
+        ticket: EncodedTicket,
+    ) -> None:
         mailbox = self._mailbox
         with mailbox.lock:
             known = [mailbox.peers.get(rank) for rank, _ in workers]
             peers = [one for one in known if one and [one.rank, one.start] in workers]
             for peer in peers:  # all before any update, since a unit must be complete
-                self._enroll(peer, *admitted)
+                self._enroll(peer, floor, ticket)
             for peer in peers:
                 mailbox.update(peer)
             if self._me in peers:  # the donor may die before it has told everyone
-                mailbox.publish(admitted=admitted)
+                mailbox.publish(admitted=(floor, ticket))
 
     def _on_state(
-        self, donor: Peer, message: None, ticket: Any, trained: int, buffers: Any
+        self,
+        donor: Peer,
+        message: None,
+        ticket: EncodedTicket,
+        trained: int,
+        buffers: list[_wire.EncodedBuffer],
     ) -> None:
-        if self._me.ticket is not None:
+        if self._me.ticket is not None:  # else this is only a description of the run
             self.trained = trained
         self._arriving = _decode_ticket(ticket), Assembly(buffers)
         self._mailbox.wake_all()
@@ -340,6 +361,7 @@ class Admission:
             if (request := peer.request)
             and self._list_applicants(peer)
             and peer.status["donor"] == self._me.rank
+            # Its status still shows a request for some time after that was served.
             and self._served.get(peer.rank) != (peer.start, request.number)
         ]
 
@@ -367,7 +389,7 @@ class Admission:
         try:
             send_pieces(mailbox, receivers, state)
         except Exception as error:
-            if error is mailbox.error:
+            if error is mailbox.error:  # this worker has failed, not the reading of its state
                 raise
             logger.warning("rank %d cannot hand over its state: %r", self._me.rank, error)
             for peer in receivers:
@@ -412,17 +434,17 @@ class Admission:
         return True
 
 
-def _is_due(peer: Peer) -> bool:
+def _is_about_to_be_admitted(peer: Peer) -> bool:
     """Return whether a shard's own donor is about to admit it, as another has admitted its mate."""
     request, status = peer.request, peer.status
     return bool(status.get("is_shard") and request and request.joins)
 
 
-def _encode_ticket(ticket: Ticket) -> list[Any]:
+def _encode_ticket(ticket: Ticket) -> EncodedTicket:
     numbers = {_wire.encode_channel(context): one for context, one in ticket.numbers.items()}
-    return [ticket.first, numbers, ticket.donor]
+    return ticket.first, numbers, ticket.donor
 
 
-def _decode_ticket(described: list[Any]) -> Ticket:
+def _decode_ticket(described: EncodedTicket) -> Ticket:
     first, numbers, donor = described
     return Ticket(first, {_wire.decode_channel(key): one for key, one in numbers.items()}, donor)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import itertools
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, final
 
@@ -28,7 +29,7 @@ class Seat(NamedTuple):
 
     address: PeerAddress
     sites: int
-    settings: dict[str, Any]
+    settings: Mapping[str, object]
 
 
 @final
@@ -71,7 +72,7 @@ class Appointment:
         keys, begins = self._keys, self._name("begins")
         is_last = self.index + 1 == self.sites
         verdict = keys.setdefault(begins, True) if is_last else keys.get(begins)
-        if verdict is False:
+        if verdict is False:  # a site gave up before the last had come
             self._take_seat()
         if not verdict:
             return None

@@ -1,5 +1,8 @@
 """How the larger side of an outage learns that the smaller one has given it up.
 
+Invariant: the keys "broken G 0", "broken G 1", ... have no gaps, so a reader stops at the first
+that is missing.
+
 A silent peer is lost only once it is needed, and a minority may need the majority first. It would
 then win every dispute, since the majority has no reason to enter them. So a minority lists the
 workers that it has lost under "broken G N", and members with silent peers read these keys.
@@ -33,13 +36,13 @@ class BrokenLinks:
             with mailbox.lock:
                 lost = [[one.rank, one.start] for one in mailbox.peers.values() if one.lost]
             entry = [me.rank, me.start, lost]
-            for number in itertools.count(self._read):
+            for number in itertools.count(self._read):  # another worker may take a number first
                 if self._keys.setdefault(self._name(number), entry, 0.0) == entry:
                     break
             self._listed.update([(peer.rank, peer.start), *((a, b) for a, b in lost)])
 
     def poll(self) -> None:
-        """Lose the silent peers that have listed this worker."""
+        """Read the new lists, and give up the silent peers that have listed this worker."""
         mailbox, me = self._mailbox, self._mailbox.me
         while (entry := self._keys.get(self._name(self._read), 0.0)) is not None:
             self._read, (rank, start, lost) = self._read + 1, entry

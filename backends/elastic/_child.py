@@ -1,5 +1,8 @@
 """The process of a worker that the launcher has forked.
 
+Invariant: the process ends through ``os._exit``, and never returns into the fork server. Unless it
+is killed, it first tells the launcher how it has ended.
+
 It talks to its launcher in pickles over a socket pair, which no other process can reach.
 """
 
@@ -15,10 +18,10 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
-from typing import Any, NamedTuple, NoReturn, final
+from typing import NamedTuple, NoReturn, final
 
 from dectool.backends._jobs._failure import Failure, failure_of
 from dectool.backends._jobs._pack import dumps, pack_value, unpack_job
@@ -30,7 +33,7 @@ from dectool.backends.elastic._options import ElasticOptions, Location, read_tok
 from dectool.backends.elastic._rendezvous import RunFinishedError
 from dectool.backends.elastic._store import StoreUnreachableError
 from dectool.backends.elastic._worker import Worker, WorkerProcess
-from dectool.communicator import StopRun, _ambient, seeded_process
+from dectool.communicator import Channel, StopRun, _ambient, seeded_process
 from dectool.errors import BackendError, DeadlockError
 
 PROGRESS = struct.Struct("qq")
@@ -73,7 +76,7 @@ class RankResult(NamedTuple):
     ended: float
     messages: int
     bytes: int
-    unreceived: Sequence[tuple[int, int, Any]]
+    unreceived: Sequence[tuple[int, int, Channel]]
     recorder: TraceRecorder | None
     steps: int | None
 
@@ -88,7 +91,7 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
         self._sending, self._signals = threading.Lock(), SignalLog()
         self._progress = mmap.mmap(progress, PROGRESS.size)
 
-    def send(self, *fields: Any) -> None:
+    def send(self, *fields: object) -> None:
         data = dumps(fields)
         with self._sending:
             self._connection.send_bytes(data)
@@ -108,7 +111,7 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
     def was_terminated(self) -> bool:
         return self._signals.read()
 
-    def observe(self, step: int, *record: Any) -> None:
+    def observe(self, step: int, *record: object) -> None:
         if self._observes is not None:
             self.send("record", step, *record)
         if self._observes and self._connection.recv():
@@ -117,7 +120,7 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
     def end(self, *, restarts: bool) -> NoReturn:
         try:
             self.send("left" if restarts else "dismissed")
-        finally:
+        finally:  # also if the launcher is gone
             os._exit(0)
 
 
@@ -155,7 +158,7 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
         is_member = worker is not None and worker.mailbox.me.has_joined
         kind = _ENDINGS.get(type(error), "failed" if is_member else "refused")
         failure = describe_failure(error, worker)
-        launcher.send("saving")
+        launcher.send("saving")  # first, or the failure would get it killed as it saves
         launcher.send(kind, failure, worker and worker.abandon(error))
         if worker is not None and is_member:
             worker.close_training(finished=False)
@@ -163,7 +166,9 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
     _exit()
 
 
-def run_program(worker: Worker, program: Any, args: Sequence[Any]) -> RankResult:
+def run_program(
+    worker: Worker, program: Callable[..., object], args: Sequence[object]
+) -> RankResult:
     """Run the program, and end the run together with the other members."""
     mailbox, began = worker.mailbox, time.perf_counter()
     try:

@@ -1,4 +1,6 @@
-"""The packets between two workers: each arrives once and in order, whatever their link does.
+"""The packets between two workers.
+
+Invariant: each numbered packet is handled once and in order, whatever their link does.
 
 Packets are numbered, and kept until the peer confirms their count. When the link comes up again,
 all that are kept are sent again; the receiver ignores any number but the next. A packet whose
@@ -9,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, final
+from typing import final
 
 from dectool.backends.bulk._receiving import Arrival
 from dectool.backends.bulk._sending import Departure, Sender
@@ -52,7 +54,7 @@ class Conversation:
         self._options, self._on_no_stream = options, on_no_stream
         self._sender: Sender | None = None
         self._is_up = self._has_ended = False
-        self._kept: deque[list[Any]] = deque()
+        self._kept: deque[list[_wire.Frame]] = deque()
         self._held: deque[tuple[_wire.Packet, list[Arrival]]] = deque()
         self.in_flight = self._sent = self._received = self._reported = self._unreported = 0
 
@@ -81,14 +83,14 @@ class Conversation:
         self._sockets.streams.find_inbox(self._address.name).close()
         self._signal("lost")
 
-    def _signal(self, kind: str, *args: Any) -> None:
+    def _signal(self, kind: str, *args: object) -> None:
         """Send a packet without a number."""
         if self._is_up:
             self.link.send(_wire.encode(_wire.Packet(self._own, kind, args)))
 
     # -- sending ---------------------------------------------------------------------------------
 
-    def send(self, kind: str, args: Sequence[Any], message: Message | None) -> list[Departure]:
+    def send(self, kind: str, args: Sequence[object], message: Message | None) -> list[Departure]:
         """Send a packet; return its transfers, which the caller takes out of ``in_flight``."""
         if self._has_ended:
             return []
@@ -132,6 +134,7 @@ class Conversation:
         Raises:
             ValueError: Its transfers are malformed.
         """
+        # A duplicate, or one behind a gap; the sender repeats both when its link comes up.
         if packet.number != self._received or self._has_ended:
             return []
         arrivals, about = list[Arrival](), packet.message
@@ -143,6 +146,7 @@ class Conversation:
             packet = packet._replace(message=message)
         self._held.append((packet, arrivals))
         self._received, self._unreported = self._received + 1, self._unreported + nbytes
+        # A sender whose queue is full waits for this count, so it must leave well before that.
         most = min(_BYTES, self._options.queue_bytes // 4)
         if self._received - self._reported >= _PACKETS or self._unreported > most:
             self.send_count()

@@ -1,5 +1,8 @@
 """How a member's part in the run ends: together with the others, or before them.
 
+Invariant: a member that stays closes its links only after all members have finished, and one that
+leaves first waits until its messages have arrived.
+
 A member whose program has returned cannot know whether the others are about to return too. It
 publishes that it has finished, and waits. If a collective or gossip arrives that it has never
 begun, the others are going on, and it has *left*: it takes the news back, and closes its links as
@@ -21,7 +24,7 @@ from typing import NamedTuple, final
 from dectool.backends.elastic._events import LogEntry
 from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._peers import Peer
-from dectool.backends.elastic._rendezvous import name_ending
+from dectool.backends.elastic._rendezvous import read_ending, write_ending
 from dectool.backends.elastic._store import Keys
 from dectool.communicator.operations import Missing
 from dectool.errors import BackendError
@@ -48,8 +51,8 @@ class RemainingRun(NamedTuple):
     def has_failed(self, keys: Keys) -> bool:
         """Return whether all those members have raised too; false if the store does not answer."""
         with suppress(BackendError):
-            found = (keys.get(name_ending(*member), 0.0) for member in self.members)
-            return all(one is not None and LogEntry(*one).kind == "raised" for one in found)
+            found = (read_ending(keys, *member, 0.0) for member in self.members)
+            return all(one is not None and one.kind == "raised" for one in found)
         return False
 
 
@@ -129,19 +132,19 @@ class Departure:
         mailbox.publish(finished=True, last_step=step)
         self._flush()
 
-        def is_passed() -> bool:
+        def others_go_on() -> bool:
             queues = (queue for peer in self._list_members() for queue in peer.early.values())
             return highest is not None and any(
                 label.view is not None or (label.number is not None and label.number > highest)
                 for label, _ in (queue[-1] for queue in queues)
             )
 
-        def is_over() -> bool:
+        def all_finished() -> bool:
             return all(peer.has_finished for peer in self._list_members())
 
-        mailbox.block(lambda: is_passed() or is_over(), timeout=math.inf)
+        mailbox.block(lambda: others_go_on() or all_finished(), timeout=math.inf)
         with mailbox.lock:
-            leaves = is_passed()
+            leaves = others_go_on()
         if leaves:
             self.leave("departed", "has ended its program before the others")
 
@@ -182,7 +185,7 @@ class Departure:
         mailbox.fail(BackendError(f"rank {me.rank} cannot communicate, since it {cause}"))
         event = LogEntry(me.rank, me.start, kind, time.time(), step, cause)
         with suppress(BackendError):
-            self._keys.setdefault(name_ending(me.rank, me.start), event, 0.0)
+            write_ending(self._keys, event)
         self._report(event)
         return RemainingRun(self._generation, step, max([step, *theirs]) > 0, members)
 
@@ -192,8 +195,7 @@ class Departure:
         with suppress(BackendError):
             if is_complete:
                 self._keys.setdefault("finished", True, 0.0)
-            event = LogEntry(me.rank, me.start, "finish", time.time(), 0, "")
-            self._keys.setdefault(name_ending(me.rank, me.start), event, 0.0)
+            write_ending(self._keys, LogEntry(me.rank, me.start, "finish", time.time(), 0, ""))
 
 
 @final
@@ -206,6 +208,7 @@ class SignalLog:
         self._sink.setblocking(False)
         self._was_terminated = False
         if threading.current_thread() is threading.main_thread():
+            # A process has one such descriptor; an event loop that has set it keeps it.
             if (other := signal.set_wakeup_fd(self._sink.fileno(), warn_on_full_buffer=False)) >= 0:
                 signal.set_wakeup_fd(other)
             os.register_at_fork(after_in_child=self._detach)

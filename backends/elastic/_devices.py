@@ -1,8 +1,10 @@
 """Collectives between the GPUs of one machine, on the transport of :mod:`dectool.backends.devices`.
 
-NCCL can neither lose a rank nor take one back. So it serves only groups that end together when one
-of them is lost: a node under ``PerNode``, a sharded worker, or any group in a run that survives
-nothing. All else is staged through pinned host memory.
+Invariant: NCCL serves only groups that end together when one of them is lost, because it can
+neither lose a rank nor take one back.
+
+Those are a node under ``PerNode``, a sharded worker, or any group in a run that survives nothing.
+All else is staged through pinned host memory.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import numpy as np
 from dectool._io._json import from_json, to_json
 from dectool.backends.devices import Links
 from dectool.backends.devices._device import Collective, DeviceInfo
-from dectool.communicator import Message
+from dectool.communicator import Message, Pending
 from dectool.communicator.arrays._packing import Layout, Scratch, same_layout
 
 if TYPE_CHECKING:
@@ -37,20 +39,20 @@ class _Ranks:
         self.is_world = ops.size == ops.mailbox.settings.size
         self.directory = str(Path(ops.mailbox.links.address.path).parent)
 
-    def tell(self, content: Any, dest: int, topic: Hashable) -> None:
+    def tell(self, content: object, dest: int, topic: Hashable) -> None:
         if isinstance(content, tuple):
             content = tuple({"identity": x} if isinstance(x, DeviceInfo) else x for x in content)
         data = np.frombuffer(json.dumps(to_json(content, repr)).encode(), np.uint8)
         self._ops.post(Message((data,), None), dest, (*self._ops.context, "devices", topic))
 
-    def listen(self, source: int, topic: Hashable) -> Any:
+    def listen(self, source: int, topic: Hashable) -> Pending:
         return self._ops.expect(source, (*self._ops.context, "devices", topic))
 
-    def hear(self, receipts: Sequence[Any]) -> list[Any]:
+    def hear(self, receipts: Sequence[Pending]) -> list[object]:
         texts = [message.buffers[0].tobytes() for message in self._ops.wait(receipts)]
         return [_restore_identity(from_json(json.loads(text), str)) for text in texts]
 
-    def settled(self, receipts: Sequence[Any]) -> bool:
+    def settled(self, receipts: Sequence[Pending]) -> bool:
         return self._ops.ready(receipts)
 
     def idle(self, until: Callable[[], bool]) -> None:
@@ -61,11 +63,11 @@ class _Ranks:
     def look(self) -> None:
         """Do nothing: a thread receives."""
 
-    def meanwhile(self, go_on: Callable[[], Sequence[Any]]) -> None:
+    def meanwhile(self, go_on: Callable[[], Sequence[Pending]]) -> None:
         """Do nothing: only mock devices need the host's help."""
 
 
-def _restore_identity(content: Any) -> Any:
+def _restore_identity(content: object) -> object:
     if not isinstance(content, tuple):
         return content
     return tuple(DeviceInfo(*x["identity"]) if isinstance(x, dict) else x for x in content)

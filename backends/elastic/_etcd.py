@@ -1,4 +1,8 @@
-"""A client of etcd 3.4 and later, through its JSON gateway, which needs no library."""
+"""A client of etcd 3.4 and later, through its JSON gateway, which needs no library.
+
+Invariant: each access is one transaction that checks the run's first key and writes only a missing
+key. So a request may go to several members, and be applied twice.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ import queue
 import ssl
 import threading
 import time
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any, final
@@ -17,6 +22,9 @@ from typing import Any, final
 from dectool.backends.elastic._options import Location
 
 _Member = tuple[str, int]
+
+_Json = dict[str, Any]
+"""An object of the gateway's protocol, which omits fields that are false, zero or empty."""
 
 _LARGEST_REPLY = 1 << 24
 
@@ -109,10 +117,10 @@ class Etcd:
             OSError: No member can answer at present.
         """
         read = {"request_range": self._name(key)}
-        checks: list[dict[str, Any]] = []
+        checks: list[_Json] = []
         if run is not None:
             checks.append({**self._name(self._first, run), "target": "VALUE"})
-        if value is not None:
+        if value is not None:  # a key that does not exist has revision 0
             checks.append({**self._name(key), "target": "CREATE", "create_revision": 0})
         transaction = {
             "compare": [{**one, "result": "EQUAL"} for one in checks],
@@ -125,9 +133,9 @@ class Etcd:
             raise RunLostError
         return found[-1]
 
-    def _post(self, method: str, request: dict[str, Any]) -> Any:
+    def _post(self, method: str, request: _Json) -> _Json:
         """Return the first reply of any member; keys are written once, so several may be asked."""
-        answers: queue.SimpleQueue[tuple[_Member, Any]] = queue.SimpleQueue()
+        answers: queue.SimpleQueue[tuple[_Member, _Json | Exception]] = queue.SimpleQueue()
 
         def ask(member: _Member) -> None:
             try:
@@ -144,12 +152,14 @@ class Etcd:
                 start_thread(ask, unasked.pop(0))
             left = max(0.0, deadline - time.monotonic())
             try:
+                # After a refusal, a silent member is not worth the whole timeout.
                 member, answer = answers.get(timeout=head_start if unasked or refusal else left)
             except queue.Empty:
                 if unasked:
                     continue
                 break
             if not isinstance(answer, Exception):
+                # The next request begins with the member that has answered.
                 self._members = sorted(members, key=lambda one: one != member)
                 return answer
             problems[member] = answer
@@ -157,10 +167,11 @@ class Etcd:
         reasons = (str(problems.get(one, "no answer")) for one in members)
         raise refusal or OSError("; ".join(dict.fromkeys(reasons)))
 
-    def _call(self, member: _Member, path: str, request: dict[str, Any]) -> Any:
+    def _call(self, member: _Member, path: str, request: _Json) -> _Json:
         token = self._tokens.get(member)
         if token is not None:
             status, reply = self._exchange(member, path, request, token)
+            # A token expires, and ends with a change of users or roles; then log in again.
             if not any(text in _read_error(status, reply) for text in _STALE_TOKEN):
                 return self._check(status, reply)
         self._tokens[member] = token = self._log_in(member)
@@ -176,7 +187,7 @@ class Etcd:
             return ""
         return str(self._check(status, reply)["token"])
 
-    def _check(self, status: int, reply: dict[str, Any]) -> dict[str, Any]:
+    def _check(self, status: int, reply: _Json) -> _Json:
         """Return a reply, or raise the error that it has."""
         if status == http.client.OK and "header" in reply:
             return reply
@@ -191,8 +202,8 @@ class Etcd:
         )
 
     def _exchange(
-        self, member: _Member, path: str, request: dict[str, Any], token: str
-    ) -> tuple[int, dict[str, Any]]:
+        self, member: _Member, path: str, request: _Json, token: str
+    ) -> tuple[int, _Json]:
         """Return the HTTP status and the JSON object of a reply, which is empty if it has none."""
         headers = {"Authorization": token} if token else {}
         try:
@@ -200,7 +211,7 @@ class Etcd:
                 connection.request("POST", f"/v3/{path}", json.dumps(request).encode(), headers)
                 with connection.getresponse() as response:
                     status, body = response.status, response.read(_LARGEST_REPLY)
-                    if response.length:
+                    if response.length:  # `read(size)` does not raise on a short body
                         raise OSError("its reply is incomplete")
         except (OSError, http.client.HTTPException) as error:
             raise self._explain(member, error) from None
@@ -257,7 +268,7 @@ class Etcd:
             return isinstance(error, ssl.SSLCertVerificationError)  # it trusts no certificate
 
 
-def start_thread(function: Any, *args: Any) -> None:
+def start_thread(function: Callable[..., None], *args: object) -> None:
     """Call a function in a daemon thread, or in this one if no other can start."""
     try:
         threading.Thread(target=function, args=args, daemon=True).start()
@@ -290,10 +301,10 @@ def _refuse(reason: str) -> RefusalError:
     return RefusalError(f"etcd refuses: {reason}")
 
 
-def _read_error(status: int, reply: dict[str, Any]) -> str:
+def _read_error(status: int, reply: _Json) -> str:
     text = str(reply.get("message") or reply.get("error") or f"HTTP status {status}")
     return text.removeprefix("etcdserver: ")[:200]
 
 
-def _read_range(found: dict[str, Any]) -> bytes | None:
+def _read_range(found: _Json) -> bytes | None:
     return base64.b64decode(found["kvs"][0]["value"]) if found.get("kvs") else None

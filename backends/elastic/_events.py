@@ -1,4 +1,7 @@
-"""The log of joins and losses, and the report that follows from them."""
+"""The log of joins and losses, and the report that follows from them.
+
+Invariant: a worker has one entry of each kind, and at most one loss: the first that is reported.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """What follows when a link breaks or a worker hangs: who is left out, and who must stop.
 
+Invariant: once a verdict on a worker is in the store, it is final, and that worker ends when it
+reads it. Of two unfinished members that lose each other, at most one writes a verdict on the other.
+
 Both ends of a broken link may be alive, and each would go on without the other. So the first that
 writes a key of the pair stays, and writes its verdict on the other to the store. A minority waits
 before it writes, so that the majority is first, and so does a worker that was frozen itself. Steps
@@ -8,24 +11,34 @@ do not wait for verdicts, except on the minority's side.
 
 from __future__ import annotations
 
+import enum
 import faulthandler
 import math
 import threading
 import time
 from collections.abc import Callable, Hashable
 from contextlib import suppress
-from typing import Any, NoReturn, final
+from functools import partial
+from typing import NoReturn, final
 
 from dectool.backends.elastic._broken_links import BrokenLinks
 from dectool.backends.elastic._events import LogEntry
 from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._peers import PENDING, Peer, WorkerReceipt
-from dectool.backends.elastic._rendezvous import name_ending, report_unreachable
+from dectool.backends.elastic._rendezvous import read_ending, report_unreachable, write_ending
 from dectool.backends.elastic._roll_call import RollCall
 from dectool.backends.elastic._store import Keys, StoreUnreachableError
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Lives, MembershipError
 from dectool.errors import BackendError, PeerLostError
+
+
+class _Side(enum.Enum):
+    """The members that a worker still reaches; the value delays its verdicts, in timeouts."""
+
+    MAJORITY = 0.0
+    HALF_WITH_LOWEST_RANK = 0.5
+    MINORITY = 1.0
 
 
 @final
@@ -82,9 +95,10 @@ class Arbiter:
     def _watch_clock(self) -> None:
         while not self._is_over:
             time.sleep(self._timeout / 4)
-            self._tick()
+            self._detect_freeze()
 
-    def _tick(self) -> None:
+    def _detect_freeze(self) -> None:
+        """Note the time if this process has not run for so long that its links may have broken."""
         now = time.monotonic()
         if now - self._ticked_at > 0.7 * self._timeout:  # a link breaks after 0.8 at the earliest
             self._thawed_at = now
@@ -110,16 +124,11 @@ class Arbiter:
 
     def leave(self, cause: str) -> NoReturn:
         """End this worker as if it had crashed: no handler of the program runs."""
-        self._report(self.record_ending(cause))
-        self._end()
-
-    def record_ending(self, cause: str) -> LogEntry:
-        """Tell the store why this worker ends, unless that has a verdict; return the verdict."""
-        me = self._mailbox.me
-        verdict = self._describe(me, cause)
+        verdict = self._describe(self._mailbox.me, cause)
         with suppress(BackendError):
-            verdict = LogEntry(*self._keys.setdefault(name_ending(me.rank, me.start), verdict, 0.0))
-        return verdict
+            verdict = write_ending(self._keys, verdict)  # a peer's verdict may have been first
+        self._report(verdict)
+        self._end()
 
     def _describe(self, peer: Peer, cause: str) -> LogEntry:
         return LogEntry(peer.rank, peer.start, "left out", time.time(), self._count_steps(), cause)
@@ -141,6 +150,7 @@ class Arbiter:
             threading.Thread(target=self._await_verdict, args=(peer, verdict), daemon=True).start()
 
     def _await_verdict(self, peer: Peer, verdict: LogEntry) -> None:
+        """Retry :meth:`_try_verdict` until there is a verdict, or this worker is stranded."""
         mailbox, began, waited = self._mailbox, time.monotonic(), 0.0
         try:
             while self.stranded is None:
@@ -149,7 +159,8 @@ class Arbiter:
                     if self._try_verdict(peer, verdict, waited):
                         break
                 except StoreUnreachableError as error:
-                    if asked - began > mailbox.options.store_timeout and self._partition_side() > 0:
+                    # A majority trains on without the verdict, so it can wait for the store.
+                    if asked - began > mailbox.options.store_timeout and not self._has_majority():
                         self._strand(error)
                     waited = 0.0
                 time.sleep(min(0.005 + (asked - began) / 4, self._timeout / 10))
@@ -168,26 +179,30 @@ class Arbiter:
         # Links of one partition break within a heartbeat of each other, a fifth of the timeout.
         # Meanwhile the launcher of a worker that has died writes the true cause.
         is_due = waited > self._timeout * (0.25 + self._compute_head_start())
-        key = name_ending(peer.rank, peer.start)
+        read_verdict = partial(read_ending, keys, peer.rank, peer.start, 0.0)
         self._check_own_verdict()
         if not waited:
             report_unreachable(mailbox, keys, peer)
-        if peer.is_suspect and not is_due and self._partition_side() and not keys.get(key, 0.0):
+        # The majority may not need this worker yet, and would then not enter the dispute.
+        if peer.is_suspect and not is_due and not self._has_majority() and not read_verdict():
             self._broken.announce(peer)
+        # A joiner must not win against a member, which has state to lose.
         if is_due and (me.ticket is not None or not self._is_admitted(peer)):
             if not self._wins_against(peer) and not me.has_finished:
                 self.leave(f"has lost its link to rank {peer.rank}")
-            found = keys.setdefault(key, verdict, 0.0)
-        elif (found := keys.get(key, 0.0)) is None:
+            found = write_ending(keys, verdict)
+        elif (written := read_verdict()) is not None:
+            found = written
+        else:
             if is_due and waited > 2 * self._timeout:  # the members have not lost it
                 self.leave(f"cannot reach rank {peer.rank}")
             return False
-        self._check_own_verdict()
-        if LogEntry(*found).kind == "finish":  # while this worker could not hear it
+        self._check_own_verdict()  # if it was left out meanwhile, it must not exclude anybody
+        if found.kind == "finish":  # while this worker could not hear it
             peer.status = {**peer.status, "finished": True}
         mailbox.broadcast("exclude", peer.rank, peer.start)
-        if found[3] >= mailbox.origin or peer.status:
-            self._report(LogEntry(*found))
+        if found.time >= mailbox.origin or peer.status:  # else it ended before this generation
+            self._report(found)
         return True
 
     def _wins_against(self, peer: Peer) -> bool:
@@ -206,12 +221,12 @@ class Arbiter:
 
     def _compute_head_start(self) -> float:
         """Return the head start that this worker gives the other end of a link, in timeouts."""
-        self._tick()
-        weight, was_frozen = (
-            self._partition_side(),
-            time.monotonic() - self._thawed_at < 3 * self._timeout,
-        )
-        return 0.5 * weight + was_frozen * (1.0 if weight else 0.25)
+        self._detect_freeze()
+        side = self._partition_side()
+        if time.monotonic() - self._thawed_at >= 3 * self._timeout:
+            return side.value
+        # It was frozen, and yields to the peers that have gone on meanwhile.
+        return side.value + (0.25 if side is _Side.MAJORITY else 1.0)
 
     def _is_admitted(self, peer: Peer) -> bool:
         """Return whether a lost peer is a member, which its link may have broken before it said."""
@@ -224,27 +239,32 @@ class Arbiter:
 
     def _check_own_verdict(self) -> None:
         me = self._mailbox.me
-        if self._keys.get(name_ending(me.rank, me.start), 0.0) and not me.has_finished:
+        if read_ending(self._keys, me.rank, me.start, 0.0) and not me.has_finished:
             self.leave("was left out")
         if self._keys.get(f"generation {self._generation + 1}", 0.0) and not me.has_finished:
             self.leave("was given up, and the run has begun anew")
 
-    def _partition_side(self) -> int:
-        """Return 0 in a majority, 1 in the half with the lowest rank, and else 2."""
+    def _partition_side(self) -> _Side:
+        """Return this worker's side among the members that have no verdict yet."""
         with self._mailbox.lock:
             members = sorted(
                 (peer.rank, peer.has_finished or (peer.lost is None and not peer.is_suspect))
                 for peer in self._mailbox.peers.values()
                 if peer.ticket is not None and not peer.is_judged
             )
-        surplus = 2 * sum(is_near for _, is_near in members) - len(members)
-        return 0 if surplus > 0 else 1 if surplus == 0 and members and members[0][1] else 2
+        surplus = 2 * sum(is_reached for _, is_reached in members) - len(members)
+        if surplus == 0 and members and members[0][1]:
+            return _Side.HALF_WITH_LOWEST_RANK
+        return _Side.MAJORITY if surplus > 0 else _Side.MINORITY
+
+    def _has_majority(self) -> bool:
+        return self._partition_side() is _Side.MAJORITY
 
     def await_verdicts(self, *, only_in_minority: bool = False) -> None:
         """Block until all losses are confirmed, or the worker is stranded."""
         if self._undecided:
             self._mailbox.block(
-                lambda: not self._undecided or (only_in_minority and not self._partition_side())
+                lambda: not self._undecided or (only_in_minority and self._has_majority())
             )
 
     # -- decisions of collectives ----------------------------------------------------------------
@@ -269,6 +289,7 @@ class Arbiter:
         raise self.stranded
 
     def _strand(self, error: StoreUnreachableError) -> None:
+        """Give up all peers, since this worker cannot agree with them without the store."""
         mailbox, options = self._mailbox, self._mailbox.options
         with mailbox.lock:
             self.stranded = self.stranded or MembershipError(
@@ -293,7 +314,7 @@ class Arbiter:
                 self._mailbox.mark_lost(peer, f"has made no progress for {waited:.0f} s")
         self._probes = {peer: one for peer, one in self._probes.items() if peer.lost is None}
 
-    def _on_probe(self, peer: Peer, message: Any, call: str) -> None:
+    def _on_probe(self, peer: Peer, message: None, call: str) -> None:
         idle = time.monotonic() - self._mailbox.active_at
         if idle >= self._patience:
             faulthandler.dump_traceback(2)

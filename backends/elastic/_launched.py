@@ -1,4 +1,8 @@
-"""A worker whose process torchrun, srun or another launcher has started: ``dectool.init``."""
+"""A worker whose process torchrun, srun or another launcher has started: ``dectool.init``.
+
+Invariant: a worker that is left out restarts with ``exec``, under the same process id, so its
+launcher sees no failure.
+"""
 
 from __future__ import annotations
 
@@ -138,7 +142,7 @@ class LaunchedWorker(WorkerProcess):
             return location  # the store of rank 0 is as new as the workers
         master = Location("tcp", ((env["MASTER_ADDR"], int(env["MASTER_PORT"])),), "")
         if rank == 0 and not has_store:
-            self._meeting = host_store(master)
+            self._meeting = host_store(master)  # the server ends with its last reference
         return location._replace(
             name=f"{location.name}-{name_attempt(master, rank, size, timeout)}"
         )
@@ -222,7 +226,7 @@ class LaunchedWorker(WorkerProcess):
             self._keep_store(worker)
         elif earlier < self._options.max_restarts and not worker.keys.get("finished", 0.0):
             self._restart_state = self._restart_state._replace(exceptions=earlier + 1)
-            sys.stdout.flush()
+            sys.stdout.flush()  # `exec` drops Python's buffers
             self.end(restarts=True)
 
     def _keep_store(self, worker: Worker) -> None:

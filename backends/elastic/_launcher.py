@@ -1,5 +1,8 @@
 """The launcher of a site: starts the workers of its slots, and starts again those that are lost.
 
+Invariant: a slot has at most one process, and the next starts only after the exit of the last has
+been handled.
+
 It takes no part in the run's decisions. One thread handles a queue of actions, which other threads
 fill from the workers' connections and from the store.
 """
@@ -129,7 +132,7 @@ def run_site(
 
 def _open_store(
     location: Location, settings: Settings, options: ElasticOptions
-) -> tuple[Keys, Any]:
+) -> tuple[Keys, object | None]:
     """Return the keys of a run that this site fits, and the server if this process hosts it."""
     token = read_token(location)
     if token is not None:  # without one, nothing may listen for other machines
@@ -180,7 +183,7 @@ class _Process:
     """A worker, as its launcher sees it.
 
     Attributes:
-        ending: Its last word, such as "returned", and the value that came with it.
+        ending: Its last message, such as "returned", and the value that came with it.
         records: What it has observed, by step, until the other ranks have too.
         is_observed: Whether observations wait for it.
         kill_at: When it is killed, once it has raised.
@@ -222,7 +225,7 @@ class _Launcher:
         self._attempts = dict.fromkeys(progress, 0)
         self._results: dict[int, RankResult] = {}
         self._failures: dict[int, Failure] = {}
-        self._recoverable_failures: dict[int, Failure] = {}
+        self._recoverable_failures: dict[int, Failure] = {}  # raised only if no worker finishes
         self._raised: dict[
             int, tuple[Failure, RemainingRun]
         ] = {}  # until the slot has a member again
@@ -255,7 +258,7 @@ class _Launcher:
     def _keep_store(self) -> None:
         size, patience = self._settings.size, self._options.collective_timeout
         if self._failures:
-            time.sleep(4 * _POLL * bool(self._raised))  # the other sites read why the run ends
+            time.sleep(4 * _POLL if self._raised else 0.0)  # the other sites read why the run ends
         elif any(one.steps is not None for one in self._results.values()):
             await_endings(self._keys, size, patience)
         else:
@@ -294,6 +297,7 @@ class _Launcher:
     # -- workers ---------------------------------------------------------------------------------
 
     def _start(self, rank: int) -> None:
+        # Or a death before it has registered would be recorded for the slot's previous worker.
         os.pwrite(self._progress[rank], PROGRESS.pack(-1, 0), 0)
         ours, theirs = socket.socketpair()
         process = _Process(rank, Connection(ours.detach()), {}, self._observed < 0)
@@ -345,6 +349,7 @@ class _Launcher:
 
     def _handle_event(self, event: LogEntry) -> None:
         self._journal.add(event)
+        # An event may be about another site, or about an earlier worker of the slot.
         if event.rank in self._processes and event.start == self._read_progress(event.rank)[0]:
             process = self._processes[event.rank]
             if event.kind in ("join", "rejoin") and not process.ending:
@@ -423,11 +428,12 @@ class _Launcher:
         reader.join(GRACE)  # a child that has left the worker's group may keep the connection open
         heard = threading.Event()
         self._actions.put(heard.set)
-        heard.wait(GRACE)
+        heard.wait(GRACE)  # until the main thread has handled its last messages
         self._check_exceptions()  # before the restart, or the program would begin anew
         self._actions.put(functools.partial(self._handle_exit, process, code, event))
 
     def _handle_exit(self, process: _Process, code: int, event: LogEntry | None) -> None:
+        """Keep the result of a process that has ended, restart its slot, or stop the site."""
         rank = process.rank
         self._dead.append(self._processes.pop(rank))
         process.connection.close()
@@ -460,6 +466,7 @@ class _Launcher:
         return any(self._read_progress(other)[1] for other in self._processes if other != rank)
 
     def _restart(self, rank: int, kind: str, code: int, failure: Failure) -> None:
+        """Schedule the next worker of a slot, unless that would be of no use."""
         attempts, most = self._attempts[rank], self._options.max_restarts
         if kind == "failed":
             attempts = max(attempts, self._exceptions[rank] - 1)

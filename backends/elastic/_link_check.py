@@ -1,5 +1,7 @@
 """``dectool doctor --join``: whether this machine could be a site of a run, and how fast a one.
 
+Invariant: a check takes no slot and writes no key of a run.
+
 The other end of each link is a worker of the run, or without one another site's doctor.
 """
 
@@ -10,12 +12,12 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, final
+from typing import final
 
 from dectool.backends.bulk._connection import Address
 from dectool.backends.bulk._credentials import Credentials
@@ -212,7 +214,7 @@ class _Check:
     def _pause(self, sites: int, *, has_notified: bool) -> None:
         command = f"`dectool doctor --join {self._location}`"
         if time.monotonic() >= self._deadline:
-            port = f" and that port {self._location.servers[0][1]} is open" * bool(self._hosted)
+            port = f" and that port {self._location.servers[0][1]} is open" if self._hosted else ""
             raise BackendError(
                 f"no run has workers, and fewer than {sites} sites have come within "
                 f"{self._wait:g} s; start {command} at the others or pass a longer --wait, and "
@@ -225,7 +227,7 @@ class _Check:
             )
         time.sleep(2 * POLL)
 
-    def _compare(self, who: str, theirs: dict[str, Any]) -> None:
+    def _compare(self, who: str, theirs: Mapping[str, object]) -> None:
         self.report.fixes += [
             f"{who} has {name}={theirs[name]!r}, but this site has {name}={value!r}; use the same "
             "at every site"
@@ -300,7 +302,7 @@ class _Check:
                 if len(ports) < services.MOST_PORTS:
                     ports.append(spare.listen(self._bind, port) or port)
             except OSError as error:
-                if error.errno != errno.EADDRINUSE:
+                if error.errno != errno.EADDRINUSE:  # a worker of this machine may have it
                     raise
         if len(ports) < 2:
             self.report.fixes.append(
@@ -398,5 +400,6 @@ def _group(failures: dict[int, str]) -> dict[str, str]:
     """Return for each reason the ports that have failed for it, as text."""
     groups = {why: [p for p in failures if failures[p] == why] for why in failures.values()}
     return {
-        why: f"port{'s' * (len(ports) > 1)} {format_ranges(ports)}" for why, ports in groups.items()
+        why: f"{'ports' if len(ports) > 1 else 'port'} {format_ranges(ports)}"
+        for why, ports in groups.items()
     }

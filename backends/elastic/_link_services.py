@@ -1,9 +1,11 @@
 """Both ends of the services with which ``dectool doctor --join`` checks a link.
 
+Invariant: they touch no state of a run, and every request is limited in ports, bytes and time.
+
 - "call back": the callee connects to ports of the caller, and says how each attempt has ended.
 - "measure": echoes for the latency, and then transfers on the bulk path in each direction.
 
-Workers offer them, and so does a doctor that waits for another. They touch no state of a run.
+Workers offer them, and so does a doctor that waits for another.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
-from typing import Any, NamedTuple, final
+from typing import NamedTuple, final
 
 import numpy as np
 
@@ -136,7 +138,7 @@ def _serve_call_back(credentials: Credentials, connection: Connection, hello: ob
     connection.write_json([origin[0] if isinstance(origin, tuple) else "", failures])
 
 
-def _parse_address(host: Any, port: Any, name: Any) -> Address:
+def _parse_address(host: object, port: object, name: object) -> Address:
     # Without a port, the host would be the path of a Unix socket.
     if not (isinstance(host, str) and host and type(port) is int and 0 < port < 1 << 16):
         raise ValueError(f"the address {host!r}:{port!r}")

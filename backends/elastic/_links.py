@@ -1,5 +1,8 @@
 """Connections between workers, on ZeroMQ.
 
+Invariant: only the receiving thread reads a socket, and it delivers the packets that have arrived
+before it reports a change of a link. Sending never blocks.
+
 A worker receives on one PULL socket, and has a PUSH socket to each peer, which reconnects and may
 lose packets when it does. Heartbeats run in libzmq's own thread, so a worker that holds the GIL
 stays alive. Large arrays take the streams of :mod:`dectool.backends.bulk`, on a second port.
@@ -25,7 +28,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, final
+from typing import NamedTuple, cast, final
 
 import zmq
 from zmq.utils import z85
@@ -41,7 +44,7 @@ from dectool.backends.elastic._options import (
     derive_key,
     restore_private_directory,
 )
-from dectool.backends.elastic._wire import FRAME
+from dectool.backends.elastic._wire import FRAME, Frame
 from dectool.errors import BackendError
 
 _UP = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
@@ -104,9 +107,9 @@ class PeerSocket:
     """A socket to one peer, on which any thread may send."""
 
     def __init__(self, push: zmq.Socket[bytes]) -> None:
-        self._push, self._lock = push, threading.Lock()
+        self._push, self._lock = push, threading.Lock()  # ZeroMQ's sockets are not thread-safe
 
-    def send(self, frames: Sequence[Any]) -> None:
+    def send(self, frames: Sequence[Frame]) -> None:
         """Queue the frames of a message, or drop them if the link is down; never blocks."""
         with self._lock, suppress(zmq.Again):
             if not self._push.closed:
@@ -147,7 +150,7 @@ class Sockets:
         token: str | None,
         directory: str,
         tcp: tuple[str, str] | None,
-        deliver: Callable[[list[Any]], None],
+        deliver: Callable[[Sequence[Frame]], None],
     ) -> None:
         self._deliver = deliver
         _raise_descriptor_limit()
@@ -156,7 +159,7 @@ class Sockets:
         self.streams = Streams(credentials, options.collective_timeout, options.queue_bytes)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, 1 << 13)
-        self._context.setsockopt(zmq.LINGER, 0)
+        self._context.setsockopt(zmq.LINGER, 0)  # or closing would wait for a dead peer
         self._monitors: dict[zmq.Socket[bytes], Callable[[bool], None]] = {}
         self._links: weakref.WeakSet[PeerSocket] = weakref.WeakSet()
         self._wake_read, self._wake_write = socket.socketpair()
@@ -170,11 +173,8 @@ class Sockets:
         path = str(Path(directory, os.urandom(4).hex()))
         self._zap = self._context.socket(zmq.REP)
         self._zap.bind("inproc://zeromq.zap.01")
-        name = self.streams.listener.name
-        self.address = PeerAddress(
-            _identify_machine(), socket.gethostname(), os.getpid(), path, None, None
-        )
-        self.address = self.address._replace(name=name)
+        process = _identify_machine(), socket.gethostname(), os.getpid()
+        self.address = PeerAddress(*process, path, None, None, name=self.streams.listener.name)
         try:
             self._listen_here()
             if tcp is not None:
@@ -207,6 +207,7 @@ class Sockets:
     def _listen_here(self) -> None:
         restore_private_directory(str(Path(self.address.path).parent))
         self._pull.bind(f"ipc://{self.address.path}")
+        # Unlike ZeroMQ, a plain socket does not replace the file of an earlier one.
         Path(path := self.address.locate_streams(is_near=True).host).unlink(missing_ok=True)
         self.streams.listener.listen(path, None)
 
@@ -264,10 +265,10 @@ class Sockets:
         name = f"inproc://{os.urandom(8).hex()}"
         monitor = self._context.socket(zmq.PAIR)
         push.monitor(name, _UP | _DOWN | _STOPPED)
-        monitor.connect(name)
+        monitor.connect(name)  # first, so that it gets the first event
         push.connect(endpoint)
         self._monitors[monitor] = _LinkMonitor(address, is_near, timeout, changed).report
-        self._wake_write.send(b"\0")
+        self._wake_write.send(b"\0")  # the receiving thread must poll the new monitor
         self._links.add(link := PeerSocket(push))
         return link
 
@@ -287,7 +288,7 @@ class Sockets:
                 for monitor in [*self._monitors]:
                     if watched.setdefault(monitor.fileno(), monitor) is monitor:
                         poller.register(monitor.fileno(), select.POLLIN)
-                ready.update(watched)
+                ready.update(watched)  # a new monitor may have had events before it was polled
             while zap in ready and _is_readable(self._zap):
                 self._authenticate()
             self._drain()
@@ -310,7 +311,7 @@ class Sockets:
             frames = [self._pull.recv(copy=False)]
             while frames[-1].more:
                 frames.append(self._pull.recv(copy=False))
-            self._deliver(frames)
+            self._deliver(cast("list[Frame]", frames))  # they have the buffer protocol
 
     def _report(self, monitor: zmq.Socket[bytes]) -> bool:
         """Pass on the events of a link; return whether there can be more."""
@@ -347,10 +348,10 @@ class _LinkMonitor:
         self._lock, self._state, self._is_probing = threading.Lock(), LinkState.SILENT, False
 
     def report(self, is_up: bool) -> None:
-        """Follow an event of the link; each failed attempt to reconnect is one."""
+        """Handle an event of the link; each failed attempt to reconnect is one."""
         with self._lock:
             if not is_up and self._state is LinkState.REFUSED:
-                return
+                return  # ZeroMQ keeps retrying a closed port, which is not silence
             self._state = LinkState.UP if is_up else LinkState.SILENT
             self._changed(self._state)
             if not (is_up or self._is_probing):
@@ -362,7 +363,7 @@ class _LinkMonitor:
         is_refused = self._probe() is LinkState.REFUSED
         with self._lock:
             self._is_probing = False
-            if is_refused and self._state is LinkState.SILENT:
+            if is_refused and self._state is LinkState.SILENT:  # else it has come up meanwhile
                 self._state = LinkState.REFUSED
                 self._changed(self._state)
 
@@ -446,7 +447,7 @@ os.register_at_fork(after_in_child=_close_inherited)
 
 
 def _is_readable(source: zmq.Socket[bytes]) -> bool:
-    return bool(int(source.get(zmq.EVENTS)) & 1)
+    return bool(int(source.get(zmq.EVENTS)) & zmq.POLLIN)
 
 
 def _is_own_file(path: str) -> bool:

@@ -1,4 +1,9 @@
-"""Matching messages and answers to receipts, and the rules for when one is missing."""
+"""Matching messages and answers to receipts, and the rules for when one is missing.
+
+Invariant: a receipt completes once: with its message, or with a :class:`Missing` as soon as
+``_explain_absence`` has a reason. That is checked again whenever its peer changes or a view is
+revoked.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, final
+from typing import Any, TypeVar, final
 
 from dectool._utils._text import format_size
 from dectool.backends.bulk._sending import Transfer
@@ -16,11 +21,13 @@ from dectool.backends.bulk._streams import Streamed
 from dectool.backends.elastic import _wire
 from dectool.backends.elastic._mesh import Mesh
 from dectool.backends.elastic._options import ElasticOptions
-from dectool.backends.elastic._peers import PENDING, Label, Peer, WorkerReceipt
+from dectool.backends.elastic._peers import PENDING, Convert, Label, Peer, WorkerReceipt
 from dectool.communicator import Channel, Message, Settings
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Reliable
 from dectool.errors import BackendError
+
+_T = TypeVar("_T")
 
 
 @final
@@ -46,7 +53,7 @@ class WorkerMailbox(Mesh):
         )
 
     def update(self, peer: Peer) -> None:
-        """Follow a change of a peer, and give up what it will not send."""
+        """Announce a change of a peer, and give up the messages that it will not send."""
         super().update(peer)
         self._give_up_awaited(peer)
 
@@ -75,6 +82,7 @@ class WorkerMailbox(Mesh):
             self.count(1, message.nbytes)
             if self.recorder is not None:
                 self.recorder.sent(dest, _wire.decode_channel(label.key), message.nbytes)
+        # Collectives always go out. Other messages would pile up at a peer that is far behind.
         if peer is self.me or label.view is not None or (self.me.has_joined and peer.listens):
             self.throttle(peer, channel)
             self.send(peer, "data", *label, message=message)
@@ -85,12 +93,14 @@ class WorkerMailbox(Mesh):
             self.messages += messages
             self.bytes += nbytes
 
-    def _on_data(self, peer: Peer, message: Message, *fields: Any) -> None:
-        label = Label(*fields)
+    def _on_data(
+        self, peer: Peer, message: Message, key: str, view: str | None, number: int | None
+    ) -> None:
+        label = Label(key, view, number)
         if self.recorder is not None and type(message) is not Streamed:
             self.recorder.arrived(_wire.decode_channel(label.key), peer.rank)
         with self.lock:
-            if label.key in peer.abandoned:
+            if label.key in peer.abandoned:  # too late: its receive has ended with a `Missing`
                 _pop(peer.abandoned, label.key)
             elif label.key in peer.awaited:
                 receipt = _pop(peer.awaited, label.key)
@@ -98,6 +108,7 @@ class WorkerMailbox(Mesh):
             elif label.view not in self._revoked and not self.is_stale(label):
                 self._unclaimed += _measure(message)
                 peer.early.setdefault(label.key, deque()).append((label, message))
+                # The latest message does not count, so that a single one may exceed the limit.
                 if self._unclaimed - _measure(message) > self.options.queue_bytes:
                     self.fail(self._describe_overflow(peer))
 
@@ -148,28 +159,30 @@ class WorkerMailbox(Mesh):
         self,
         peer: Peer,
         kind: str,
-        *args: Any,
+        *args: object,
         message: Message | None = None,
         channel: Channel = ("the start of the run",),
-        convert: Callable[[Any, Any], Any] = lambda values, message: values,
+        convert: Convert = lambda values, message: values,
         is_urgent: bool = False,
     ) -> WorkerReceipt:
         """Send a request; its handler gets a name for :meth:`answer` before the arguments."""
         receipt = WorkerReceipt(peer.rank, channel, Label(str(next(self._calls))))
         receipt.convert, receipt.is_urgent = convert, is_urgent
-        with self.lock:
+        with self.lock:  # first, since the answer may arrive before `send` returns
             self._await(peer, receipt)
         if receipt.content is PENDING:
             self.send(peer, kind, receipt.label.key, *args, message=message)
         return receipt
 
-    def answer(self, peer: Peer, call: str, *values: Any, message: Message | None = None) -> None:
+    def answer(
+        self, peer: Peer, call: str, *values: object, message: Message | None = None
+    ) -> None:
         """Answer a :meth:`call`."""
         self.send(peer, "answer", call, values, message=message)
 
-    def _on_answer(self, peer: Peer, message: Message | None, call: str, values: Any) -> None:
+    def _on_answer(self, peer: Peer, message: Message | None, call: str, values: object) -> None:
         with self.lock:
-            if call in peer.awaited:
+            if call in peer.awaited:  # else the call has been given up
                 receipt = _pop(peer.awaited, call)
                 assert receipt.convert is not None
                 receipt.complete(receipt.convert(values, message))
@@ -197,6 +210,7 @@ class WorkerMailbox(Mesh):
             return False
         label = receipt.label
         self.mark_needed(peer)
+        # A peer that is only slow or silent still sends this gossip, which nobody will claim.
         if label.number is not None and peer.lost is None and peer.listens and self.me.has_joined:
             peer.abandoned.setdefault(label.key, deque()).append(label)
         key = peer.rank, self.me.rank, receipt.channel
@@ -204,24 +218,28 @@ class WorkerMailbox(Mesh):
         return True
 
     def _explain_absence(self, peer: Peer, receipt: WorkerReceipt) -> str | None:
+        """Return why the message of a receipt will not come, or ``None`` while it may."""
         label, is_answer = receipt.label, receipt.convert is not None
         if label.view in self._revoked:
             return "whose group has lost a member"
+        # After its program, a worker still answers calls and takes part in a closing report.
         still_sends = is_answer or peer.status.get("reported") is False
         if peer.has_finished and (peer.lost or not still_sends) and peer is not self.me:
             return "whose program has returned"
         if peer.lost is not None:
             return f"which {peer.lost}"
         if peer is self.me or label.view is not None:
-            return None
+            return None  # a collective waits until its view is revoked or the peer is lost
         if receipt.is_urgent and peer.is_suspect and self.survives and peer.rank not in self.unit:
             return f"which has been silent for {self.options.gossip_timeout:g} s"
         if is_answer:
             return None
         if not self.me.has_joined:
             return "whose step this rank has not reached"
+        # The peer has joined after this operation, or began it before this worker listened.
         number = label.number
-        if peer.ticket is None or (number is not None and not peer.floor <= number > peer.missed):
+        is_unsent = number is not None and (number < peer.floor or number <= peer.missed)
+        if peer.ticket is None or is_unsent:
             return "which only participates in later operations"
         return None
 
@@ -236,7 +254,7 @@ class WorkerMailbox(Mesh):
             def done() -> bool:
                 while left and left[-1].content is not PENDING:
                     left.pop()
-                for receipt in left[-1:]:
+                for receipt in left[-1:]:  # only the next one wakes this thread
                     receipt.waiter = waiter
                 return not left
 
@@ -270,7 +288,7 @@ def _measure(message: Message) -> int:
     return 512 + sum(one.nbytes for one in message.buffers if hasattr(one, "dtype"))
 
 
-def _pop(queues: dict[str, deque[Any]], key: str) -> Any:
+def _pop(queues: dict[str, deque[_T]], key: str) -> _T:
     first = queues[key].popleft()
     if not queues[key]:
         del queues[key]

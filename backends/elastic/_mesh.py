@@ -1,9 +1,11 @@
 """A worker's peers, the packets between them, and sleeping until something changes.
 
-Packets between two workers arrive in order, also through outages, until one *loses* the other;
-then the two never talk again. A peer is lost when its port is closed, or when it stays silent while
-it is needed. One lock guards all state, and waiting threads sleep on it until a receiving thread
-wakes them.
+Invariant: packets between two workers arrive in order, also through outages, until one marks the
+other as *lost*; then the two never talk again.
+
+A peer is lost when its port is closed, or when it stays silent while it is needed. One lock guards
+all state, and waiting threads sleep on it until a receiving thread wakes them. Code without the
+lock iterates over a copy of ``peers``, to which a receiving thread may add.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Unpack
+from typing import Unpack
 
 from dectool.backends._jobs._report import deadlock, waiting
 from dectool.backends._jobs._trace import TraceRecorder
@@ -94,6 +96,8 @@ class Mesh:
         """Return the latest worker of a slot, after connecting to the given one if that is new."""
         with self.lock:
             known = self.peers.get(rank)
+            # Both the store and a hello announce a worker, in any order, and perhaps after its
+            # successor.
             if known is not None and (known.start >= start or known is self.me):
                 return known
             peer = Peer(rank, start, address)
@@ -108,11 +112,11 @@ class Mesh:
                 peer.life = start - self.bases[rank]
             self.send(peer, "hello", self.links.address, self.me.status)
             self._replace(peer)
-            self.exclude(rank, -1)
+            self.exclude(rank, -1)  # its exclusion may have arrived before it was known
             return peer
 
     def exclude(self, rank: int, start: int) -> None:
-        """Lose the workers of a slot up to one, also if they are met later."""
+        """Mark the workers of a slot up to ``start`` as lost, also those that are added later."""
         with self.lock:
             last = self._excluded[rank] = max(start, self._excluded.get(rank, -1))
             if rank in self.peers and self.peers[rank].start <= last:
@@ -151,11 +155,9 @@ class Mesh:
             assert peer.conversation is not None  # `add_peer` has had the lock
             is_up = state is LinkState.UP
             peer.conversation.on_link_state(is_up=is_up)
-            peer.was_reached, peer.was_silent = (
-                peer.was_reached or is_up,
-                peer.was_silent or not is_up,
-            )
-            if peer.is_suspect == is_up:
+            peer.was_reached |= is_up
+            peer.was_silent |= not is_up
+            if peer.is_suspect == is_up:  # a change; a link also repeats its state
                 peer.is_suspect, peer.changed_at = not is_up, time.monotonic()
                 peer.needed_at = math.inf
                 if peer.is_suspect and peer.lost is None:
@@ -179,8 +181,10 @@ class Mesh:
         return any(one is None or peer.rank in {r.source for r in one()} for one in waits)
 
     def _watch_silence(self, peer: Peer, since: float) -> None:
+        """Mark a peer as lost once its silence has held something up for the grace period."""
         while True:
             with self.lock:
+                # The outage is over; a later one has a thread of its own.
                 if peer.changed_at != since or not peer.is_suspect or peer.lost is not None:
                     return
                 if self._is_needed(peer):
@@ -191,7 +195,7 @@ class Mesh:
             time.sleep(min(left, self.options.collective_timeout / 20))
 
     def mark_silent_lost(self, peer: Peer) -> None:
-        """Lose a silent peer, and the others of its outage, each of which would cost a timeout."""
+        """Give up a silent peer and the others of its outage, which would each cost a timeout."""
         with self.lock:
             silent = [one for one in self.others if one.is_suspect]
             for one in silent:
@@ -200,15 +204,17 @@ class Mesh:
                 if one is peer or one.needed_at + self._grace <= time.monotonic():
                     self.mark_lost(one, "has fallen silent")
 
+    def _is_steadily_up(self, peer: Peer) -> bool:
+        age = time.monotonic() - peer.changed_at
+        return age > self.options.collective_timeout and not peer.is_suspect
+
     def _on_no_stream(self, peer: Peer, where: str) -> None:
-        is_steady = time.monotonic() - peer.changed_at > self.options.collective_timeout
-        if is_steady and not peer.is_suspect:  # else it is an outage of all links
+        if self._is_steadily_up(peer):  # else it is an outage of all links
             self.mark_lost(peer, f"takes no stream at {where}")
 
     def is_back(self, peer: Peer) -> bool:
         """Return whether a lost peer is alive and reachable."""
-        is_steady = time.monotonic() - peer.changed_at > self.options.collective_timeout
-        return bool(peer.lost and is_steady and not peer.is_suspect)
+        return bool(peer.lost) and self._is_steadily_up(peer)
 
     def publish(self, **changes: Unpack[Status]) -> None:
         """Change this worker's status, and send it to all peers."""
@@ -221,6 +227,7 @@ class Mesh:
         with self.lock:
             theirs, own = status.get("generation"), self.me.status.get("generation")
             if theirs is not None and own not in (None, theirs):
+                # View names repeat in each generation, so its packets could revoke one of ours.
                 self.mark_lost(peer, "belongs to another generation")
                 return
             if theirs is not None:
@@ -229,7 +236,7 @@ class Mesh:
             self.update(peer)
 
     def update(self, peer: Peer) -> None:
-        """Follow a change of a peer; the caller holds the lock."""
+        """Tell observers and waiting threads that a peer has changed; the caller holds the lock."""
         for observer in self.observers:
             observer(peer)
         self.version += 1
@@ -243,7 +250,7 @@ class Mesh:
 
     # -- packets ---------------------------------------------------------------------------------
 
-    def send(self, peer: Peer, kind: str, *args: Any, message: Message | None = None) -> None:
+    def send(self, peer: Peer, kind: str, *args: object, message: Message | None = None) -> None:
         """Send a packet without blocking, or drop it if the peer is lost."""
         if peer is self.me:
             self.handlers[kind](peer, message, *args)
@@ -262,7 +269,7 @@ class Mesh:
                 self.wake_all()
             conversation.in_flight -= departure.size
 
-    def broadcast(self, kind: str, *args: Any) -> None:
+    def broadcast(self, kind: str, *args: object) -> None:
         """Send a packet to all other workers."""
         for peer in self.others:
             self.send(peer, kind, *args)
@@ -280,22 +287,23 @@ class Mesh:
                 self.wake_all()
             peer.conversation.confirm(count)
 
-    def deliver(self, frames: list[Any]) -> None:
+    def deliver(self, frames: Sequence[_wire.Frame]) -> None:
         """Take the frames of a packet; one that is malformed changes nothing."""
         with self._guard():
             packet = _wire.decode(frames)
             rank, start = packet.sender
+            # Only its hello tells of a worker that registered after this one read the store.
             if packet.kind == "hello" and 0 <= rank < self.settings.size:
                 self.add_peer(rank, start, PeerAddress(*packet.args[0]))
             with self.lock:
                 peer = self.peers.get(rank)
                 if not (peer and peer.conversation and peer.start == start) or peer.lost:
-                    return
+                    return  # from a worker that was replaced or lost with packets still queued
                 self.mark_needed(peer)  # it talks, and gets no answer
                 arrivals = peer.conversation.receive(packet, sum(map(len, frames)))
             for arrival in arrivals:
                 arrival.call_when_done(partial(self._dispatch, peer))
-            if packet.number < 0:
+            if packet.number < 0:  # a signal, which does not wait for earlier packets
                 self.handlers[packet.kind](peer, None, *packet.args)
             elif not arrivals:
                 self._dispatch(peer)

@@ -1,4 +1,8 @@
-"""The recent rates of a worker, over whole rounds of its communication."""
+"""The recent rates of a worker, over whole rounds of its communication.
+
+Invariant: only one thread records, and readers take no lock, so ``dectool status`` never delays a
+step.
+"""
 
 from __future__ import annotations
 

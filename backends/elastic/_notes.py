@@ -1,9 +1,13 @@
-"""What a script shares besides messages: broadcasts for ranks that rejoin, and its own store."""
+"""What a script shares besides messages: broadcasts for ranks that rejoin, and its own store.
+
+Invariant: a note never changes once it is kept. Version N of a script's key is written once, by a
+worker that has read version N - 1.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, final
+from typing import TypeVar, final
 
 import numpy as np
 
@@ -12,6 +16,8 @@ from dectool.backends.elastic._peers import Peer
 from dectool.backends.elastic._store import Keys
 from dectool.communicator import Message
 from dectool.errors import UnsupportedOperation
+
+_Value = TypeVar("_Value", bound=bytes | None)
 
 
 @final
@@ -61,11 +67,13 @@ class VersionedStore:
         self._latest[key] = version, value
         return version, value
 
-    def _change(self, key: str, change: Callable[[bytes | None], bytes | None]) -> Any:
+    def _change(self, key: str, change: Callable[[bytes | None], _Value]) -> _Value:
         """Replace a value atomically; return the new one."""
         while True:
             version, old = self._read(key)
             new = change(old)
+            # The random part tells this write from an equal one by another worker, such as an
+            # `add`.
             mine = [None if new is None else new.hex(), np.random.default_rng().bytes(8).hex()]
             if self._keys.setdefault(f"{self._prefix} {version + 1} {key}", mine) == mine:
                 return new
@@ -82,7 +90,7 @@ class VersionedStore:
         """Add to a counter, and return it."""
         return int(self._change(key, lambda old: str(int(old or 0) + value).encode()))
 
-    def compare_set(self, key: str, expected: str | bytes, desired: str | bytes) -> Any:
+    def compare_set(self, key: str, expected: str | bytes, desired: str | bytes) -> bytes:
         """Write a value if the current one is as expected; return the resulting one."""
         wanted = _encode(expected)
         new = self._change(key, lambda old: _encode(desired) if (old or b"") == wanted else old)

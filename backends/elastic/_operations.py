@@ -1,4 +1,9 @@
-"""The communicator's operations and clock on one worker."""
+"""The communicator's operations and clock on one worker.
+
+Invariant: in a run that survives losses, operations are numbered by step, as in the simulator, so a
+real failure can be replayed there. Ranks are those of the group here, and those of the whole run in
+the mailbox.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +83,7 @@ class ElasticClock(Clock):
         """Payload bytes that this worker has sent."""
         return self._worker.mailbox.bytes
 
-    def observe(self, step: int, value: Any) -> None:
+    def observe(self, step: int, value: object) -> None:
         """Pass ``value`` to the run's observer; the time this takes is subtracted."""
         before, mailbox = time.perf_counter(), self._worker.mailbox
         self._worker.host.observe(step, value, self.now(), mailbox.messages, mailbox.bytes)
@@ -114,6 +119,7 @@ class ElasticOperations(StreamingOperations):
         """Block until all are complete; return the results."""
         mailbox, receipts = self.mailbox, cast("Sequence[WorkerReceipt]", pending)
         contents = mailbox.wait(receipts)
+        # Without a policy, a missing message is a deadlock, or follows from the error of a loss.
         if not self.loses and (absent := [r for r in receipts if type(r.content) is Missing]):
             text = deadlock([mailbox.describe_wait(absent)], mailbox.settings.size)
             raise mailbox.attach_line(mailbox.error or DeadlockError(text), absent)
@@ -132,7 +138,7 @@ class ElasticOperations(StreamingOperations):
         """Return whether a receipt is complete."""
         return cast(WorkerReceipt, pending).content is not PENDING
 
-    def background(self, work: Callable[[Self], Any]) -> Pending:
+    def background(self, work: Callable[[Self], object]) -> Pending:
         """Run a blocking operation in a thread."""
         (twin, number), mailbox, running = self.twin(), self.mailbox, self.worker.running
         twin.in_background = True
@@ -149,7 +155,7 @@ class ElasticOperations(StreamingOperations):
                 running.discard(receipt)
                 receipt.complete(result)
 
-        running.add(receipt)
+        running.add(receipt)  # before the thread, which removes it
         context = contextvars.copy_context()  # which has NumPy's error state
         threading.Thread(target=context.run, args=(run,), daemon=True).start()
         return receipt
@@ -182,7 +188,7 @@ class ElasticOperations(StreamingOperations):
     # -- GPUs of one machine ---------------------------------------------------------------------
 
     def pack_collective(
-        self, x: Any, dtypes: Collection[str], rows: int = 0
+        self, x: object, dtypes: Collection[str], rows: int = 0
     ) -> tuple[tuple[Buffer, ...], Layout]:
         """Leave arrays on their device, if the group is on one machine and cannot lose a rank."""
         session, mailbox = self.worker.devices, self.mailbox
@@ -194,7 +200,7 @@ class ElasticOperations(StreamingOperations):
         return pack(x, rows, dtypes if is_fixed and len(machines) == 1 else ())
 
     def start_collective(
-        self, work: Callable[[Self, Sequence[Buffer]], Any], buffers: Sequence[Buffer]
+        self, work: Callable[[Self, Sequence[Buffer]], object], buffers: Sequence[Buffer]
     ) -> Pending:
         """Start a collective; on devices from this thread, which keeps NCCL's calls in order."""
         if not are_on_device(buffers):
@@ -348,7 +354,7 @@ class FallibleOperations(ElasticOperations, Fallible):
         return self.size > 1 and not all(self.world(rank) in unit for rank in range(self.size))
 
     def roster(self, context: Channel, after: int, number: int) -> dict[int, int]:
-        """Return the latest life of each rank whose first collective is in (after, number]."""
+        """Return the latest incarnation of each rank with a first collective in (after, number]."""
         lives = dict.fromkeys(range(self.size), 0) if after < -1 else {}
         with self.mailbox.lock:
             for rank in range(self.size):
@@ -359,7 +365,7 @@ class FallibleOperations(ElasticOperations, Fallible):
 
     def decide(self, key: Hashable, proposal: Lives | None, minority: bool) -> Lives | None:
         """Write a key unless it has a value, and return its value."""
-        began, attempt = time.time(), cast("tuple[Any, int, int]", key)[-1]
+        began, attempt = time.time(), cast("tuple[Channel, int, int]", key)[-1]
         if attempt > 1 and proposal is not None and not minority:
             # Two others may have lost only each other; a proposal with both cannot succeed.
             time.sleep(self.mailbox.options.collective_timeout / 20 * (attempt - 1))

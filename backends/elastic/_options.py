@@ -1,4 +1,7 @@
-"""Settings of an elastic run, its token, and the addresses that follow from ``join``."""
+"""Settings of an elastic run, its token, and the addresses that follow from ``join``.
+
+Invariant: the token is read from the environment, and is in no option or location.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +91,8 @@ def parse_join(text: str) -> Location:
     hosts, _, name = rest.partition("/")
     try:
         parts = [urlsplit(f"//{host}") for host in hosts.split(",")]
-        servers = tuple((one.hostname or "", one.port or 2379 * (kind == "etcd")) for one in parts)
+        default = 2379 if kind == "etcd" else 0
+        servers = tuple((one.hostname or "", one.port or default) for one in parts)
     except ValueError:
         servers = (("", 0),)
     is_valid = bool(name) if kind == "etcd" else kind == "tcp" and len(servers) == 1

@@ -1,4 +1,8 @@
-"""What a worker knows of another, and of the messages that it awaits."""
+"""What a worker knows of another, and of the messages that it awaits.
+
+Invariant: a :class:`Peer` stands for one worker, never for the next in its slot. Its ticket and its
+loss are never taken back.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ import enum
 import math
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypedDict, final
 
@@ -16,7 +20,13 @@ from dectool.backends.elastic._links import PeerAddress
 from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.operations._membership import Numbered, Reliable, Ticket
 
-PENDING: Any = object()
+PENDING = object()
+
+EncodedTicket = tuple[int, dict[str, int], int | None]
+"""A :class:`Ticket` as JSON, with the text of each channel."""
+
+Convert = Callable[[Any, Message | None], object]
+"""Returns the content of a receipt from the JSON values and the message of an answer."""
 
 
 class Label(NamedTuple):
@@ -66,12 +76,12 @@ class WorkerReceipt(Pending):
     def __init__(self, source: int, channel: Channel, label: Label | None = None) -> None:
         self.source, self.channel, self.label = source, channel, label or Label("")
         self.content: Any = PENDING
-        self.convert: Callable[[Any, Any], Any] | None = None
+        self.convert: Convert | None = None
         self.is_urgent = self.label.number is not None
         self.was_late = False
         self.waiter: threading.Condition | None = None
 
-    def complete(self, content: Any) -> None:
+    def complete(self, content: object) -> None:
         """Set the content and wake the waiting thread; the caller holds the lock."""
         self.content = content
         if self.waiter is not None:
@@ -93,7 +103,7 @@ class Request(NamedTuple):
 
 
 class Status(TypedDict, total=False):
-    """What a worker tells all others about itself, as JSON.
+    """What a worker tells all others about itself, as JSON; its tuples arrive as lists.
 
     Attributes:
         generation: The one that it has entered; ``None`` until then.
@@ -113,11 +123,11 @@ class Status(TypedDict, total=False):
     """
 
     generation: int | None
-    request: Sequence[Any] | None
+    request: tuple[int, bool, list[int]] | None
     donor: int | None
     listens: bool
     holds: bool
-    admitted: Sequence[Any]
+    admitted: tuple[int, EncodedTicket]
     joined: bool
     steps: int
     unit: int

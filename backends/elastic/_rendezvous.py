@@ -1,5 +1,8 @@
 """How a worker finds the others, and founds a run or finds one to join.
 
+Invariant: a slot has one worker for each start, and a generation one set of founders, because each
+is a write-once key.
+
 A worker writes its address to the store, then connects to all that are listed there; of any two, at
 least one sees the other. If no member answers, the waiting workers found a new *generation*, whose
 programs start from the beginning. The first proposal for it counts.
@@ -17,9 +20,9 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import NamedTuple, NoReturn, cast
 
 import numpy as np
 
@@ -67,6 +70,19 @@ def name_ending(rank: int, start: int) -> str:
     return f"ended {rank} {start}"
 
 
+def read_ending(
+    keys: Keys, rank: int, start: int, patience: float | None = None
+) -> LogEntry | None:
+    """Return why a worker has ended, if the store knows; raises like :meth:`Keys.get`."""
+    found = keys.get(name_ending(rank, start), patience)
+    return None if found is None else LogEntry(*found)
+
+
+def write_ending(keys: Keys, entry: LogEntry) -> LogEntry:
+    """Record why a worker has ended, in one attempt; return the first such record."""
+    return LogEntry(*keys.setdefault(name_ending(entry.rank, entry.start), entry, 0.0))
+
+
 def _name_unreachable(rank: int, start: int) -> str:
     return f"unreachable {rank} {start}"
 
@@ -105,12 +121,13 @@ def _hash_weights(graph: Topology | Schedule) -> str:
     if isinstance(graph, Schedule):
         steps = [graph.at(k) for k in range(min(graph.period or 8, 64))]
     for step in cast("list[Topology]", steps):
-        # Weights from an optimization differ in their last digits between machines.
+        # Weights from an optimization differ in their last digits between machines. Adding 0.0
+        # turns -0.0 into 0.0.
         digest.update((np.round(step.to_dense(), 8) + 0.0).tobytes())
     return digest.hexdigest()[:16]
 
 
-def _compare(keys: Keys, mine: dict[str, Any], theirs: dict[str, Any]) -> None:
+def _compare(keys: Keys, mine: Mapping[str, object], theirs: Mapping[str, object]) -> None:
     for name, value in mine.items():
         if theirs.get(name) != value:
             raise BackendError(
@@ -134,9 +151,7 @@ def await_endings(keys: Keys, size: int, seconds: float) -> None:
     with suppress(BackendError):
         for rank in range(size):
             start, address = read_latest(keys, rank)
-            while (
-                address and not keys.get(name_ending(rank, start)) and time.monotonic() < deadline
-            ):
+            while address and not read_ending(keys, rank, start) and time.monotonic() < deadline:
                 time.sleep(0.05)
 
 
@@ -149,10 +164,8 @@ def serve_remaining(keys: Keys, size: int, patience: float, cancelled: threading
     with suppress(BackendError):
         while time.monotonic() < seen_at + patience and not keys.get("finished"):
             latest = [(rank, *read_latest(keys, rank)) for rank in range(size)]
-            found = [
-                (address, keys.get(name_ending(rank, start))) for rank, start, address in latest
-            ]
-            if all(one and LogEntry(*one).kind in ("finish", "departed") for _, one in found):
+            found = [(address, read_ending(keys, rank, start)) for rank, start, address in latest]
+            if all(one and one.kind in ("finish", "departed") for _, one in found):
                 return
             states = (
                 probe(address, min(patience, 5.0)) for address, one in found if address and not one
@@ -175,8 +188,9 @@ def register(mailbox: WorkerMailbox, keys: Keys) -> None:
     """
     me, own = mailbox.me, mailbox.links.address
     start, address = read_latest(keys, me.rank)
-    if address is None or keys.get(name_ending(me.rank, start)) or not _is_alive(mailbox, address):
+    if address is None or read_ending(keys, me.rank, start) or not _is_alive(mailbox, address):
         me.start, me.address = start + 1, own
+        # Two sites may claim the slot at once; the loser reads the address of the winner.
         address = PeerAddress(*keys.setdefault(f"worker {me.rank} {me.start}", own))
     if address != own:
         raise BackendError(
@@ -186,6 +200,7 @@ def register(mailbox: WorkerMailbox, keys: Keys) -> None:
 
 
 def _is_alive(mailbox: WorkerMailbox, address: PeerAddress) -> bool:
+    """Return whether a worker without a recorded ending answers on a new link."""
     changed, states = threading.Event(), list[LinkState]()
 
     def note(state: LinkState) -> None:
@@ -251,7 +266,7 @@ def enter_generation(
     latest: Generation | None = None
     calls: RollCall | None = None
     reported: set[Peer] = set()
-    _meet_all(mailbox, keys)
+    _add_listed_peers(mailbox, keys)
     while True:
         _await_hellos(mailbox, keys, leave)
         version, waited = mailbox.version, time.monotonic() - began
@@ -269,7 +284,7 @@ def enter_generation(
         if has_met_members:  # now, or the next generation would begin with its loss
             leave("has no member left to rejoin")
         lost = [one for one in [*mailbox.peers.values()] if one.lost is not None]
-        unreachable = [one for one in lost if not keys.get(name_ending(one.rank, one.start))]
+        unreachable = [one for one in lost if not read_ending(keys, one.rank, one.start)]
         for peer in unreachable:
             if peer not in reported and peer.address and report_unreachable(mailbox, keys, peer):
                 reported.add(peer)
@@ -277,7 +292,9 @@ def enter_generation(
                 logger.warning(text, mailbox.me.rank, peer.rank, peer.address.tcp)
         if any(map(mailbox.is_back, unreachable)):
             leave("can reach a worker again that it has lost")
+        # A worker that is lost but has no ending may be a member behind a partition.
         is_vacant = not unreachable or calls is None or calls.is_unanswered()
+        # The default excludes a worker whose hello, and so whose status, is still missing.
         here = [
             mailbox.me,
             *(one for one in mailbox.others if one.status.get("generation", 0) is None),
@@ -287,7 +304,7 @@ def enter_generation(
         needed = _count_needed(settings, number) if is_late else settings.size
         if is_vacant and len(ranks) >= needed:
             keys.setdefault(f"generation {number}", _propose(mailbox, number, ranks))
-            continue
+            continue  # which reads the key back, since another proposal may have been first
         absent = listing([rank for rank in range(settings.size) if rank not in ranks])
         text = f"after {waited:.0f} s, rank {absent} of {settings.size} has not come"
         if waited > settings.timeout:
@@ -299,10 +316,10 @@ def enter_generation(
             has_reported = True
             logger.warning("%s to %s; still waiting", text, keys.location)
         with mailbox.lock:
-            if mailbox.version == version:
+            if mailbox.version == version:  # else a peer has changed while the store answered
                 mailbox.sleep(min(1.0, mailbox.options.collective_timeout))
         if keys.get(_name_unreachable(mailbox.me.rank, mailbox.me.start)):
-            _meet_all(mailbox, keys)  # a later worker's hello cannot arrive
+            _add_listed_peers(mailbox, keys)  # a later worker's hello cannot arrive
 
 
 def _await_hellos(mailbox: WorkerMailbox, keys: Keys, leave: Callable[[str], NoReturn]) -> None:
@@ -320,12 +337,13 @@ def _await_hellos(mailbox: WorkerMailbox, keys: Keys, leave: Callable[[str], NoR
         _check_reachable(mailbox, keys, leave)
 
 
-def _meet_all(mailbox: WorkerMailbox, keys: Keys) -> None:
+def _add_listed_peers(mailbox: WorkerMailbox, keys: Keys) -> None:
     for rank in range(mailbox.settings.size):
         known = mailbox.peers[rank].start if rank in mailbox.peers else -1
         start, address = read_latest(keys, rank, known)
         if address is not None:
-            if keys.get(name_ending(rank, start)) is not None:
+            if read_ending(keys, rank, start) is not None:
+                # Or this worker would wait a timeout for the hello of one that has ended.
                 mailbox.exclude(rank, start)
             mailbox.add_peer(rank, start, address)
 
@@ -357,7 +375,7 @@ def _count_needed(settings: Settings, generation: int) -> int:
 
 
 def _propose(mailbox: WorkerMailbox, number: int, founders: list[int]) -> Generation:
-    bases, machines = [], list[Any]()
+    bases, machines = [], list[str | int]()
     for rank in range(mailbox.settings.size):
         peer = mailbox.peers.get(rank)
         start = 0 if peer is None else peer.start
@@ -371,7 +389,9 @@ def _adopt(mailbox: WorkerMailbox, keys: Keys, generation: Generation) -> None:
     if len(mailbox.peers) < mailbox.settings.size or any(
         generation.bases[rank] > peer.start for rank, peer in [*mailbox.peers.items()]
     ):
-        _meet_all(mailbox, keys)  # the proposer has heard of a worker whose hello is on its way
+        _add_listed_peers(
+            mailbox, keys
+        )  # the proposer has heard of a worker whose hello is on its way
     with mailbox.lock:
         mailbox.bases, mailbox.origin = generation.bases, generation.time
         for rank, peer in mailbox.peers.items():

@@ -1,5 +1,8 @@
 """How waiting workers learn that members which they cannot reach are still training.
 
+Invariant: a call counts as unanswered only after a member that reaches the store has had several
+turns to answer it.
+
 A new generation leaves out the members of the last one, and so loses their state. Links cannot
 tell a dead member from one behind a partition, but the store can: the waiting workers write "call
 G N", and any member of generation G that reaches the store answers with "present G N".
@@ -36,7 +39,7 @@ class RollCall:
 
     def is_unanswered(self) -> bool:
         """Call the members unless a call is open; return whether that one has been for long."""
-        asked_at = time.monotonic()
+        asked_at = time.monotonic()  # before the read, or a slow store would pass for silence
         while self._keys.get(self._name("present")):
             self._number, self._called_at = self._number + 1, None
         if self._called_at is None:

@@ -1,4 +1,7 @@
-"""A run as a process sees it that is no part of it, and only reads its keys."""
+"""The workers of a run, for a process that is no part of it.
+
+Invariant: it only reads keys, so it neither takes a slot nor founds a run.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.elastic._events import LogEntry
 from dectool.backends.elastic._links import PeerAddress, _identify_machine, _is_own_file
 from dectool.backends.elastic._options import derive_key
-from dectool.backends.elastic._rendezvous import name_ending, read_latest
+from dectool.backends.elastic._rendezvous import read_ending, read_latest
 from dectool.backends.elastic._store import RUN, Keys
 from dectool.backends.elastic._wire import PROTOCOL
 from dectool.errors import BackendError
@@ -51,15 +54,10 @@ class RunReader:
 
         def read(rank: int) -> Occupant:
             start, address = read_latest(self.keys, rank)
-            return Occupant(rank, start, address, address and self.read_ending(rank, start))
+            return Occupant(rank, start, address, address and read_ending(self.keys, rank, start))
 
         with ThreadPoolExecutor(_READERS) as pool:
             return [*pool.map(read, range(self.run["n"]))]
-
-    def read_ending(self, rank: int, start: int) -> LogEntry | None:
-        """Return why a worker has ended, if the store knows that."""
-        found = self.keys.get(name_ending(rank, start))
-        return None if found is None else LogEntry(*found)
 
     def is_here(self, address: PeerAddress) -> bool:
         """Return whether a worker is on this machine."""

@@ -1,4 +1,7 @@
-"""Both ends of ``dectool status``: what a worker says about itself, and the state of a run."""
+"""Both ends of ``dectool status``: what a worker says about itself, and the state of a run.
+
+Invariant: a query writes no key and takes no lock of a worker, so it cannot disturb the run.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +10,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 from dectool.backends.bulk._connection import Connection
 from dectool.backends.elastic._events import LogEntry
 from dectool.backends.elastic._link_services import call, describe_failure
+from dectool.backends.elastic._operations import FallibleOperations
 from dectool.backends.elastic._options import ElasticOptions, parse_join, place_store, read_token
 from dectool.backends.elastic._peers import Phase
+from dectool.backends.elastic._rendezvous import read_ending
 from dectool.backends.elastic._run_reader import Occupant, RunReader, find_run
 from dectool.backends.elastic._store import Keys, StoreUnreachableError
 from dectool.errors import BackendError
@@ -106,15 +111,15 @@ def serve_status(worker: Worker, connection: Connection, hello: object) -> None:
     silent = [(one.rank, one.start) for one in peers if one.is_suspect or one.lost]
     connection.write_json([about, silent])
     # The rest takes time, or a file system that may hang; a caller can do without it.
-    site, operations = (
-        None,
-        cast("Any", worker.comm._operations if hasattr(worker, "comm") else None),
-    )
+    site, operations = None, worker.comm._operations if hasattr(worker, "comm") else None
     if operations is not None and not mailbox.survives:  # such a run counts no steps
         before = mailbox.bytes
         time.sleep(_SAMPLE)
         nbytes = (mailbox.bytes - before) / (time.monotonic() - now)
-    elif operations is not None and (loop := operations.survivors.loop) is not None:
+    elif (
+        isinstance(operations, FallibleOperations)
+        and (loop := operations.survivors.loop) is not None
+    ):
         site = sorted(operations.site.ranks), loop.describe_checkpoint()
     connection.write_json([nbytes, site])
 
@@ -179,7 +184,7 @@ def _query_slot(
         try:
             with call(listener, reader.credentials, "status", timeout) as connection:
                 about, silent = connection.read_json()
-                with suppress(OSError):
+                with suppress(OSError):  # the second part may miss the deadline
                     about["bytes_per_second"], site = connection.read_json()
                     if site is not None:
                         checkpoint = SiteCheckpoint(site[0], address.host, *site[1] or ())
@@ -187,7 +192,7 @@ def _query_slot(
         except OSError as error:
             where = "" if listener.port is None else f" at {listener}"
             slot = replace(slot, cause=describe_failure(error) + where)
-        ending = reader.read_ending(rank, start)  # it may have ended meanwhile
+        ending = read_ending(reader.keys, rank, start)  # it may have ended meanwhile
     return slot if ending is None else _apply_ending(slot, ending), [], None
 
 

@@ -1,4 +1,8 @@
-"""Write-once keys with signed JSON values. They are used at joins and losses, never in a step."""
+"""Write-once keys with signed JSON values. They are used at joins and losses, never in a step.
+
+Invariant: the first value of a key is its value for every worker, for good. So any request may be
+repeated, and a store that has lost the keys of the run counts as unreachable.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +73,7 @@ class _File:
     def __init__(self, location: Location) -> None:
         given = location.descriptor
         self._descriptor = open_key_file(location.name) if given is None else os.dup(given)
+        # Not at exit, since a worker of `dectool.init` writes its last keys in an exit handler.
         weakref.finalize(self, os.close, self._descriptor).atexit = False
         self._values: dict[str, bytes] = {}
         self._offset, self._lock = 0, threading.Lock()
@@ -81,11 +86,12 @@ class _File:
                 line = f"\n{json.dumps([key, value.decode()])}\n".encode()
                 if os.write(self._descriptor, line) < len(line):
                     raise OSError("its disk is full")
-                self._read()
+                self._read()  # the line of another worker may have come first
             return self._values.get(key)
 
     def _read(self) -> None:
         size = os.fstat(self._descriptor).st_size - self._offset
+        # A last line without its break may still be growing, and is read again the next time.
         lines, end, _ = os.pread(self._descriptor, size, self._offset).rpartition(b"\n")
         self._offset += len(lines) + len(end)
         for line in filter(None, lines.split(b"\n")):
@@ -112,7 +118,8 @@ class _TCPStore:
             self._is_checked = True
         key = self._prefix + key
         if value is not None:
-            return bytes(self._store.compare_set(key, "", value))
+            return bytes(self._store.compare_set(key, "", value))  # "" matches a missing key
+        # `get` would block until the key exists.
         return bytes(self._store.get(key)) if self._store.check([key]) else None
 
 
@@ -142,7 +149,7 @@ class Keys:
         """Return the value of a key, or ``None``; raises like :meth:`setdefault`."""
         return self._verify(key, self._access(key, None, patience))
 
-    def setdefault(self, key: str, value: Any, patience: float | None = None) -> Any:
+    def setdefault(self, key: str, value: object, patience: float | None = None) -> Any:
         """Write a value unless the key has one; return the key's value.
 
         Raises:
@@ -233,7 +240,7 @@ def _reach(interface: str) -> str:
     return "127.0.0.1" if interface == EVERY_INTERFACE else interface
 
 
-def _import_tcp_store() -> Any:
+def _import_tcp_store() -> Any:  # its stubs take only text as values
     require("torch", extra="torch", purpose="join='HOST:PORT'")
     return require("torch.distributed", extra="torch", purpose="join='HOST:PORT'").TCPStore
 
@@ -255,7 +262,7 @@ def name_attempt(location: Location, rank: int, size: int, timeout: float) -> st
         ) from None
 
 
-def host_store(location: Location) -> Any:
+def host_store(location: Location) -> object | None:
     """Start a ``TCPStore`` if the location is a free port of this machine; else return ``None``."""
     ((host, port),) = location.servers
     create = _import_tcp_store()
@@ -263,7 +270,7 @@ def host_store(location: Location) -> Any:
         # PyTorch would listen on all interfaces.
         interface = location.interface or resolve_interface(host)
         listener = socket.create_server((interface, port), backlog=1024)
-    except OSError:
+    except OSError:  # another machine's address, or another process hosts the store
         return None
     own = _reach(interface)
     # A script's init_process_group may use the same port.

@@ -1,10 +1,14 @@
-"""A state on its way to a joiner, in pieces, so that neither side holds a second copy of it."""
+"""A state on its way to a joiner, in pieces, so that neither side holds a second copy of it.
+
+Invariant: at most :data:`WINDOW` pieces are in flight, and the donor returns only once no receiver
+needs its buffers.
+"""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Any, final
+from typing import final
 
 import numpy as np
 
@@ -78,7 +82,7 @@ class Assembly:
         message: The state; its values are undefined until it is complete.
     """
 
-    def __init__(self, described: Sequence[Any]) -> None:
+    def __init__(self, described: Sequence[_wire.EncodedBuffer]) -> None:
         buffers = [
             Phantom(shape, kind) if isinstance(kind, int) else np.empty(shape, kind)
             for shape, kind in map(_wire.parse_buffer, described)

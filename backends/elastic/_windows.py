@@ -1,4 +1,8 @@
-"""One-sided windows. The receiving thread applies each request, whatever the program is doing."""
+"""One-sided windows. The receiving thread applies each request, whatever the program is doing.
+
+Invariant: the requests of one worker are applied in the order in which it has made them, and a lost
+worker neither holds nor awaits a mutex.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._peers import Peer, WorkerReceipt
 from dectool.backends.elastic._wire import encode_channel
 from dectool.communicator import Channel, Message, Pending
-from dectool.communicator.arrays._packing import own
+from dectool.communicator.arrays._packing import Buffer, own
 from dectool.communicator.operations import Missing
 from dectool.communicator.windows._cells import Cell, Opening, Remote, Snapshot, Store, apply, look
 from dectool.errors import WindowError
@@ -27,7 +31,7 @@ if TYPE_CHECKING:
 
 @final
 class _LockedCell(Cell):
-    def __init__(self, buffers: Any, weight: float) -> None:
+    def __init__(self, buffers: tuple[Buffer, ...], weight: float) -> None:
         super().__init__(buffers, weight)
         self._lock = threading.Lock()
 
@@ -51,11 +55,11 @@ class WindowServer:
         mailbox.observers.append(self._observe)
 
     def _serve(
-        self, peer: Peer, message: Message, call: str, key: str, number: Any, *request: Any
+        self, peer: Peer, message: Message, call: str, key: str, number: int | None, *request: Any
     ) -> None:
         mailbox, store = self._mailbox, self.open.get(key)
         if store is None or number not in (None, store.number):
-            mailbox.answer(peer, call)
+            mailbox.answer(peer, call)  # without values: freed while the request was in flight
             return
         match request:
             case ["write", source, remote]:
@@ -145,7 +149,7 @@ class MessageStore(Store):
         )
 
     def _request(
-        self, rank: int, kind: str, *args: Any, message: Message | None = None
+        self, rank: int, kind: str, *args: object, message: Message | None = None
     ) -> WorkerReceipt:
         mailbox, peer, start = self._mailbox, self._find(rank), time.perf_counter()
         channel = (*self._channel, kind) if kind == "lock" else self._channel
@@ -154,7 +158,7 @@ class MessageStore(Store):
             return receipt
         sent = None if message is None else message.nbytes
 
-        def convert(values: list[float], answer: Message | None) -> Any:
+        def convert(values: list[float], answer: Message | None) -> Snapshot | WindowError | None:
             if not values:
                 text = f"window {self._channel[-1]!r} was freed by rank {peer.rank}"
                 return WindowError(text) if kind in ("read", "lock") else None
@@ -213,8 +217,8 @@ class MessageStore(Store):
 
     def acquire(self, owner: int) -> Missing | None:
         """Lock the mutex of a rank."""
-        (content,) = self._ops.wait([self._request(owner, "lock")])
-        return content  # type: ignore[no-any-return]
+        missing: Missing | None = self._ops.wait([self._request(owner, "lock")])[0]
+        return missing
 
     def release(self, owner: int) -> None:
         """Unlock the mutex of a rank, even if that is suspected of having failed."""

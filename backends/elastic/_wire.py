@@ -1,7 +1,9 @@
 """The wire format: 4 bytes of length, a JSON header, and the bytes of each buffer, in frames.
 
-Nothing is unpickled. A buffer is allocated only once the frames that have arrived are known to
-hold exactly its bytes. The arrays of a large message are not in its frames, but are transfers of
+Invariant: nothing is unpickled, and a buffer is allocated only once the frames that have arrived
+are known to hold exactly its bytes.
+
+The arrays of a large message are not in its frames, but are transfers of
 :mod:`dectool.backends.bulk`, which the header lists.
 """
 
@@ -14,9 +16,10 @@ import operator
 import sys
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dectool._io._json import from_json, to_json
 from dectool.backends.bulk._streams import Description, Shipment
@@ -33,6 +36,11 @@ PROTOCOL = 3
 
 FRAME = 1 << 15
 """Largest frame [byte]. ZeroMQ counts only a complete frame as a sign of life (libzmq #2709)."""
+
+Frame = bytes | memoryview
+
+EncodedBuffer = tuple[int | str, list[int]]
+"""The dtype, or the item size of a phantom, and the shape of a buffer, as JSON."""
 
 _LARGEST_HEADER = 1 << 26
 
@@ -75,7 +83,7 @@ class Announced(Message):
         self.described = described
 
 
-def encode(packet: Packet) -> list[Any]:
+def encode(packet: Packet) -> list[Frame]:
     """Return the frames of a packet, which may be views of its buffers."""
     message, arrays = packet.message, []
     about = None
@@ -86,13 +94,13 @@ def encode(packet: Packet) -> list[Any]:
         about = [int(message.sequence), layout, [*map(describe_buffer, message.buffers)]]
     fields = [*packet.sender, packet.kind, packet.args, about, packet.number, packet.shipment]
     header = json.dumps(fields).encode()
-    parts: list[Any] = [len(header).to_bytes(4, "little") + header, *arrays]
+    parts: list[Frame] = [len(header).to_bytes(4, "little") + header, *arrays]
     if sum(map(len, parts)) <= FRAME:
         return [b"".join(parts)]
     return [part[at : at + FRAME] for part in parts for at in range(0, len(part), FRAME)]
 
 
-def decode(frames: Sequence[Any]) -> Packet:
+def decode(frames: Sequence[Frame]) -> Packet:
     """Invert :func:`encode`, for any division into frames.
 
     The message of a packet with a shipment is :class:`Announced`.
@@ -147,7 +155,7 @@ def _decode(reader: _Reader) -> Packet:
 class _Reader:
     """Frames as one stream of bytes."""
 
-    def __init__(self, frames: Sequence[Any]) -> None:
+    def __init__(self, frames: Sequence[Frame]) -> None:
         self._frames = collections.deque(memoryview(frame) for frame in frames)
         self.left = sum(map(len, self._frames))
 
@@ -157,7 +165,7 @@ class _Reader:
         self._copy_into(memoryview(data := bytearray(size)))
         return data
 
-    def fill(self, array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+    def fill(self, array: NDArray[np.generic]) -> NDArray[np.generic]:
         self._copy_into(_view_bytes(array))
         return array
 
@@ -171,17 +179,17 @@ class _Reader:
                 self._frames.appendleft(frame[count:])
 
 
-def _view_bytes(array: np.ndarray[Any, Any]) -> memoryview:
+def _view_bytes(array: NDArray[np.generic]) -> memoryview:
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
 
 
-def describe_buffer(buffer: Buffer) -> list[Any]:
-    """Return the dtype, or the item size of a phantom, and the shape of a buffer, as JSON."""
+def describe_buffer(buffer: Buffer) -> EncodedBuffer:
+    """Return what a header says of a buffer."""
     shape = [*map(int, buffer.shape)]
     if isinstance(buffer, Phantom):
-        return [int(buffer.itemsize), shape]
+        return int(buffer.itemsize), shape
     # The codes of the types in ml_dtypes are ambiguous.
-    return [buffer.dtype.str if buffer.dtype.str in _DTYPES else buffer.dtype.name, shape]
+    return buffer.dtype.str if buffer.dtype.str in _DTYPES else buffer.dtype.name, shape
 
 
 def parse_buffer(described: Any) -> Description:
@@ -190,7 +198,7 @@ def parse_buffer(described: Any) -> Description:
     return _check_shape(shape), code if type(code) is int else _parse_dtype(code)
 
 
-def _parse_dtype(code: str) -> np.dtype[Any]:
+def _parse_dtype(code: str) -> np.dtype[np.generic]:
     """Return a numeric dtype; bytes from the wire must never become pointers to objects."""
     if code in _DTYPES:
         return np.dtype(code)
@@ -200,7 +208,7 @@ def _parse_dtype(code: str) -> np.dtype[Any]:
     return np.dtype(kind)
 
 
-def _check_shape(shape: Any) -> tuple[int, ...]:
+def _check_shape(shape: object) -> tuple[int, ...]:
     if type(shape) is not list or not all(type(n) is int and 0 <= n < 1 << 62 for n in shape):
         raise ValueError(f"shape {shape!r}")
     return tuple(shape)
@@ -225,7 +233,7 @@ def _decode_layout(text: str) -> Layout:
     return _build_layout(json.loads(text))
 
 
-def _describe_layout(layout: Layout) -> Any:
+def _describe_layout(layout: Layout) -> object:
     return to_json((layout.leaves, layout.structure, layout.code), _describe_container)
 
 
@@ -237,7 +245,7 @@ def _build_layout(described: Any) -> Layout:
     return Layout(leaves, structure, code)
 
 
-def _describe_container(kind: Any) -> list[Any]:
+def _describe_container(kind: object) -> list[object]:
     """Describe the type of a container in a structure, or hollow buckets."""
     if isinstance(kind, Buckets):
         each = [[b._buffer.itemsize, b._buffer.shape, _describe_layout(b.layout)] for b in kind]
@@ -253,7 +261,7 @@ def _describe_container(kind: Any) -> list[Any]:
     return [next(one.__name__ for one in (dict, list, tuple) if issubclass(kind, one))]
 
 
-def _build_container(described: Any) -> Any:
+def _build_container(described: Any) -> object:
     match described:
         case ["buckets", about, each]:
             buckets = object.__new__(Buckets)
@@ -276,7 +284,7 @@ def _build_container(described: Any) -> Any:
 # -- channels ------------------------------------------------------------------------------------
 
 
-def _describe_part(part: Any) -> Any:
+def _describe_part(part: object) -> object:
     return part.item() if isinstance(part, np.generic) else repr(part)
 
 
@@ -287,8 +295,7 @@ encode_channel = json.JSONEncoder(default=_describe_part, separators=(",", ":"))
 def decode_channel(text: str) -> Channel:
     """Return a channel of plain values that has this text."""
 
-    def freeze(value: Any) -> Any:
+    def freeze(value: object) -> object:
         return tuple(map(freeze, value)) if isinstance(value, list) else value
 
-    channel: Channel = freeze(json.loads(text))
-    return channel
+    return cast(Channel, freeze(json.loads(text)))

@@ -1,11 +1,15 @@
-"""One worker, from its registration to its last message."""
+"""One worker, from its registration to its last message.
+
+Invariant: every handler of packets, except those of the :class:`Arbiter`, is in place before the
+worker registers, since peers may call it from then on.
+"""
 
 from __future__ import annotations
 
 import abc
 import time
 from functools import partial
-from typing import Any, NoReturn, final
+from typing import NoReturn, final
 
 from dectool.backends._jobs._records import draw_compute_times
 from dectool.backends._jobs._trace import TraceRecorder
@@ -61,7 +65,7 @@ class WorkerProcess(abc.ABC):
         """Return whether the process has received SIGTERM; called in every step."""
         return False
 
-    def observe(self, step: int, *record: Any) -> None:  # noqa: B027 (only `solve` has records)
+    def observe(self, step: int, *record: object) -> None:  # noqa: B027 (only `solve` has records)
         """Pass the value, time, messages and bytes of a step to the run's observer."""
 
 
@@ -163,7 +167,7 @@ class Worker:
         return Communicator(kind(self, clock, local_size=local_size), settings)
 
     def _leave(self, cause: str) -> NoReturn:
-        if not hasattr(self, "arbiter"):
+        if not hasattr(self, "arbiter"):  # the constructor is still waiting for a generation
             self.host.end(restarts=True)
         self.arbiter.leave(cause)
 
@@ -185,18 +189,20 @@ class Worker:
     def _report_loss(self, event: LogEntry) -> None:
         """Report a verdict at the time at which this worker saw the loss, if it did."""
         now, own = time.time(), self.mailbox.me
-        guess = now if event[:2] == (own.rank, own.start) else event.time
+        guess = now if (event.rank, event.start) == (own.rank, own.start) else event.time
         seen = self._lost_at.get((event.rank, event.start), guess)
         self.host.report(event._replace(time=min(max(seen, self.mailbox.origin), now)))
 
     def _follow_peers(self) -> None:
         """Report the founders, and from now on the restarts and rejoins at all sites."""
-        mailbox, generation, seen = self.mailbox, self.generation, dict[int, Any]()
+        mailbox, generation, seen = self.mailbox, self.generation, dict[int, tuple[int, bool]]()
         for rank in range(mailbox.settings.size) if mailbox.me.life == 0 else ():
             if rank not in generation.founders:
                 cause = "was absent when the run began"
                 self.host.report(LogEntry(rank, -1, "absent", mailbox.origin, 0, cause))
-        again = " as the program begins anew, since all members were lost" * (generation.number > 0)
+        again = (
+            " as the program begins anew, since all members were lost" if generation.number else ""
+        )
 
         def observe(peer: Peer) -> None:
             state = peer.start, peer.has_joined
@@ -233,14 +239,14 @@ class Worker:
         self.host.record_progress(mailbox.me.start, steps)
         if mailbox.me.has_joined:
             self.meter.record(now, steps, mailbox.bytes)
-        self.host.was_terminated()
+        self.host.was_terminated()  # drains the signals, which would fill their socket
         self.departure.note_step()
 
     def close_training(self, *, finished: bool) -> None:
         """Remove the run's checkpoint if the run has finished, and else write it; never raises."""
-        survivors: Any = self.comm._operations.survivors
-        if survivors is not None and survivors.loop is not None:
-            survivors.loop.close(finished=finished)
+        ops = self.comm._operations
+        if isinstance(ops, FallibleOperations) and ops.survivors.loop is not None:
+            ops.survivors.loop.close(finished=finished)
 
     def await_members(self) -> bool:
         """Serve the others until they have finished too; return false if it has left instead.

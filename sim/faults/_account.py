@@ -1,4 +1,7 @@
-"""Counters behind the fault report of a run."""
+"""Counters behind the fault report of a run.
+
+Invariant: nothing that is counted here changes the course or the times of a run.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Discrete-event engine with faults.
 
+Invariant: no task acts at or after the crash of its rank. Clocks run ahead of the crash event, so
+the calls that a task makes check its clock.
+
 Crashes, link failures and losses are functions of the seed and time
 (:mod:`dectool.sim.faults._plan`), so whether a message is lost is decided when it is sent,
 regardless of event order. A lost message is replaced by a :class:`Missing`, which is matched like a
@@ -16,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, final
 
-from dectool.communicator import Channel, Message
+from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Reliable
 from dectool.errors import MessageLostError
@@ -54,7 +57,7 @@ class FaultyEngine(MortalEngine):
 
     # -- what tasks do -----------------------------------------------------------------------
 
-    def wait(self, task: Task, pending: Sequence[Any]) -> list[Any]:
+    def wait(self, task: Task, pending: Sequence[Pending]) -> list[Any]:
         """Block a task until all receipts are complete; raise the error of a background task."""
         self._exit_if_crashed(task)
         contents = super().wait(task, pending)
@@ -64,7 +67,7 @@ class FaultyEngine(MortalEngine):
                 raise content
         return contents
 
-    def ready(self, task: Task, pending: Sequence[Any]) -> bool:
+    def ready(self, task: Task, pending: Sequence[Pending]) -> bool:
         """Let other ranks catch up; return whether all receipts are then complete."""
         self._exit_if_crashed(task)
         return super().ready(task, pending)
@@ -86,10 +89,10 @@ class FaultyEngine(MortalEngine):
         super().elapse(task, seconds + delay, kind)
         self._exit_if_crashed(task)
 
-    def background(self, parent: Task, name: str, work: Callable[[Task], Any]) -> Receipt:
+    def background(self, parent: Task, name: str, work: Callable[[Task], object]) -> Receipt:
         """Start a background task; a lost message raises in the task that waits for it."""
 
-        def guarded(task: Task) -> Any:
+        def guarded(task: Task) -> object:
             try:
                 return work(task)
             except MessageLostError as error:
@@ -115,7 +118,7 @@ class FaultyEngine(MortalEngine):
                 continue
             if self.halves or self._efficiency < 1.0:
                 nbytes, factor = self._on_wire(message, key)
-            if state.tasks > 1:
+            if state.tasks > 1:  # they share the send port, and must take it in order of time
                 self.catch_up(task)
             if self._send_overhead and not task.untimed:
                 task.clock += self._send_overhead
@@ -171,7 +174,7 @@ class FaultyEngine(MortalEngine):
 
         return come
 
-    def _deliver(self, key: Key, content: Any, arrival: float) -> None:
+    def _deliver(self, key: Key, content: Message | Missing, arrival: float) -> None:
         """Deliver a message, or the :class:`Missing` of a lost one."""
         receipt = self._mailbox.put(key, content, arrival)
         if receipt is not None:
@@ -179,7 +182,9 @@ class FaultyEngine(MortalEngine):
             self._awaited[key[0]] -= 1
             self.complete(receipt, content, arrival)
 
-    def _deliver_to_incarnation(self, key: Key, content: Any, arrival: float, seen: float) -> None:
+    def _deliver_to_incarnation(
+        self, key: Key, content: Message | Missing, arrival: float, seen: float
+    ) -> None:
         """Deliver now, or after the restart if the receiver will have crashed by the arrival.
 
         Args:
@@ -213,6 +218,7 @@ class FaultyEngine(MortalEngine):
                 key, REVOKED, max(clock, self.membership.revoked[channel[0]])
             )
         waiting = self._mailbox.waiting(key)
+        # A message that is in flight arrives even if its sender has crashed since.
         if waiting >= self._in_flight[key]:
             if type(channel[0]) is Reliable and channel[0].lives is not None:
                 end = self._ends.get((source, channel[0].lives[source]))
@@ -251,11 +257,13 @@ class FaultyEngine(MortalEngine):
             self._deliver_to_incarnation(key, missing, arrival, time)
 
     def _find_loss(self, key: Key, start: float, released: float, arrival: float) -> Loss | None:
+        """Return why a message is lost, or ``None`` if it arrives."""
         source, dest, channel = key
         tag, within = channel[0], source in self.membership.unit(dest)
         if type(tag) is Reliable or within:
             # Not numbered, so that a checkpoint does not change which other messages are lost.
             loss = self.plan.loss(source, dest, None, start, released, arrival)
+            # A partition stops only messages whose tag names their sender, and none within a unit.
             return None if loss and loss.is_reported and (within or tag.lives is None) else loss
         number = self._sent[source, dest]
         self._sent[source, dest] = number + 1

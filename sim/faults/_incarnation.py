@@ -1,8 +1,12 @@
-"""State of a rank between its start and its crash."""
+"""State of a rank between one start and its crash.
+
+Invariant: a restart creates a new :class:`Incarnation`, which inherits only counters and ports. The
+tasks of the old one keep theirs, so they can never act for the restarted rank.
+"""
 
 from __future__ import annotations
 
-from typing import Any, Self, final
+from typing import Self, final
 
 from dectool.communicator import Channel
 from dectool.communicator.operations._membership import Numbered, first_number
@@ -28,7 +32,7 @@ class Incarnation(RankState):
         joined: Whether its first step is known.
         floor: Number of the first neighbor operation that it participates in.
         joins: The same for each channel, where the program does not use ``steps``.
-        number: Number of its earlier lives, with the absence before a late join.
+        number: Number of its earlier incarnations, with the absence before a late join.
         admitted: Whether it is a member, or has been admitted and will be.
         trained: Optimizer steps of the run at its position; -1 without a distributed optimizer.
         optimizer_steps: The same as ``trained``, but also counted if no rank can return.
@@ -107,7 +111,7 @@ class Incarnation(RankState):
         """Return the number of the first operation on a channel that the rank participates in."""
         return max(self.floor, self.joins.get(channel, 0))
 
-    def joined_after(self, channel: Any) -> bool:
+    def joined_after(self, channel: Channel) -> bool:
         """Return whether a channel belongs to an operation before the rank's first one."""
         last = channel[-1]
         return isinstance(last, Numbered) and last.number < self.first_number(channel[:-1])

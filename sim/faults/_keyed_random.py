@@ -1,14 +1,17 @@
-"""Random numbers that are hashes of a key, so they never depend on the order of events."""
+"""Random numbers that are hashes of a key.
+
+Invariant: a sample depends only on its key, never on the order of events.
+"""
 
 from __future__ import annotations
 
 import bisect
 import hashlib
 import math
-from typing import Any, final
+from typing import final
 
 
-def uniform(*key: Any) -> float:
+def uniform(*key: object) -> float:
     """Return the deterministic uniform sample in [0, 1) for a key.
 
     Example:
@@ -19,7 +22,7 @@ def uniform(*key: Any) -> float:
     return (int.from_bytes(digest, "little") >> 11) * 2.0**-53
 
 
-def exponential(mean: float, *key: Any) -> float:
+def exponential(mean: float, *key: object) -> float:
     """Return the deterministic exponential sample for a key."""
     return -mean * math.log1p(-uniform(*key))
 
@@ -34,7 +37,7 @@ class Periods:
         key: Key of the random numbers.
     """
 
-    def __init__(self, mean_off: float, mean_on: float, *key: Any) -> None:
+    def __init__(self, mean_off: float, mean_on: float, *key: object) -> None:
         self._means = (mean_off, mean_on)
         self._key = key
         # Time 0, then the beginnings and ends of periods in turn.

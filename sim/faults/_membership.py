@@ -1,5 +1,8 @@
 """What a simulated job has in place of a key-value store: decisions, and requests to rejoin.
 
+Invariant: a key keeps its first value, and a request to rejoin is answered at most once, by one
+donor or by :meth:`MembershipService.update`.
+
 The service never fails and takes no time. Only ranks that a partition cuts off cannot reach it.
 """
 
@@ -37,8 +40,8 @@ class MembershipService:
     Attributes:
         decisions: The write-once keys.
         revoked: Time from which receives under a tag fail [s].
-        tickets: Each life that was admitted after the start, with its ticket.
-        donors: The life that sends its state to one that it has admitted.
+        tickets: Each incarnation that was admitted after the start, with its ticket.
+        donors: The incarnation that sends its state to one that it has admitted.
         units: For a rank that does not fail alone, the ranks that fail together.
         most_trained: The highest :attr:`Incarnation.trained` so far.
     """
@@ -71,7 +74,7 @@ class MembershipService:
         return answer
 
     def _complete_units(self) -> list[Incarnation]:
-        """Return the lives that ask together with all of their unit."""
+        """Return the incarnations that ask together with all of their unit."""
         return [
             life
             for life in self._requests
@@ -79,10 +82,11 @@ class MembershipService:
         ]
 
     def admissible(self, donor: Incarnation, time: float) -> list[Incarnation]:
-        """Return the lives that can join after the donor's present step."""
+        """Return the incarnations that can join after the donor's present step."""
 
         def ready(rank: int) -> bool:
             connected = self._plan.reconnects(rank, time) == time
+            # A joiner must not have missed gossip of the operations that it will take part in.
             return connected and (rank == donor.rank or self._lives[rank].missed < donor.base)
 
         return [
@@ -93,7 +97,7 @@ class MembershipService:
         ]
 
     def admit(self, life: Incarnation, ticket: Ticket, trained: int, time: float) -> None:
-        """Let a life take part after ``trained`` steps of the run, and tell it so."""
+        """Let an incarnation take part after ``trained`` steps of the run, and tell it so."""
         life.trained, life.first_step = trained, 0
         life.floor = life.base
         answer = self._requests.pop(life).answer
@@ -101,7 +105,7 @@ class MembershipService:
         self._scheduler.complete(answer, ticket, time)
 
     def enroll(self, life: Incarnation, ticket: Ticket) -> None:
-        """Make a life a member that needs no peer's state."""
+        """Make an incarnation a member that needs no peer's state."""
         self._enroll(life, ticket)
         self.update()
 
@@ -130,14 +134,14 @@ class MembershipService:
         return receipt
 
     def update(self) -> None:
-        """Follow a request, a crash or a return: answer those whom no peer will, and wake all."""
+        """Resolve the rejoin requests that have no donor, and wake the paused ranks."""
         now = self._scheduler.env.now
         for life in [life for life in self._requests if life.over]:
             del self._requests[life]
         for life, (donors, answer) in list(self._requests.items()):
             peers = [self._lives[rank] for rank in donors]
             if any(one.admitted and not (one.over or one.finished) for one in peers):
-                continue
+                continue  # a member will answer after its next step
             if any(one.finished for one in peers):
                 del self._requests[life]
                 self._scheduler.complete(answer, None, now)
@@ -149,7 +153,7 @@ class MembershipService:
                 self._scheduler.complete(receipt, None, now)
 
     def _continue_without_donor(self, first: Incarnation, now: float) -> None:
-        """Let a unit continue from its own state, with numbers that no earlier life has used."""
+        """Let a unit continue from its own state, with numbers that have never been used."""
         self._foundings += 1
         trained = self.most_trained = self.most_trained + 1
         for rank in self.unit(first.rank) or [first.rank]:

@@ -1,5 +1,8 @@
 """Crashes, restarts and late starts of ranks, and the notification of ranks that wait for them.
 
+Invariant: unless its view is revoked, a receive from a rank that is down fails only when no message
+for it is in flight and its sender can send no more.
+
 Crash times are known in advance. Since clocks run ahead of the event loop, a task ends when its own
 clock reaches the crash. The crash is also an event: it ends the rank's waiting tasks, empties its
 mailbox and notifies ranks that wait for it. No rank is notified earlier, because the crashing rank
@@ -86,7 +89,9 @@ class MortalEngine(Engine):
         self.membership = MembershipService(self, self.lives, plan, min_workers)
         self._in_flight: Counter[Key] = Counter()
         self._awaited: Counter[int] = Counter()
-        self._by_greenlet: weakref.WeakKeyDictionary[Any, Task] = weakref.WeakKeyDictionary()
+        self._by_greenlet: weakref.WeakKeyDictionary[greenlet.greenlet, Task] = (
+            weakref.WeakKeyDictionary()
+        )
         self._programs: dict[int, tuple[Callable[[Task], Any], list[Any]]] = {}
 
     # -- life and death ------------------------------------------------------------------------
@@ -106,6 +111,7 @@ class MortalEngine(Engine):
             self._record_departure(self.lives[rank], absent)
 
     def _schedule_gap(self, rank: int, gap: Gap, *, has_begun: bool = False) -> None:
+        # An event cannot be cancelled, and `leave_out` may merge its gap into another meanwhile.
         def unless_absorbed(act: Callable[[int, Gap], None]) -> Callable[[], None]:
             return lambda: act(rank, gap) if gap in self.plan.gaps[rank] else None
 
@@ -115,7 +121,7 @@ class MortalEngine(Engine):
             self.at(gap.stop, unless_absorbed(self._restart))
 
     def expel(self, task: Task, until: float = 0.0) -> NoReturn:
-        """End the life of a task. Its rank restarts once it is connected, and not before a time."""
+        """End a task's incarnation. Its rank restarts when it is connected, from ``until`` on."""
         self.catch_up(task)
         life = self._life(task)
         soonest = max(until, task.clock + max(self._detection, _RESTART))
@@ -201,10 +207,10 @@ class MortalEngine(Engine):
 
     def _current_task(self) -> Task:
         """Return the running task, even from a greenlet its program created."""
-        line = greenlet.getcurrent()
-        while line not in self._by_greenlet:
-            line = line.parent
-        return self._by_greenlet[line]
+        current = greenlet.getcurrent()
+        while current not in self._by_greenlet:
+            current = current.parent
+        return self._by_greenlet[current]
 
     def _life(self, task: Task) -> Incarnation:
         life = task.state
@@ -236,7 +242,7 @@ class MortalEngine(Engine):
             tag = receipt.key[2][0]
             of_life = type(tag) is Reliable and tag.lives is not None
             if of_life and tag.lives[rank] != self.lives[rank].number:
-                return False
+                return False  # it waits for another incarnation of the rank
             return seen[receipt.key] > self._in_flight[receipt.key] and (
                 of_life or receipt.arrival < before
             )
@@ -254,6 +260,7 @@ class MortalEngine(Engine):
             raise greenlet.GreenletExit
 
     def _end_task(self, task: Task, life: Incarnation) -> None:
+        """Remove a task; the end of the main task is that of its rank's program."""
         if task in self._tasks:
             self._tasks.discard(task)
             life.tasks -= 1
@@ -285,15 +292,16 @@ class MortalEngine(Engine):
         """Handle the crash event: end the rank's tasks and notify ranks that wait for it."""
         life = self.lives[rank]
         if life.over and gap.left_out:
-            return
+            return  # the crash of another rank of its unit has ended it before this event
         if self._traffic is not None:
             self._traffic.abort(rank, gap.start)
         life.over = True
         self._ends.setdefault((rank, life.number), gap)
+        # Its program has returned, so there is no main task whose end would record the crash.
         if life.finished and life.dies_at == gap.start and not gap.left_out:
             self.account.event(rank, "crash", gap.start)
         own = [task for task in self._tasks if task.state is life]
-        for task in sorted(own, key=lambda task: task.name):
+        for task in sorted(own, key=lambda task: task.name):  # a set has no reproducible order
             task.clock = max(task.clock, gap.start)
             self._end_task(task, life)
             task.kill()
@@ -342,6 +350,7 @@ class MortalEngine(Engine):
         self.account.event(rank, "restart" if gap.crashed else "join", gap.stop)
         life = old.successor(self.plan.next_death(rank, gap.stop), crashed=gap.crashed)
         life.missed = self.highest
+        # In a loop over steps, it takes part in nothing until it has entered one or is admitted.
         if any(other.step >= 0 or other.trained >= 0 for other in self.lives):
             life.first_step = life.floor = math.inf
         else:
@@ -382,6 +391,7 @@ class MortalEngine(Engine):
         return step
 
     def _fail_receive(self, receipt: Receipt, reason: str, time: float) -> None:
+        """Complete a receive with a :class:`Missing` at a time [s], but not before it began."""
         time = max(time, receipt.arrival)
         self._awaited[receipt.key[0]] -= 1
         self.complete(receipt, Missing(receipt.key, reason, time, peer=True), time)
@@ -392,7 +402,7 @@ class MortalEngine(Engine):
 
     # -- observing -----------------------------------------------------------------------------
 
-    def observe(self, task: Task, step: int, value: Any) -> None:
+    def observe(self, task: Task, step: int, value: object) -> None:
         """Add one rank's value to the observation of a step."""
         self._exit_if_crashed(task)
         super().observe(task, step, value)

@@ -1,4 +1,8 @@
-"""Operations of one simulated rank in a run with faults."""
+"""Operations of one simulated rank in a run with faults.
+
+Invariant: a rank lets the event loop catch up with its clock before it writes a key, admits a
+joiner or pauses, so these happen in the order of simulated time.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +126,7 @@ class FaultyOperations(SimOperations, Fallible):
         return not all(self.world(rank) in unit for rank in range(self.size))
 
     def roster(self, context: Channel, after: int, number: int) -> dict[int, int]:
-        """Return the latest life of each rank whose first collective is in (after, number]."""
+        """Return the latest incarnation of each rank with a first collective in (after, number]."""
         lives = dict.fromkeys(range(self.size), 0) if after < -1 else {}
         for life, ticket in self._world_engine.membership.tickets:
             if after < ticket.start(context) <= number:
@@ -134,11 +138,12 @@ class FaultyOperations(SimOperations, Fallible):
     def decide(self, key: Hashable, proposal: Lives | None, minority: bool) -> Lives | None:
         """Write a key unless it has a value, and return its value."""
         engine, task = self._world_engine, self.task
+        # Let the majority write first; only a partition can leave both sides alive.
         if minority and engine.plan.partitions:
             task.clock += 2 * engine._detection
         engine.catch_up(task)
         if engine.plan.reconnects(self.me, task.clock) > task.clock:
-            self.leave()
+            self.leave()  # it is cut off from the keys
         return engine.membership.decisions.setdefault(key, proposal)
 
     def revoke(self, tag: Reliable) -> None:
@@ -148,7 +153,7 @@ class FaultyOperations(SimOperations, Fallible):
             self._world_engine.revoke(tag, self.task.clock)
 
     def leave(self) -> NoReturn:
-        """End this life; the rank restarts."""
+        """End this incarnation; the rank restarts."""
         self._world_engine.expel(self.task)
 
     def fail_together(self, ranks: Sequence[int]) -> None:
@@ -187,7 +192,7 @@ class FaultyOperations(SimOperations, Fallible):
         donor = engine.membership.donors.pop(life)
         (state,) = self.wait(engine.expect([self._key_of_state(donor, life)]))
         if not isinstance(state, Message):
-            self.leave()
+            self.leave()  # the donor has crashed or was cut off in the transfer
         return ticket, state
 
     def _key_of_state(self, donor: Incarnation, life: Incarnation) -> tuple[int, int, Channel]:
@@ -205,7 +210,7 @@ class FaultyOperations(SimOperations, Fallible):
         self._world_engine.account.event(life.rank, "rejoin", self.task.clock)
 
     def has_requests(self) -> bool:
-        """Tell whether a rank can join after this step."""
+        """Return whether a rank can join after this step."""
         if self.hazards.isdisjoint(RETURNS):
             return False
         self._world_engine.catch_up(self.task)

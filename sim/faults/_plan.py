@@ -1,10 +1,15 @@
-"""All faults of a run as functions of time: rank downtime, message loss and link slowdown."""
+"""All faults of a run as functions of time: rank downtime, message loss and link slowdown.
+
+Invariant: an answer depends only on the seed, the ranks, the number of a message and the time. A
+run changes the plan only from its present on: when a rank is left out, or a fault in steps gets its
+time.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple, final
+from typing import NamedTuple, final
 
 import numpy as np
 
@@ -57,7 +62,7 @@ class Loss(NamedTuple):
 
 @final
 class FaultPlan:
-    """All faults of a run; every answer depends only on seed, ranks, message number and time.
+    """All faults of a run.
 
     Args:
         faults: The faults, as given to ``run``.
@@ -203,12 +208,12 @@ class FaultPlan:
                         break
         gaps: list[Gap] = []
         for gap in sorted(found):
-            if not gaps or gap.start >= gaps[-1].stop:
+            if not gaps or gap.start >= gaps[-1].stop:  # a rank that is down cannot crash
                 gaps.append(gap)
         return gaps
 
-    def _slow_of(self, rank: int) -> list[tuple[float, Any]]:
-        slow: list[tuple[float, Any]] = []
+    def _slow_of(self, rank: int) -> list[tuple[float, Periods | _Once]]:
+        slow: list[tuple[float, Periods | _Once]] = []
         for index, fault in self._faults:
             if isinstance(fault, SlowPeriod) and fault.rank == rank:
                 slow.append((fault.factor, self._get_period(fault)))
@@ -303,10 +308,10 @@ class FaultPlan:
 class _Link(NamedTuple):
     """Faults that apply to messages from one rank to another."""
 
-    losses: list[tuple[tuple[Any, ...], float]]
-    down: list[Any]
-    cuts: list[Any]
-    slow: list[tuple[float, Any]]
+    losses: list[tuple[tuple[object, ...], float]]
+    down: list[Periods | _Once]
+    cuts: list[_Once]
+    slow: list[tuple[float, Periods | _Once]]
 
 
 class _Once(NamedTuple):
@@ -326,7 +331,7 @@ class _Once(NamedTuple):
         return start < self.stop and stop >= self.start
 
 
-def _product(slow: Sequence[tuple[float, Any]], time: float) -> tuple[float, float]:
+def _product(slow: Sequence[tuple[float, Periods | _Once]], time: float) -> tuple[float, float]:
     """Return the product of the factors at ``time``, and the time until which it holds."""
     product, until = 1.0, math.inf
     for factor, periods in slow:
@@ -336,7 +341,7 @@ def _product(slow: Sequence[tuple[float, Any]], time: float) -> tuple[float, flo
     return product, until
 
 
-def _matches(fault: Any, source: int, dest: int) -> bool:
+def _matches(fault: MessageLoss | RandomLinkDown | SlowLink, source: int, dest: int) -> bool:
     return fault.source in (None, source) and fault.dest in (None, dest)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Any, final
+from typing import final
 
 import numpy as np
 
@@ -155,7 +155,7 @@ class RandomCrashes(Fault):
         if self.restart_after is not None:
             check_durations(self, "restart_after")
         check_ranks(self, "rank", optional=True)
-        most: Any = self.most
+        most: object = self.most
         if isinstance(most, bool) or not isinstance(most, (int, np.integer)) or most < 1:
             raise ArgumentError(f"RandomCrashes: most={most!r} must be an integer, at least 1")
 

@@ -1,5 +1,7 @@
 """The times of faults that are given in steps, which become known only during the run.
 
+Invariant: a trigger fires at most once, and keeps the time that it gets then.
+
 Until its step is reached, such a time is infinite: the fault has not begun, or it lasts for ever.
 So a run whose ranks stop short of the step ends as it would without that part of the fault.
 """

@@ -1,8 +1,11 @@
 """Contract of a backend whose ranks can fail: what it adds to :class:`ByMessages`.
 
-A *life* is one start of a rank's program; the first has number 0. The backend detects failures,
-keeps write-once keys, and passes requests to rejoin. :mod:`._survivors` builds the agreement on
-these and on messages, so it is the same for every backend.
+Invariant: a key has one value for all ranks, and every receive in a view ends, with its message or
+with a :class:`Missing`. :mod:`._survivors` builds the agreement on this, so it is the same for
+every backend.
+
+An *incarnation* (``life`` in names) is one start of a rank's program; the first has number 0. The
+backend detects failures, keeps the write-once keys, and passes requests to rejoin.
 """
 
 from __future__ import annotations
@@ -10,11 +13,14 @@ from __future__ import annotations
 import abc
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, NoReturn, cast, final
+from typing import TYPE_CHECKING, NamedTuple, NoReturn, cast, final
 
 from dectool.communicator.arrays._packing import Message
 from dectool.communicator.operations._types import Channel
 from dectool.errors import BackendError, UnsupportedOperation
+
+if TYPE_CHECKING:
+    from dectool.communicator.operations._operations import Operations
 
 STEP = 1 << 20
 """Numbers reserved for the operations of each step."""
@@ -23,7 +29,7 @@ _TRAINING = STEP << 24
 """First number of the neighbor operations after an optimizer step; those of loops are lower."""
 
 Lives = tuple[tuple[int, int], ...]
-"""Ranks of a group, ascending, each with the number of its life."""
+"""Ranks of a group, ascending, each with the number of its incarnation."""
 
 
 def first_number(trained: int) -> int:
@@ -57,8 +63,8 @@ class Reliable:
 
     Attributes:
         name: Identifies the channels that :meth:`Membership.revoke` ends together.
-        lives: For each rank of the whole run, the life that sends. A receive ends with a
-            :class:`Missing` once that life has ended or is cut off, even if the rank has restarted.
+        lives: For each rank of the whole run, the incarnation that sends. A receive ends with a
+            :class:`Missing` once that one has ended or is cut off, even if the rank has restarted.
     """
 
     name: Hashable = None
@@ -129,10 +135,10 @@ class Membership(abc.ABC):
 
     @abc.abstractmethod
     def roster(self, context: Channel, after: int, number: int) -> dict[int, int]:
-        """Return the latest life of each rank whose first collective is in (after, number].
+        """Return the latest incarnation of each rank whose first collective is in (after, number].
 
-        First lives start at -1, and lives that have ended count too. The result must include those
-        that this rank has admitted, and those admitted by a rank whose vote on collective
+        First incarnations start at -1, and those that have ended count too. The result must include
+        those that this rank has admitted, and those admitted by a rank whose vote on collective
         ``number`` has arrived or is missing. ``context`` is the group's, as tickets name it.
         """
 
@@ -150,7 +156,7 @@ class Membership(abc.ABC):
 
     @abc.abstractmethod
     def leave(self) -> NoReturn:
-        """End this life, which the others go on without; the rank restarts."""
+        """End this incarnation, which the others go on without; the rank restarts."""
 
     @abc.abstractmethod
     def fail_together(self, ranks: Sequence[int]) -> None:
@@ -162,7 +168,7 @@ class Membership(abc.ABC):
         Raises:
             UnsupportedOperation: This rank rejoins, and the backend cannot do that.
         """
-        if cast("Any", self).rejoining:
+        if cast("Operations", self).rejoining:
             raise UnsupportedOperation(
                 "a simulated rank cannot rejoin a model that FSDP shards; omit restart_after, or "
                 "use the elastic backend"
@@ -186,7 +192,7 @@ class Membership(abc.ABC):
 
     @abc.abstractmethod
     def is_behind(self, position: int) -> bool:
-        """Tell whether members would wait long for a rank at this :attr:`Survivors.position`."""
+        """Return whether members would wait long for a rank at this :attr:`Survivors.position`."""
 
     @abc.abstractmethod
     def request_state(self, joins: bool) -> tuple[Ticket, Message | None]:
@@ -205,19 +211,19 @@ class Membership(abc.ABC):
 
     @abc.abstractmethod
     def has_requests(self) -> bool:
-        """Tell whether :meth:`admit` would admit a rank now."""
+        """Return whether :meth:`admit` would admit a rank now."""
 
     @abc.abstractmethod
     def admit(self, ticket: Ticket, state: Message) -> None:
         """Answer the open calls of :meth:`request_state`; those ranks join after this step."""
 
     def needs_state(self) -> bool:
-        """Tell whether a rank that :meth:`admit` would answer now asks to join."""
+        """Return whether a rank that :meth:`admit` would answer now asks to join."""
         return True
 
     @abc.abstractmethod
     def pause(self) -> bool:
-        """Block until a rank returns, if fewer than ``min_workers`` are present; tell whether.
+        """Block until a rank returns, if fewer than ``min_workers`` are present; return whether.
 
         Raises:
             MembershipError: This rank must stop.

@@ -1,6 +1,8 @@
-"""Collectives among the surviving ranks: all commit the same result, or all repeat it among fewer.
+"""Collectives among the surviving ranks.
 
-Each group has a *view*, the lives that its members have agreed on, and numbers its collectives.
+Invariant: all members commit the same result of a collective, or all repeat it in the same new
+*view*. A group's view is the incarnations that its members have agreed on, and the group numbers
+its collectives.
 
 1. The members attempt the collective in the view. One that misses a message revokes the view, so
    that nobody waits for it. One that knows of a crash or a joiner does so without an attempt.
@@ -19,9 +21,9 @@ from __future__ import annotations
 
 import itertools
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, final
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, final
 
 import numpy as np
 
@@ -34,7 +36,9 @@ from dectool.errors import MessageLostError, UnsupportedOperation
 if TYPE_CHECKING:
     from dectool.communicator.operations._types import Channel, Pending
 
-Work = Callable[[Any, Sequence[int]], Any]
+_T = TypeVar("_T")
+
+Work = Callable[[Any, Sequence[int]], _T]
 """Collectives on the operations of the members, given their ranks; it must be repeatable."""
 
 RETURNS = frozenset({"restart", "join"})
@@ -50,7 +54,7 @@ _LOOP = STEP << 24
 
 
 class Fallible(ByMessages, Membership):
-    """Operations of a rank that can fail. The backend creates one :class:`Survivors` per life."""
+    """Operations of a rank that can fail. The backend creates one :class:`Survivors` per start."""
 
     loses = True
 
@@ -61,7 +65,7 @@ class Fallible(ByMessages, Membership):
         """Whether the program's collectives run among the survivors."""
         return self.missing != "error" and type(self.context[0]) is not Reliable
 
-    def among_survivors(self, name: str, work: Work) -> Any:
+    def among_survivors(self, name: str, work: Work[_T]) -> _T:
         """Return ``work(group, ranks)`` for the group of live ranks; all of them must call it."""
         return self.survivors.run(self, name, work)[0]
 
@@ -97,6 +101,9 @@ class Loop(Protocol):
     def close(self, *, finished: bool) -> None:
         """Remove the run's checkpoint if the run has finished, and else write it."""
 
+    def describe_checkpoint(self) -> tuple[int, float, str] | None:
+        """Return the step, age [s] and path of the run's newest checkpoint at this site."""
+
 
 class _View(NamedTuple):
     lives: Lives
@@ -118,12 +125,12 @@ class _Group:
     view: _View | None
     latest: int = -1
     in_background: bool = False
-    running: tuple[Any, Sequence[int]] | None = None
+    running: tuple[Fallible, Sequence[int]] | None = None
 
 
 @final
 class Survivors:
-    """The state of one life in the agreement, shared by all its groups.
+    """The state of one incarnation in the agreement, shared by all its groups.
 
     Args:
         late: Whether the rank has restarted or joins late.
@@ -182,26 +189,26 @@ class Survivors:
 
     # -- collectives -----------------------------------------------------------------------------
 
-    def run(self, ops: Fallible, name: str, work: Work) -> tuple[Any, Sequence[int]]:
+    def run(self, ops: Fallible, name: str, work: Work[_T]) -> tuple[_T, Sequence[int]]:
         """Return the result of ``work`` among the survivors, and their ranks; all must call it."""
         return self._prepare(ops, name, work, background=False)(ops)
 
-    def start(self, ops: Fallible, name: str, work: Work) -> Pending:
+    def start(self, ops: Fallible, name: str, work: Work[_T]) -> Pending:
         """Do :meth:`run` in the background."""
         return ops.background(self._prepare(ops, name, work, background=True))
 
     def _prepare(
-        self, ops: Fallible, name: str, work: Work, *, background: bool
-    ) -> Callable[[Fallible], tuple[Any, Sequence[int]]]:
+        self, ops: Fallible, name: str, work: Work[_T], *, background: bool
+    ) -> Callable[[Fallible], tuple[_T, Sequence[int]]]:
         """Take the next number of a group, in the program's order; return what remains to do."""
         context, everyone = ops.context, range(ops.size)
-        if type(context[0]) is Reliable:
+        if type(context[0]) is Reliable:  # a group within an attempt, whose members are fixed
             return lambda ops: (work(ops, everyone), everyone)
-        if ops.rejoining:
+        if ops.rejoining:  # a dry step, in which no member takes part
             alone = (Reliable(), *context, name)
             return lambda ops: _run_among(ops, (ops.rank,), alone, work)
         group = self._groups.get(context) or self._open(ops)
-        if group.running is not None:
+        if group.running is not None:  # called by the work of another, and committed with that
             members, ranks = group.running
             nested = (*members.context, name, members.count(name))
             return lambda ops: _run_among(ops, ranks, nested, work)
@@ -225,11 +232,17 @@ class Survivors:
 
 
 @final
-class _Collective:
+class _Collective(Generic[_T]):
     """One collective of a group, from its first attempt to its commit."""
 
     def __init__(
-        self, group: _Group, context: Channel, name: str, number: int, work: Work, background: bool
+        self,
+        group: _Group,
+        context: Channel,
+        name: str,
+        number: int,
+        work: Work[_T],
+        background: bool,
     ) -> None:
         self._group, self._context, self._name, self._number = group, context, name, number
         self._work, self._background = work, background
@@ -237,17 +250,17 @@ class _Collective:
         group.latest, group.in_background = number, background
         self._error: MessageLostError | None = None
 
-    def run_with_all(self, ops: Fallible) -> tuple[Any, Sequence[int]]:
+    def run_with_all(self, ops: Fallible) -> tuple[_T, Sequence[int]]:
         """Run it in a group that cannot shrink, and so needs no votes."""
         return self._run(ops, range(ops.size), Reliable())
 
-    def conclude(self, ops: Fallible) -> tuple[Any, Sequence[int]]:
+    def conclude(self, ops: Fallible) -> tuple[_T, Sequence[int]]:
         """Attempt it until the members commit."""
         group, view = self._group, self._group.view
         outcome = self._attempt(ops, view, first=True)
         if self._waits:
             ops.wait([ops.expect(ops.rank, self._turn_channel(self._previous))])
-            if group.view is not view:
+            if group.view is not view:  # the previous collective has changed it during the attempt
                 view = group.view
                 outcome = self._attempt(ops, view, first=True)
         fruitless = 0
@@ -265,7 +278,7 @@ class _Collective:
             view = group.view = _create_view(ops, lives, (self._context, self._number, attempt))
             outcome = self._attempt(ops, view, first=False)
         if outcome is None:
-            ops.leave()
+            ops.leave()  # the others have committed a result that this rank lacks
         if self._background:
             ops.post(_VOTES[True], ops.rank, self._turn_channel(self._number))
         return outcome
@@ -278,13 +291,13 @@ class _Collective:
         return (self._list_everyone(ops) if view is None else dict(view.lives))[ops.rank]
 
     def _list_everyone(self, ops: Fallible) -> dict[int, int]:
-        return ops.roster(self._context, -2, self._number)
+        return ops.roster(self._context, -2, self._number)  # first incarnations start at -1
 
     def _list_joiners(self, ops: Fallible) -> dict[int, int]:
         return ops.roster(self._context, self._previous, self._number)
 
-    def _run(self, ops: Fallible, ranks: Sequence[int], tag: Reliable) -> tuple[Any, Sequence[int]]:
-        def work(members: Fallible, ranks: Sequence[int]) -> Any:
+    def _run(self, ops: Fallible, ranks: Sequence[int], tag: Reliable) -> tuple[_T, Sequence[int]]:
+        def work(members: Fallible, ranks: Sequence[int]) -> _T:
             if self._background:
                 return self._work(members, ranks)
             self._group.running = members, ranks
@@ -297,7 +310,7 @@ class _Collective:
 
     def _attempt(
         self, ops: Fallible, view: _View | None, *, first: bool
-    ) -> tuple[Any, Sequence[int]] | None:
+    ) -> tuple[_T, Sequence[int]] | None:
         """Return the result in a view and its ranks, or ``None`` if there is none."""
         if view is None:
             return None
@@ -315,7 +328,7 @@ class _Collective:
     ) -> Lives | None:
         """Return the members of the next attempt, or ``None`` to commit this one."""
         key = (self._context, self._number, attempt)
-        if view is None:
+        if view is None:  # a joiner, which has nobody to vote with yet
             return ops.decide(key, _drop_gone(ops, self._list_everyone(ops)), False)
         place = view.ranks.index(ops.rank)
         others = view.ranks[place + 1 :] + view.ranks[:place]
@@ -333,6 +346,7 @@ class _Collective:
         proposal = None
         if joiners or not all(votes.values()):
             proposal = _drop_gone(ops, {r: life for r, life in view.lives if r in votes} | joiners)
+        # A missing vote may be a yes that has reached others, so the key decides.
         return ops.decide(key, proposal, 2 * len(votes) <= len(view.ranks))
 
 
@@ -341,14 +355,14 @@ def _drop_gone(ops: Fallible, lives: dict[int, int]) -> Lives:
     return tuple(sorted(pair for pair in lives.items() if pair[0] not in gone))
 
 
-def _create_view(ops: Fallible, lives: Lives, name: Any) -> _View:
+def _create_view(ops: Fallible, lives: Lives, name: Hashable) -> _View:
     tag = Reliable(name, {ops.world(rank): life for rank, life in lives})
     return _View(lives, tuple(rank for rank, _ in lives), tag)
 
 
 def _run_among(
-    ops: Fallible, ranks: Sequence[int], context: Channel, work: Work
-) -> tuple[Any, Sequence[int]]:
+    ops: Fallible, ranks: Sequence[int], context: Channel, work: Work[_T]
+) -> tuple[_T, Sequence[int]]:
     members = ops.subgroup(ranks, context)
     members.first = 0
     if len(ranks) == ops.size:
