@@ -110,7 +110,9 @@ def can_save_ranks(path: Any, optimizers: Sequence[Any]) -> bool:
 def _arguments(
     model: optim.DistributedDataParallel, optimizers: Sequence[Any]
 ) -> tuple[optim.DistributedOptimizer, dict[str, Any]]:
-    first, *others = (handle for optimizer in optimizers for handle in model._meet(optimizer))
+    first, *others = (
+        handle for optimizer in optimizers for handle in model._register_optimizer(optimizer)
+    )
     return first, {f"optimizer{k}": one for k, one in enumerate(others, 1)}
 
 

@@ -349,11 +349,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         with ``sync="backward"``. With ``sync="step"``, ``AllReduce(bucket_bytes=...)`` requires it.
         """
         passes = self._replica.passes
-        before, passes.quiet = passes.quiet, True
+        before, passes.in_no_sync = passes.in_no_sync, True
         try:
             yield
         finally:
-            passes.quiet = before
+            passes.in_no_sync = before
 
     @contextmanager
     def join(self) -> Iterator[None]:

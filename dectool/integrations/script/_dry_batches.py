@@ -36,7 +36,10 @@ def _count_pass(backward: object) -> None:
 def _is_behind() -> bool:
     ops: Any = _state.rank and _state.rank.comm._operations
     loop = ops and ops.survivors and ops.survivors.loop
-    return bool(loop and loop.is_far) and threading.current_thread() is threading.main_thread()
+    return (
+        bool(loop and loop.can_skip_computing)
+        and threading.current_thread() is threading.main_thread()
+    )
 
 
 @final

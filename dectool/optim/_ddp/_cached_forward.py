@@ -12,9 +12,9 @@ from torch.overrides import TorchFunctionMode
 
 from dectool._utils._torch_compat import version
 
-_MOST = 16
+_MAX_OUTPUTS = 16
 """Most outputs that are kept."""
-_EVIDENCE = 4
+_MIN_EXAMPLES = 4
 """Number of input sizes from whose outputs the shapes for other sizes are inferred."""
 
 
@@ -50,7 +50,7 @@ _attach: Callable[..., Tensor] = _Attach.apply
 
 
 @final
-class _Converting(TorchFunctionMode):
+class _ConvertOnCopy(TorchFunctionMode):
     """Lets ``copy.deepcopy`` convert each tensor, in whatever object it finds one."""
 
     def __init__(self, convert: Callable[[Tensor], Tensor]) -> None:
@@ -146,10 +146,10 @@ class CachedForward:
 
     def _copy(self, output: Any, convert: Callable[[Tensor], Tensor]) -> Any:
         shared = {id(one): one for one in (*self._module.modules(), *self._module.parameters())}
-        with _Converting(convert):
+        with _ConvertOnCopy(convert):
             return copy.deepcopy(output, shared)
 
-    def _keep(self, output: Any, sizes: tuple[int, ...]) -> _Example:
+    def _record_example(self, output: Any, sizes: tuple[int, ...]) -> _Example:
         tensors, differentiable = [], []
 
         def keep(x: Tensor) -> Tensor:
@@ -174,20 +174,20 @@ class CachedForward:
         key, sizes = repr(kinds), tuple(numbers)
         examples, shapes = self._examples.get(key, []), None
         example = next((one for one in examples if one.sizes == sizes), None)
-        if example is None and len(examples) >= _EVIDENCE:
+        if example is None and len(examples) >= _MIN_EXAMPLES:
             shapes = _infer_shapes(examples, sizes)
             example = None if shapes is None else examples[-1]
         if example is not None:
-            return self._repeat(example, shapes, sources)
+            return self._replay_example(example, shapes, sources)
         output = self._module(*inputs, **keywords)
-        if sum(map(len, self._examples.values())) < _MOST:
+        if sum(map(len, self._examples.values())) < _MAX_OUTPUTS:
             try:
-                self._examples[key] = [*examples, self._keep(output, sizes)]
+                self._examples[key] = [*examples, self._record_example(output, sizes)]
             except (TypeError, RuntimeError, copy.Error):  # it holds a lock or a generator, say
                 return output
         return output
 
-    def _repeat(
+    def _replay_example(
         self, example: _Example, shapes: list[list[int]] | None, sources: Sequence[Tensor]
     ) -> Any:
         trained = [p for p in self._module.parameters() if p.requires_grad]

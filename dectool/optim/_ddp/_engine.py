@@ -72,11 +72,11 @@ class DDPEngine:
         )
         self.stepper = Stepper(model, sync="backward", follows_module=True)
         self._passes = self.stepper.r.passes
-        self._passes.quiet = True
+        self._passes.in_no_sync = True
         self._passes.report_to(self, end=True)
         self._armed = self.bypassed = False
-        self._line: Any = None
-        self._hidden: list[tuple[torch.Tensor, torch.Tensor | None]] = []
+        self._step_greenlet: Any = None
+        self._hidden_gradients: list[tuple[torch.Tensor, torch.Tensor | None]] = []
 
     @property
     def replaces_update(self) -> bool:
@@ -95,23 +95,25 @@ class DDPEngine:
     def arm(self, *, synchronized: bool) -> None:
         """Expect a backward pass, which averages gradients if any forward pass asked for it."""
         self._armed, self.bypassed = True, False
-        self._passes.quiet &= not synchronized
+        self._passes.in_no_sync &= not synchronized
         self._passes.claim()
 
     def send_early(self) -> None:
         """Start the messages that need only the model."""
-        if self._line is None:  # else an optimizer evaluates its closure again, within the step
+        if (
+            self._step_greenlet is None
+        ):  # else an optimizer evaluates its closure again, within the step
             self.stepper.lifecycle.overlap.begin()
 
     def on_pass_start(self, first: torch.Tensor) -> None:
         """Pass the event on, unless the pass is local."""
         if self.stepper.model.shards is not None:  # FSDP decides in the backward pass
-            self._passes.quiet = True
+            self._passes.in_no_sync = True
             self.arm(synchronized=bool(self._forwards.is_synchronized()))
             self.send_early()
         elif self._armed:
             self.send_early()
-        elif self._forwards.expects(self._passes.find_nodes()):
+        elif self._forwards.should_communicate(self._passes.find_nodes()):
             self.arm(synchronized=True)
         if self._armed:
             self.stepper.on_pass_start(first)
@@ -127,20 +129,20 @@ class DDPEngine:
             self.bypassed = True
             return
         try:
-            if self._line is None and not self._passes.quiet:
+            if self._step_greenlet is None and not self._passes.in_no_sync:
                 self.stepper.on_pass_end()
                 # The script may skip its step after looking at the gradients.
                 self.stepper.spread_overflow()
                 self._after_pass()
         finally:
-            self._armed, self._passes.quiet = False, True
+            self._armed, self._passes.in_no_sync = False, True
 
     def report_pass(self) -> None:
         """Handle a whole backward pass that has ended, if no hook of a parameter has seen it."""
         self._passes.add()
         if not self._forwards.is_synchronized():  # the gradients are not sharded yet
             return
-        self.stepper.pull()
+        self.stepper.read_shards()
         self.on_pass_start(self.stepper.r.trained[0])
         self.on_pass_end()
 
@@ -153,7 +155,7 @@ class DDPEngine:
             stepper.r.compute()  # there was no average, or another optimizer has used it
             return
         self.local.take_step = lambda: None
-        self._hidden = [(p, p.grad) for p in self.local.parameters] if overflow else []
+        self._hidden_gradients = [(p, p.grad) for p in self.local.parameters] if overflow else []
         try:
             stepper.scaled_step(overflow, None)
         finally:
@@ -174,44 +176,46 @@ class DDPEngine:
         if overflow or (self._strategy.only_averages_gradients and not self.stepper.is_dry):
             self.skip_local_step(overflow=overflow)
             return
-        line = self._line = create_greenlet(functools.partial(self._step, caller))
-        line.gr_context = contextvars.copy_context()
-        self.local.take_step = lambda: line.parent.switch()
-        self._continue()
-        if self._line is None:
+        suspended = self._step_greenlet = create_greenlet(
+            functools.partial(self._run_strategy, caller)
+        )
+        suspended.gr_context = contextvars.copy_context()
+        self.local.take_step = lambda: suspended.parent.switch()
+        self._resume_strategy()
+        if self._step_greenlet is None:
             # The strategy has applied the update itself. Optimizers skip what has no gradient.
-            self._hidden = [(p, p.grad) for p in self.local.parameters]
+            self._hidden_gradients = [(p, p.grad) for p in self.local.parameters]
             self.local.zero_grad()
 
-    def _step(self, __continues__: FrameType | None) -> None:
+    def _run_strategy(self, __continues__: FrameType | None) -> None:
         self.stepper.step()
 
     def end_step(self) -> None:
         """Run the rest of the strategy's step."""
         self._restore_gradients()
-        if self._line is not None:
-            self._continue()
+        if self._step_greenlet is not None:
+            self._resume_strategy()
 
     def abandon_step(self) -> None:
         """Forget a step in which the optimizer has raised an exception."""
-        self._hidden = []
-        line, self._line = self._line, None
-        if line is not None:
-            line.parent = greenlet.getcurrent()
-            line.throw()
+        self._hidden_gradients = []
+        suspended, self._step_greenlet = self._step_greenlet, None
+        if suspended is not None:
+            suspended.parent = greenlet.getcurrent()
+            suspended.throw()
 
     def _restore_gradients(self) -> None:
-        for parameter, gradient in self._hidden:
+        for parameter, gradient in self._hidden_gradients:
             parameter.grad = gradient
-        self._hidden = []
+        self._hidden_gradients = []
 
-    def _continue(self) -> None:
-        line = self._line
-        line.parent = greenlet.getcurrent()
+    def _resume_strategy(self) -> None:
+        suspended = self._step_greenlet
+        suspended.parent = greenlet.getcurrent()
         try:
-            result = line.switch()
+            result = suspended.switch()
         finally:
-            if line.dead:
-                self._line = self.local.take_step = None
+            if suspended.dead:
+                self._step_greenlet = self.local.take_step = None
         if isinstance(result, greenlet.GreenletExit):  # the simulation has ended this rank
             raise result

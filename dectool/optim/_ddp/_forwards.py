@@ -8,7 +8,7 @@ from typing import final
 
 from dectool._utils._torch_compat import graph_task_id, next_node_number
 
-_MOST = 4096
+_MAX_PASSES = 4096
 """Number of forward passes that are remembered, if no optimizer's step ends them."""
 
 
@@ -26,7 +26,7 @@ class ForwardPasses:
 
     def __init__(self, is_synchronized: Callable[[], bool | None]) -> None:
         self.is_synchronized = is_synchronized
-        self._ranges: deque[tuple[range, bool]] = deque(maxlen=_MOST)
+        self._ranges: deque[tuple[range, bool]] = deque(maxlen=_MAX_PASSES)
         self._begun: tuple[int, bool] | None = None
 
     def begin(self) -> None:
@@ -45,7 +45,7 @@ class ForwardPasses:
         """Forget the passes so far."""
         self._ranges.clear()
 
-    def expects(self, nodes: Iterable[int]) -> bool:
+    def should_communicate(self, nodes: Iterable[int]) -> bool:
         """Return whether a backward pass through the nodes with these numbers is to communicate.
 
         It must go through a forward pass of the wrapper, and be outside of ``no_sync()``, as must

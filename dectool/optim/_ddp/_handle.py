@@ -61,7 +61,7 @@ class OptimizerHandle(DistributedOptimizer):
         return self.engine.stepper
 
     @property
-    def _existing(self) -> torch.optim.Optimizer:
+    def _live_optimizer(self) -> torch.optim.Optimizer:
         if (optimizer := self._optimizer()) is None:
             raise ArgumentError(
                 "this item of model.optimizers has no optimizer, which was deleted or is not "
@@ -70,7 +70,7 @@ class OptimizerHandle(DistributedOptimizer):
         return optimizer
 
     def _state_dict(self, *, strict: bool = True) -> dict[str, Any]:
-        result: dict[str, Any] = self._existing.state_dict()
+        result: dict[str, Any] = self._live_optimizer.state_dict()
         if strict and KEY not in result:
             self._stepper.state_dict()  # raises the reason
         return result
@@ -80,16 +80,18 @@ class OptimizerHandle(DistributedOptimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Call the optimizer's method, which loads the strategy's state too."""
-        self._existing.load_state_dict(state_dict)
+        self._live_optimizer.load_state_dict(state_dict)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Call the optimizer's method."""
-        self._existing.add_param_group(param_group)
+        self._live_optimizer.add_param_group(param_group)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Call the optimizer's method."""
-        self._existing.zero_grad(set_to_none)
+        self._live_optimizer.zero_grad(set_to_none)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Call the optimizer's method, around which the strategy acts."""
-        return self._existing.step() if closure is None else self._existing.step(closure)
+        return (
+            self._live_optimizer.step() if closure is None else self._live_optimizer.step(closure)
+        )

@@ -27,13 +27,13 @@ from dectool.optim._params._parameters import parameters_of, same
 from dectool.optim._pipeline._deferred import finish_averages
 from dectool.optim._strategy import Strategy
 
-_all: weakref.WeakValueDictionary[int, WrappedModule] = weakref.WeakValueDictionary()
+wrapped_modules: weakref.WeakValueDictionary[int, WrappedModule] = weakref.WeakValueDictionary()
 """The wrapped modules of this process, by number; simulated ranks may share a process."""
 
 
 def find_modules(parameters: Collection[torch.Tensor]) -> list[WrappedModule]:
     """Return the wrapped modules that have any of some parameters, the newest first."""
-    return [one for one in _all.values() if not one.members.isdisjoint(parameters)][::-1]
+    return [one for one in wrapped_modules.values() if not one.members.isdisjoint(parameters)][::-1]
 
 
 @final
@@ -43,8 +43,9 @@ class WrappedModule:
     A strategy that only averages gradients has one engine for the whole module. Any other acts
     around an optimizer's step, so each set of parameters that step together has its own: then a
     GAN's critic can take five steps for one of the generator. The first forward pass creates one
-    engine for all parameters, and :meth:`meet` divides them. Optimizers that have parameters in
-    common share an engine. Engines belong to the module, so their state outlives an optimizer.
+    engine for all parameters, and :meth:`register_optimizer` divides them. Optimizers that have
+    parameters in common share an engine. Engines belong to the module, so their state outlives an
+    optimizer.
 
     Args:
         module: The module.
@@ -61,7 +62,7 @@ class WrappedModule:
         engines: The engines, whose parameters are disjoint.
         handles: One for each optimizer that trains the module now.
         forward_passes: The wrapper's forward passes, from the first after a step on.
-        running: The optimizer's step that is in progress, if any.
+        active_step: The optimizer's step that is in progress, if any.
     """
 
     _count = 0
@@ -82,16 +83,16 @@ class WrappedModule:
         self._ignored = ignored_by_ddp(module)
         self.engines: list[DDPEngine] = []
         self.handles: list[OptimizerHandle] = []
-        self.running: Any = None
+        self.active_step: Any = None
         self.updates = UpdateWatch(strategy)
         self.forward_passes = ForwardPasses(is_synchronized)
         self.cached_forward = CachedForward(module)
-        self._met: weakref.WeakKeyDictionary[torch.optim.Optimizer, OptimizerHandle]
-        self._met = weakref.WeakKeyDictionary()
+        self._known_optimizers: weakref.WeakKeyDictionary[torch.optim.Optimizer, OptimizerHandle]
+        self._known_optimizers = weakref.WeakKeyDictionary()
         self._optimized: set[torch.Tensor] = set()
-        self._forwards = self._forwards_at_step = self._passes = 0
+        self._forward_count = self._forwards_at_step = self._backward_count = 0
         self._awaits_backward = self._warned = False
-        self._every: list[torch.nn.Parameter] = []
+        self._all_parameters: list[torch.nn.Parameter] = []
         self.parameters: list[torch.nn.Parameter] = []
         self.members: set[torch.Tensor] = set()
         # A wrapper that this one replaces may or may not have been collected, differently on each
@@ -100,28 +101,28 @@ class WrappedModule:
         own = set(module.parameters())
         for earlier in find_modules(own):
             if earlier.members <= own:
-                earlier._retire(earlier.engines)
-                earlier._forwards_at_step, earlier._warned = earlier._forwards, True
+                earlier._retire_engines(earlier.engines)
+                earlier._forwards_at_step, earlier._warned = earlier._forward_count, True
         # Before the loop begins, which a rejoining rank shortens.
         get_recovery(comm, strategy, workers)
-        self._follow_module(buffers=True)
+        self._adopt_new_tensors(buffers=True)
         WrappedModule._count += 1
-        _all[WrappedModule._count] = self
+        wrapped_modules[WrappedModule._count] = self
 
     # -- the module's parameters -----------------------------------------------------------------
 
-    def _follow_module(self, *, buffers: bool = False) -> None:
+    def _adopt_new_tensors(self, *, buffers: bool = False) -> None:
         """Check and broadcast the tensors that are new to the module; collective if any are."""
         if self.workers is not None and not buffers:
             return  # FSDP swaps whole parameters in and out
         every = list(self.module.parameters())
-        if same(every, self._every) and not buffers:
+        if same(every, self._all_parameters) and not buffers:
             return
         # A tied parameter is ignored if any of its names is.
         named = self.module.named_parameters(remove_duplicate=False)
         left_out = {p for name, p in named if name in self._ignored}
         parameters = {n: p for n, p in self.module.named_parameters() if p not in left_out}
-        known = set(self._every)
+        known = set(self._all_parameters)
         new: dict[str, torch.Tensor] = {n: p for n, p in parameters.items() if p not in known}
         if self.workers is None and any(map(is_sharded, new.values())):
             raise UnsupportedOperation(
@@ -140,14 +141,14 @@ class WrappedModule:
         if self._broadcast and (new or buffers):
             with torch.no_grad():
                 run_among_survivors(self.comm, exchange)
-        self._every, self.names = every, {p: name for name, p in parameters.items()}
+        self._all_parameters, self.names = every, {p: name for name, p in parameters.items()}
         floating = [p for p in parameters.values() if p.is_floating_point() or p.is_complex()]
         if set(floating) != self.members:  # else reparametrization has only changed their order
             self.parameters, self.members = floating, set(floating)
             for engine in list(self.engines):
                 kept = [p for p in engine.local.parameters if p in self.members]
                 added = [p for p in floating if p not in known]
-                self._select(
+                self._set_parameters(
                     engine, kept + added if self.strategy.only_averages_gradients else kept
                 )
 
@@ -169,14 +170,14 @@ class WrappedModule:
             _ambient.script.add(OptimizerHandle(None, engine))
         return engine
 
-    def _select(self, engine: DDPEngine, parameters: Sequence[torch.nn.Parameter]) -> None:
+    def _set_parameters(self, engine: DDPEngine, parameters: Sequence[torch.nn.Parameter]) -> None:
         if any(p.requires_grad for p in parameters):
             engine.stepper.lifecycle.finish_average()  # another engine may get the rest
             engine.local.select(list(parameters))
         else:
-            self._retire([engine])
+            self._retire_engines([engine])
 
-    def _retire(self, engines: Sequence[DDPEngine]) -> None:
+    def _retire_engines(self, engines: Sequence[DDPEngine]) -> None:
         for engine in list(engines):
             engine.retire()
             self.engines.remove(engine)
@@ -185,9 +186,11 @@ class WrappedModule:
 
     def prepare(self) -> None:
         """Catch up with changes of the module, and make sure that it has an engine; collective."""
-        self._follow_module()
+        self._adopt_new_tensors()
         # The strategy's state has the dtype and the device of the parameters, so it restarts.
-        self._retire([one for one in self.engines if one.stepper.r.parameters.is_converted()])
+        self._retire_engines(
+            [one for one in self.engines if one.stepper.r.parameters.is_converted()]
+        )
         if not self.engines and any(p.requires_grad for p in self.parameters):
             self._create_engine(self.parameters)
 
@@ -204,19 +207,19 @@ class WrappedModule:
             for engine in self.engines:
                 engine.send_early()
         self._awaits_backward = synchronized and self.module.training
-        if self._forwards == self._forwards_at_step:
+        if self._forward_count == self._forwards_at_step:
             self.forward_passes.clear()
         self.arm(synchronized=synchronized)
         self.forward_passes.begin()
 
     def arm(self, *, synchronized: bool) -> None:
         """Let the next backward pass communicate."""
-        self._forwards += 1
+        self._forward_count += 1
         for engine in self.engines:
             engine.arm(synchronized=synchronized)
 
     def _after_pass(self) -> None:
-        self._awaits_backward, self._passes = False, self._passes + 1
+        self._awaits_backward, self._backward_count = False, self._backward_count + 1
         if not self.handles or (self.updates.is_new and not self.strategy.only_averages_gradients):
             stateful = bool(self.engines[0].stepper.lifecycle.state)
             self.updates.record(
@@ -225,16 +228,20 @@ class WrappedModule:
 
     # -- optimizers ------------------------------------------------------------------------------
 
-    def takes_part(self, optimizer: torch.optim.Optimizer) -> bool:
+    def is_wrapper_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether an optimizer's step belongs to the wrapper's training.
 
         A step whose gradients did not come through the wrapper is local, as in PyTorch's DDP. The
         script may have dropped the wrapper, and go on with one rank.
         """
         bypassed = any(engine.bypassed for engine in self.engines)
-        handle = self._met.get(optimizer)
-        called = self._forwards > (self._forwards_at_step if handle is None else handle.forwards)
-        if (bypassed and called and self.strategy.only_averages_gradients) or not self._forwards:
+        handle = self._known_optimizers.get(optimizer)
+        called = self._forward_count > (
+            self._forwards_at_step if handle is None else handle.forwards
+        )
+        if (
+            bypassed and called and self.strategy.only_averages_gradients
+        ) or not self._forward_count:
             self._warn_of_local_gradients(optimizer)
         if called or (self.engines and not bypassed):
             return True
@@ -256,30 +263,30 @@ class WrappedModule:
 
     def note_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Record that an optimizer has used the forward passes so far."""
-        self._forwards_at_step, self._awaits_backward = self._forwards, False
-        if optimizer in self._met:
-            handle = self._met[optimizer]
-            handle.forwards, handle.passes = self._forwards, self._passes
+        self._forwards_at_step, self._awaits_backward = self._forward_count, False
+        if optimizer in self._known_optimizers:
+            handle = self._known_optimizers[optimizer]
+            handle.forwards, handle.passes = self._forward_count, self._backward_count
 
     def awaits_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether a backward pass has ended since an optimizer's last step."""
-        handle = self._met.get(optimizer)
-        return self._passes > (0 if handle is None else handle.passes)
+        handle = self._known_optimizers.get(optimizer)
+        return self._backward_count > (0 if handle is None else handle.passes)
 
     def find_handle(self, optimizer: torch.optim.Optimizer) -> OptimizerHandle | None:
-        """Return an optimizer's handle, if it has ever been met."""
-        return self._met.get(optimizer)
+        """Return an optimizer's handle, if it has ever been registered."""
+        return self._known_optimizers.get(optimizer)
 
-    def has_met(self, optimizer: torch.optim.Optimizer) -> OptimizerHandle | None:
+    def current_handle(self, optimizer: torch.optim.Optimizer) -> OptimizerHandle | None:
         """Return an optimizer's handle, if its engine is still that of its parameters."""
-        handle = self._met.get(optimizer)
+        handle = self._known_optimizers.get(optimizer)
         if handle is None or not same(parameters_of(optimizer), handle.parameters):
             return None
         engine = handle.engine
         unchanged = engine in self.engines and engine.local.parameters is handle.selected
         return handle if unchanged else None
 
-    def meet(
+    def register_optimizer(
         self, optimizer: torch.optim.Optimizer, taken: Collection[torch.Tensor] = ()
     ) -> OptimizerHandle | None:
         """Give an optimizer the engine of its parameters; collective unless it has it.
@@ -291,14 +298,14 @@ class WrappedModule:
         Returns:
             Its handle; ``None`` if it trains nothing of the module.
         """
-        handle = self.has_met(optimizer) or self._assign(optimizer, taken)
+        handle = self.current_handle(optimizer) or self._assign_engine(optimizer, taken)
         if handle is not None:
             handle.engine.local.bind(optimizer)
             if handle not in self.handles:
                 self.handles.append(handle)
         return handle
 
-    def _assign(
+    def _assign_engine(
         self, optimizer: torch.optim.Optimizer, taken: Collection[torch.Tensor]
     ) -> OptimizerHandle | None:
         every = parameters_of(optimizer)
@@ -308,7 +315,7 @@ class WrappedModule:
         if not any(p.requires_grad for p in wanted):
             return None
         self.strategy.check(optimizer)
-        handle = self._met.get(optimizer)
+        handle = self._known_optimizers.get(optimizer)
         is_new = handle is None or wanted != handle.members
         if self.strategy.only_averages_gradients:
             engine = self.engines[0] if self.engines else self._create_engine(self.parameters)
@@ -319,7 +326,7 @@ class WrappedModule:
             self._optimized |= wanted
             self.updates.forget(wanted)
         if handle is None:
-            handle = self._met[optimizer] = OptimizerHandle(optimizer, engine)
+            handle = self._known_optimizers[optimizer] = OptimizerHandle(optimizer, engine)
         handle.assign(engine, every, wanted)
         engine.local.bind(optimizer)
         if not engine.stepper.lifecycle.started:
@@ -347,7 +354,7 @@ class WrappedModule:
             )
         for engine in others:
             engine.stepper.keep_average()  # its state is lost, so nothing else would even them out
-        self._retire(others)
+        self._retire_engines(others)
         if chosen != set(first.local.parameters):
-            self._select(first, [p for p in self.parameters if p in chosen])
+            self._set_parameters(first, [p for p in self.parameters if p in chosen])
         return first

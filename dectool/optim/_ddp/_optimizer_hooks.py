@@ -83,13 +83,13 @@ def _warn_of_weight_copies(optimizer: torch.optim.Optimizer, engine: DDPEngine) 
                 return
 
 
-def meet(
+def register_optimizer(
     module: WrappedModule, optimizer: torch.optim.Optimizer, taken: Collection[torch.Tensor] = ()
 ) -> OptimizerHandle | None:
-    """Check a new optimizer, and return its handle; see :meth:`WrappedModule.meet`."""
+    """Check an optimizer if it is new, register it with a module, and return its handle."""
     if module.find_handle(optimizer) is None:
         _check_supported(optimizer, module)
-    return _saved_state.meet(module, optimizer, taken)
+    return _saved_state.register_optimizer(module, optimizer, taken)
 
 
 def _find_engines(
@@ -99,7 +99,11 @@ def _find_engines(
     engines: list[DDPEngine] = []
     taken: set[torch.Tensor] = set()
     for module in modules:
-        handle = meet(module, optimizer, taken) if module.takes_part(optimizer) else None
+        handle = (
+            register_optimizer(module, optimizer, taken)
+            if module.is_wrapper_step(optimizer)
+            else None
+        )
         if handle is not None:
             engines.append(handle.engine)
             if len(modules) > 1:
@@ -117,7 +121,7 @@ class _StepCall:
         self._engines: list[DDPEngine] | None = None
         self._is_first = modules[0].find_handle(optimizer) is None
         for module in modules:
-            module.running = self
+            module.active_step = self
 
     def begin(self) -> None:
         """Run the strategies up to their local step, once the gradients are complete."""
@@ -134,7 +138,7 @@ class _StepCall:
                 self._engines.append(engine)
                 engine.begin_step(self.frame and self.frame.f_back, overflow=overflow)
 
-    def after(self, closure: Callable[..., Any]) -> Callable[..., Any]:
+    def wrap_closure(self, closure: Callable[..., Any]) -> Callable[..., Any]:
         """Return a closure that begins the step after its first evaluation."""
 
         @functools.wraps(closure, updated=())
@@ -154,7 +158,7 @@ class _StepCall:
                 if engine.stepper.strategy.defers and self._has_outer_optimizer():
                     engine.stepper.lifecycle.finish_average()
         for module in self._modules:
-            module.running = None
+            module.active_step = None
             module.note_step(self.optimizer)
         for engine in self._engines or ():
             engine.stepper.end_step()
@@ -182,26 +186,28 @@ class _StepCall:
         for engine in self._engines or ():
             engine.abandon_step()
         for module in self._modules:
-            module.running = None
+            module.active_step = None
 
 
 def is_in_step(module: WrappedModule) -> bool:
     """Return whether the caller is inside the ``step`` of one of a module's optimizers."""
-    step: _StepCall | None = module.running
+    step: _StepCall | None = module.active_step
     if step is not None and step.frame not in [*_torch_compat.optimizer_step_frames()]:
         step.abandon()
-    return module.running is not None
+    return module.active_step is not None
 
 
 def _before_step(
     optimizer: torch.optim.Optimizer, arguments: StepArguments
 ) -> StepArguments | None:
-    if not _module._all or id(optimizer) in stepping:
+    if not _module.wrapped_modules or id(optimizer) in stepping:
         return None
     parameters = parameters_of(optimizer)
-    for module in _module._all.values():
+    for module in _module.wrapped_modules.values():
         if module.updates.is_watching and module.updates.is_new:
-            module.updates.suspect(optimizer, [p for p in parameters if p not in module.members])
+            module.updates.check_for_master_weights(
+                optimizer, [p for p in parameters if p not in module.members]
+            )
     modules = find_modules(parameters)
     # Of a subclass that calls super().step(), only the outer call counts.
     if not modules or any([*map(is_in_step, modules)]) or find_innermost(optimizer) != [optimizer]:
@@ -210,16 +216,16 @@ def _before_step(
         return None
     step, (args, kwargs) = _StepCall(optimizer, modules), arguments
     if len(args) > 1 and callable(args[1]):
-        return (args[0], step.after(args[1]), *args[2:]), kwargs
+        return (args[0], step.wrap_closure(args[1]), *args[2:]), kwargs
     if callable(kwargs.get("closure")):
-        return args, {**kwargs, "closure": step.after(kwargs["closure"])}
+        return args, {**kwargs, "closure": step.wrap_closure(kwargs["closure"])}
     step.begin()
     return None
 
 
 def _after_step(optimizer: torch.optim.Optimizer) -> None:
-    for module in _module._all.values():
-        step: _StepCall | None = module.running
+    for module in _module.wrapped_modules.values():
+        step: _StepCall | None = module.active_step
         if step is not None and step.optimizer is optimizer:
             if step.frame is next(_torch_compat.optimizer_step_frames(), None):
                 step.end()
@@ -239,10 +245,12 @@ def _unscale_for_step(optimizer: torch.optim.Optimizer) -> None:
         vars(optimizer)["grad_scale"] = None
 
 
-def _scaled_by(optimizer: Any) -> Iterator[tuple[torch.optim.Optimizer, list[WrappedModule]]]:
+def _find_scaled_optimizers(
+    optimizer: Any,
+) -> Iterator[tuple[torch.optim.Optimizer, list[WrappedModule]]]:
     """Yield the optimizers behind one that a ``GradScaler`` got, with their modules."""
     wraps = isinstance(optimizer, DistributedOptimizer) and type(optimizer) is not OptimizerHandle
-    if _module._all and not wraps:
+    if _module.wrapped_modules and not wraps:
         plain = optimizer._inner if type(optimizer) is OptimizerHandle else optimizer
         for inner in find_innermost(plain):
             yield inner, find_modules(parameters_of(inner))
@@ -250,7 +258,7 @@ def _scaled_by(optimizer: Any) -> Iterator[tuple[torch.optim.Optimizer, list[Wra
 
 def _unscale(scaler: Any, optimizer: Any, unscale: Callable[[], FoundInf]) -> FoundInf:
     with torch.no_grad():
-        for inner, modules in _scaled_by(optimizer):
+        for inner, modules in _find_scaled_optimizers(optimizer):
             for engine in _find_engines(inner, modules):
                 unscale = functools.partial(engine.stepper.unscale, scaler, unscale)
         return unscale()
@@ -259,7 +267,7 @@ def _unscale(scaler: Any, optimizer: Any, unscale: Callable[[], FoundInf]) -> Fo
 def skip_step(optimizer: Any) -> None:
     """Take the strategy's step without that of an optimizer, since other ranks count on it."""
     with torch.no_grad():
-        for inner, modules in _scaled_by(optimizer):
+        for inner, modules in _find_scaled_optimizers(optimizer):
             for engine in _find_engines(inner, modules):
                 engine.skip_local_step(overflow=True)
                 engine.stepper.end_step()

@@ -23,23 +23,23 @@ from dectool.optim._engine._serialization import KEY
 from dectool.optim._params._parameters import parameters_of, same
 
 
-def meet(
+def register_optimizer(
     module: WrappedModule, optimizer: torch.optim.Optimizer, taken: Collection[torch.Tensor] = ()
 ) -> OptimizerHandle | None:
-    """Call :meth:`WrappedModule.meet`, and hand over the state that the optimizer has loaded."""
-    handle = module.meet(optimizer, taken)
+    """Register an optimizer with a module, whose engine gets the state that it has loaded."""
+    handle = module.register_optimizer(optimizer, taken)
     if handle is not None:
         plain.watch(optimizer, _add_state, _after_load)
         if optimizer in plain.loaded:
-            _hand_over(optimizer, module, handle)
+            _load_pending_entries(optimizer, module, handle)
     return handle
 
 
-def meet_loaded(module: WrappedModule) -> None:
-    """Meet the optimizers that have loaded state, which the next gradients need; collective."""
+def register_loaded_optimizers(module: WrappedModule) -> None:
+    """Register the optimizers that have loaded state, which the next gradients need; collective."""
     for optimizer in list(plain.loaded):
         if not module.members.isdisjoint(parameters_of(optimizer)):
-            meet(module, optimizer)
+            register_optimizer(module, optimizer)
 
 
 def _known_handles(optimizer: torch.optim.Optimizer) -> list[tuple[WrappedModule, OptimizerHandle]]:
@@ -77,18 +77,18 @@ def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
     if (options := distributed_checkpoint_options()) is None:
         state[KEY] = plain.join_entries(entries)
     elif stateful and (workers := next((one.workers for one, _ in known), None)) is not None:
-        _worker_state.add(optimizer, state, plain.join_entries(entries), workers, options)
+        _worker_state.add_record(optimizer, state, plain.join_entries(entries), workers, options)
     elif stateful:
         _dcp.add_entry(state, plain.join_entries(entries), options)
 
 
 def _after_load(optimizer: torch.optim.Optimizer) -> None:
     for module, handle in _known_handles(optimizer):
-        if optimizer in plain.loaded and module.has_met(optimizer):
-            _hand_over(optimizer, module, handle)
+        if optimizer in plain.loaded and module.current_handle(optimizer):
+            _load_pending_entries(optimizer, module, handle)
 
 
-def _hand_over(
+def _load_pending_entries(
     optimizer: torch.optim.Optimizer, module: WrappedModule, handle: OptimizerHandle
 ) -> None:
     """Load the entries that concern a module into the optimizer's engine."""
@@ -105,7 +105,7 @@ def _hand_over(
         trained = [keys.get(key) for key in sizes]
         first = next((keys.get(key) for key in sizes if isinstance(key, int)), None)
         if module.members.issuperset(trained) and not handle.members.isdisjoint(trained):
-            _load(module, handle, entry, dict(zip(trained, sizes.values(), strict=True)))
+            _load_entry(module, handle, entry, dict(zip(trained, sizes.values(), strict=True)))
         elif first not in module.members and any(first in one.members for one in others):
             remaining.append(entry)
         elif entry["state"] or entry["windows"]:
@@ -119,7 +119,7 @@ def _hand_over(
         plain.loaded[optimizer] = plain.join_entries(remaining)
 
 
-def _load(
+def _load_entry(
     module: WrappedModule, handle: OptimizerHandle, entry: dict[str, Any], sizes: dict[Any, int]
 ) -> None:
     engine = handle.engine

@@ -38,7 +38,7 @@ def _watch_zero_grad() -> None:
     def skip_if_due(optimizer: torch.optim.Optimizer) -> None:
         parameters = parameters_of(optimizer)
         modules = [one for one in find_modules(parameters) if one.workers is not None]
-        is_due = any(one.awaits_step(optimizer) and one.running is None for one in modules)
+        is_due = any(one.awaits_step(optimizer) and one.active_step is None for one in modules)
         has_gradients = is_due and any(p.grad is not None for p in parameters)
         if has_gradients and not _torch_compat.is_initializing_state():
             _optimizer_hooks.skip_step(optimizer)
@@ -118,16 +118,16 @@ class _Root:
         self._is_fsdp2 = hasattr(module, "reshard")
 
     @functools.cached_property
-    def _flags(self) -> Callable[[], tuple[bool, bool]]:
+    def _reduction_flags(self) -> Callable[[], tuple[bool, bool]]:
         return _torch_compat.follow_fsdp_reductions(self._module)
 
     @property
     def reports_gradients(self) -> bool:
         """Whether FSDP will call the hooks of the sharded parameters."""
-        return self._is_fsdp2 and self._flags()[0]
+        return self._is_fsdp2 and self._reduction_flags()[0]
 
     def _is_synchronized(self) -> bool:
-        return all(self._flags())
+        return all(self._reduction_flags())
 
     def before_forward(self) -> bool:
         """Do what the wrapper does before a forward pass; return whether anything trains."""
@@ -138,8 +138,8 @@ class _Root:
         if wrapped is None or any(p not in wrapped.names for p in shards):
             wrapped = self._wrapped = self._start()
         _optimizer_hooks.is_in_step(wrapped)  # which cleans up after a failed one
-        _worker_state.restore(wrapped.members, self._workers)
-        _saved_state.meet_loaded(wrapped)
+        _worker_state.restore_records(wrapped.members, self._workers)
+        _saved_state.register_loaded_optimizers(wrapped)
         wrapped.before_forward(synchronized=True)
         return True
 
@@ -153,7 +153,7 @@ class _Root:
         module._ddp_params_and_buffers_to_ignore = [
             name for name, p in module.named_parameters() if p not in own
         ]
-        _worker_state.restore(own, self._workers)
+        _worker_state.restore_records(own, self._workers)
         # Workers that have loaded their own state differ, as they should.
         is_resumed = any(not own.isdisjoint(parameters_of(one)) for one in plain.loaded)
         return WrappedModule(

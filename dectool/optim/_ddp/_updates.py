@@ -30,10 +30,10 @@ class UpdateWatch:
     def __init__(self, strategy: Strategy) -> None:
         self._strategy = strategy
         self._watched: list[torch.nn.Parameter] = []
-        self._sample: str | None = None
+        self._fingerprint: str | None = None
         self._passes = self._changes = 0
-        self._rank: object = None
-        self._suspect: str | None = None
+        self._rank_greenlet: object = None
+        self._master_optimizer: str | None = None
         self.has_overflowed = False
 
     @property
@@ -48,14 +48,14 @@ class UpdateWatch:
 
     @property
     def _is_certain(self) -> bool:
-        return self._changes >= (1 if self._suspect else 2)
+        return self._changes >= (1 if self._master_optimizer else 2)
 
     def record(self, parameters: Sequence[torch.nn.Parameter], *, stateful: bool) -> None:
         """Watch those of some parameters that have a gradient, which no known optimizer uses."""
         self._passes += 1
-        self._rank = greenlet.getcurrent()
+        self._rank_greenlet = greenlet.getcurrent()
         self._watched = [p for p in parameters if p.grad is not None and not p.is_meta]
-        self._sample = None if self._is_certain else fingerprint(self._watched)
+        self._fingerprint = None if self._is_certain else fingerprint(self._watched)
         if stateful and self._strategy.only_averages_gradients:
             gradients = (p.grad for p in self._watched if p.grad is not None)
             self.has_overflowed = not all(gradient.isfinite().all() for gradient in gradients)
@@ -64,18 +64,20 @@ class UpdateWatch:
         """Stop watching parameters for which an optimizer has turned up."""
         rest = [p for p in self._watched if p not in parameters]
         if len(rest) < len(self._watched):
-            self._watched, self._changes, self._sample = rest, 0, fingerprint(rest)
+            self._watched, self._changes, self._fingerprint = rest, 0, fingerprint(rest)
 
-    def suspect(self, optimizer: torch.optim.Optimizer, foreign: Sequence[torch.Tensor]) -> None:
+    def check_for_master_weights(
+        self, optimizer: torch.optim.Optimizer, foreign: Sequence[torch.Tensor]
+    ) -> None:
         """Note an optimizer whose parameters outside the module include a copy of a watched one."""
-        if self._rank is not greenlet.getcurrent() or self._suspect:
+        if self._rank_greenlet is not greenlet.getcurrent() or self._master_optimizer:
             return
         pairs = ((a, b) for a in foreign for b in self._watched if a.shape == b.shape)
         # If training goes on, all ranks must count the same steps, whatever their values.
         by_shape = self._strategy.only_averages_gradients
         with torch.no_grad():
             if any(by_shape or (b.any() and torch.equal(a.to(b), b)) for a, b in pairs):
-                self._suspect = type(optimizer).__name__
+                self._master_optimizer = type(optimizer).__name__
 
     def has_missed_step(self) -> bool:
         """Return whether the script has taken a step by itself since the last backward pass.
@@ -84,14 +86,14 @@ class UpdateWatch:
             UnsupportedOperation: It has, and the strategy acts on parameters.
         """
         watched, self._watched = self._watched, []
-        changed = bool(watched) and (self._is_certain or self._sample != fingerprint(watched))
+        changed = bool(watched) and (self._is_certain or self._fingerprint != fingerprint(watched))
         self._changes += changed
         if not changed or self._strategy.only_averages_gradients:
             return changed and self._is_certain
         if self._is_certain:
             how = (
-                f"from the copies that {self._suspect} trains (master weights)"
-                if self._suspect
+                f"from the copies that {self._master_optimizer} trains (master weights)"
+                if self._master_optimizer
                 else "by hand or from copies"
             )
             raise UnsupportedOperation(

@@ -4,7 +4,7 @@ All workers have the same shards, of which ``torch.distributed.checkpoint`` (DCP
 worker 0. So that is the model that any program finds there. With an optimizer's state, each rank
 also stores a *record* under a key of its own: the strategy's state, and on the other workers their
 weights and optimizer state. A record reaches the planner as bytes in the first parameter group. It
-comes back through ``_dcp.arrived``, since ``flatten_optimizer_state_dict`` would drop it.
+comes back through ``_dcp.pending_records``, since ``flatten_optimizer_state_dict`` would drop it.
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ from dectool.optim._params._parameters import parameters_of
 FORMAT = 1
 """Format of a record, and part of its key."""
 
-_NAME = re.compile(
+_KEY_PATTERN = re.compile(
     rf"dectool\.v{FORMAT}\.(?P<group>.*)\.worker\d+of(?P<W>\d+)\.shard\d+of(?P<S>\d+)"
 )
 
 
-def _describe(optimizer: torch.optim.Optimizer) -> list[list[int]]:
+def _list_shapes(optimizer: torch.optim.Optimizer) -> list[list[int]]:
     return [[*p.shape, *local(p).shape] for p in parameters_of(optimizer)]
 
 
-def _list_alike(shapes: list[list[int]]) -> list[torch.optim.Optimizer]:
+def _find_optimizers(shapes: list[list[int]]) -> list[torch.optim.Optimizer]:
     """Return the optimizers of parameters with these shapes: the newest of each model."""
-    alike = (one for one in plain.created if _describe(one) == shapes and not find_inner(one))
-    return [*{id(parameters_of(one)[0]): one for one in alike}.values()]
+    matching = (one for one in plain.created if _list_shapes(one) == shapes and not find_inner(one))
+    return [*{id(parameters_of(one)[0]): one for one in matching}.values()]
 
 
-def add(
+def add_record(
     optimizer: torch.optim.Optimizer,
     state: dict[str, Any],
     entry: dict[str, Any],
@@ -66,11 +66,11 @@ def add(
                 stacklevel=1,
             )
         return
-    parameters, shapes = parameters_of(optimizer), _describe(optimizer)
-    alike = _list_alike(shapes)
+    parameters, shapes = parameters_of(optimizer), _list_shapes(optimizer)
+    matching = _find_optimizers(shapes)
     record = {
         "shapes": shapes,
-        "index": alike.index(optimizer) if optimizer in alike else 0,
+        "index": matching.index(optimizer) if optimizer in matching else 0,
         "fingerprint": fingerprint(parameters),
         "entry": entry,
     }
@@ -81,14 +81,14 @@ def add(
     state["param_groups"][0][_dcp.RECORD] = file.getvalue()
 
 
-def restore(members: Collection[torch.Tensor], workers: Workers) -> None:
+def restore_records(members: Collection[torch.Tensor], workers: Workers) -> None:
     """Continue from the records for some parameters; collective if there are any."""
-    for record in [*_dcp.arrived]:
-        alike = _list_alike(record["shapes"])[record["index"] :]
-        if not alike or not any(p in members for p in parameters_of(alike[0])):
+    for record in [*_dcp.pending_records]:
+        matching = _find_optimizers(record["shapes"])[record["index"] :]
+        if not matching or not any(p in members for p in parameters_of(matching[0])):
             continue
-        _dcp.arrived[:] = [one for one in _dcp.arrived if one is not record]
-        optimizer, parameters = alike[0], parameters_of(alike[0])
+        _dcp.pending_records[:] = [one for one in _dcp.pending_records if one is not record]
+        optimizer, parameters = matching[0], parameters_of(matching[0])
         # The script may have loaded other weights than those of this checkpoint.
         is_other = "weights" not in record and record["fingerprint"] != fingerprint(parameters)
         is_other = bool(allreduce_survivors(workers.world, np.int8(is_other), "max"))
@@ -112,12 +112,12 @@ def restore(members: Collection[torch.Tensor], workers: Workers) -> None:
                         optimizer.state[p][name] = shard_like(value, p)
 
 
-def _name(group: str, workers: Workers, worker: int, count: int) -> str:
+def _format_key(group: str, workers: Workers, worker: int, count: int) -> str:
     shard = f"shard{workers.own.rank}of{workers.own.size}"
     return f"dectool.v{FORMAT}.{group}.worker{worker}of{count}.{shard}"
 
 
-def _take_options(planner: Any) -> dict[str, bytes]:
+def _pop_records(planner: Any) -> dict[str, bytes]:
     """Remove the records from a planner's flat state; return each by the key of its group."""
     records: dict[str, bytes] = {}
     for key in [key for key in planner.state_dict if str(key).endswith(f".{_dcp.RECORD}")]:
@@ -131,7 +131,7 @@ def _take_options(planner: Any) -> dict[str, bytes]:
 
 def _select_records(planner: Any, workers: Workers) -> list[str]:
     """Return the keys of this rank's records, for the optimizers that are being loaded."""
-    matches = (_NAME.fullmatch(key) for key in planner.metadata.state_dict_metadata)
+    matches = (_KEY_PATTERN.fullmatch(key) for key in planner.metadata.state_dict_metadata)
     saved = {one["group"]: (int(one["W"]), int(one["S"])) for one in matches if one}
     keys = []
     for group, (count, shards) in saved.items():
@@ -139,7 +139,7 @@ def _select_records(planner: Any, workers: Workers) -> list[str]:
             continue
         if shards == workers.own.size:
             worker = workers.peers.rank if count == workers.peers.size else 0
-            keys.append(_name(group, workers, worker, count))
+            keys.append(_format_key(group, workers, worker, count))
         elif workers.world.rank == 0:
             warnings.warn(
                 f"the checkpoint has the strategy's state for workers of {shards} ranks, and "
@@ -162,8 +162,8 @@ def install(workers: Workers) -> None:
         @WORKER_STATE.replace(saving, "set_up_planner")
         def set_up_planner(planner: Any, *args: Any, **named: Any) -> None:
             set_up(planner, *args, **named)
-            for group, record in _take_options(planner).items():
-                key = _name(group, workers, workers.peers.rank, workers.peers.size)
+            for group, record in _pop_records(planner).items():
+                key = _format_key(group, workers, workers.peers.rank, workers.peers.size)
                 # As a tensor, since DCP would pickle bytes, at one and a half times their size.
                 planner.state_dict[key] = torch.frombuffer(bytearray(record), dtype=torch.uint8)
                 planner.mappings[key] = "dectool", key
@@ -172,7 +172,7 @@ def install(workers: Workers) -> None:
         def create_local_plan(planner: Any) -> Any:
             if is_planner_of_everything(planner):
                 return plan(planner)
-            _take_options(planner)
+            _pop_records(planner)
             keys, saved = _select_records(planner, workers), planner.metadata.state_dict_metadata
             given = plan(planner)
             wanted = {key: torch.empty(saved[key].size, dtype=torch.uint8) for key in keys}
@@ -184,7 +184,9 @@ def install(workers: Workers) -> None:
         @WORKER_STATE.replace(loading, "commit_tensor")
         def commit_tensor(planner: Any, read_item: Any, tensor: torch.Tensor) -> None:
             commit(planner, read_item, tensor)
-            if _NAME.fullmatch(read_item.dest_index.fqn) and not is_planner_of_everything(planner):
-                _dcp.arrived.append(_dcp.read_entry(tensor.numpy().tobytes()))
+            if _KEY_PATTERN.fullmatch(read_item.dest_index.fqn) and not is_planner_of_everything(
+                planner
+            ):
+                _dcp.pending_records.append(_dcp.read_entry(tensor.numpy().tobytes()))
 
     when_imported(_dcp.PLANNERS, patch)

@@ -117,7 +117,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         self.require_backward_grad_sync = self.require_forward_param_sync = True
         self._strategy = as_strategy(strategy)
         self.process_group = options.pop("process_group", None)
-        self._comm: Communicator | None = _communicator(comm, self.process_group)
+        self._comm: Communicator | None = _select_communicator(comm, self.process_group)
         self.broadcast_buffers = broadcast_buffers is not False
         self._shares_buffers = (
             options.pop("forward_sync_buffers", None) is not False and self.broadcast_buffers
@@ -131,7 +131,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         self._origin: _Origin | None = None
         self._start(self._comm, broadcast=init_sync)
         for optimizer in optimizers:
-            if not (hasattr(optimizer, "param_groups") and self._meet(optimizer)):
+            if not (hasattr(optimizer, "param_groups") and self._register_optimizer(optimizer)):
                 raise ArgumentError(
                     f"optimizers has a {type(optimizer).__name__} that trains no parameter of the "
                     "model; pass a list of the model's torch.optim.Optimizer objects"
@@ -199,7 +199,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         wrapped = (self._wrapped or self._start_copy()) if torch.is_grad_enabled() else None
         if wrapped is not None:
             _optimizer_hooks.is_in_step(wrapped)  # which cleans up after a failed one
-            _saved_state.meet_loaded(wrapped)
+            _saved_state.register_loaded_optimizers(wrapped)
             wrapped.before_forward(synchronized=self.require_backward_grad_sync)
         if self.device_ids and (inputs or keywords) and torch.cuda.is_available():
             return _torch_compat.move_inputs(inputs, keywords, self.device_ids[0])
@@ -212,7 +212,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _skips_computing(self) -> bool:
-        if any(stepper.is_behind for stepper in self._steppers):
+        if any(stepper.can_skip_computing for stepper in self._steppers):
             # A script may keep the result of an evaluation, as its best loss so far.
             return self.module.training and torch.is_grad_enabled()
         if self._wrapped is not None:
@@ -246,7 +246,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
                 RuntimeWarning,
                 stacklevel=3,
             )
-        self._find_optimizers()
+        self._register_newest_optimizers()
         with ExitStack() as stack:
             for stepper in self._steppers:
                 stack.enter_context(stepper.join.block())
@@ -281,23 +281,26 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         if self._wrapped is None:
             return []
         if not self._wrapped.handles:
-            self._find_optimizers()
+            self._register_newest_optimizers()
         return list(self._wrapped.handles)
 
     @property
     def _steppers(self) -> list[Stepper]:
         return [] if self._wrapped is None else [one.stepper for one in self._wrapped.engines]
 
-    def _meet(self, optimizer: torch.optim.Optimizer) -> list[OptimizerHandle]:
+    def _register_optimizer(self, optimizer: torch.optim.Optimizer) -> list[OptimizerHandle]:
         """Return the handles of an optimizer, or of those that it wraps; collective."""
         wrapped = self._wrapped
         if wrapped is None:
             return []
-        found = [_optimizer_hooks.meet(wrapped, inner) for inner in find_innermost(optimizer)]
+        found = [
+            _optimizer_hooks.register_optimizer(wrapped, inner)
+            for inner in find_innermost(optimizer)
+        ]
         return [handle for handle in found if handle is not None]
 
-    def _find_optimizers(self) -> None:
-        """Meet the newest optimizer of each parameter, without waiting for its step; collective."""
+    def _register_newest_optimizers(self) -> None:
+        """Register the newest optimizer of each parameter before its first step; collective."""
         wrapped = self._wrapped
         if wrapped is None:
             return
@@ -310,7 +313,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
                 found.append(optimizer)
                 seen |= own
         for optimizer in reversed(found):
-            self._meet(optimizer)
+            self._register_optimizer(optimizer)
 
     # -- the rest of PyTorch's interface ---------------------------------------------------------
 
@@ -351,7 +354,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         )
 
 
-def _communicator(comm: Communicator | None, group: Any) -> Communicator:
+def _select_communicator(comm: Communicator | None, group: Any) -> Communicator:
     if comm is None and _ambient.script is None:
         raise ArgumentError(
             "DistributedDataParallel has no communicator; call dectool.init() first, or pass comm"

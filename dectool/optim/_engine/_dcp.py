@@ -25,10 +25,10 @@ PLANNERS = "torch.distributed.checkpoint.default_planner"
 RECORD = f"{KEY}_worker"
 """The option of a parameter group that has the entry of a sharded model's rank instead."""
 
-arrived: list[dict[str, Any]] = []
+pending_records: list[dict[str, Any]] = []
 """Such entries that were loaded, until a forward pass gives them to their optimizers."""
 
-_differing: list[frozenset[tuple[int, ...]]] = []
+_replica_shapes: list[frozenset[tuple[int, ...]]] = []
 """The shapes of the parameters of each model whose replicas differ, in the running programs."""
 
 
@@ -65,7 +65,7 @@ def pop_entry(state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any] | N
             )
             if key == KEY:
                 return rest, entry
-            arrived.append(entry)
+            pending_records.append(entry)
             return rest, None
     if isinstance(state.get(KEY), Mapping) and {"format", "strategy"} <= state[KEY].keys():
         return {key: value for key, value in state.items() if key != KEY}, state[KEY]
@@ -80,14 +80,14 @@ def save_from_lowest_rank(parameters: Iterable[torch.Tensor]) -> None:
     match changes only which rank writes them.
     """
     shapes = frozenset(tuple(p.shape) for p in parameters if not torch.nn.parameter.is_lazy(p))
-    _differing.append(shapes)
+    _replica_shapes.append(shapes)
     if (stack := _ambient.at_end.get()) is not None:
-        stack.callback(_differing.remove, shapes)
+        stack.callback(_replica_shapes.remove, shapes)
     _patch_save_planner()
 
 
-def _holds_differing(plans: Iterable[Any]) -> bool:
-    shapes = frozenset().union(*_differing)
+def _has_differing_replica(plans: Iterable[Any]) -> bool:
+    shapes = frozenset().union(*_replica_shapes)
     tensors = (item.tensor_data for plan in plans for item in plan.items)
     return bool(shapes) and any(one is not None and tuple(one.size) in shapes for one in tensors)
 
@@ -99,7 +99,7 @@ def _patch_save_planner() -> None:
 
         @SAVE_PLANNER.replace(planners.DefaultSavePlanner, "create_global_plan")
         def create_global_plan(self: Any, all_plans: Any) -> Any:
-            if not _holds_differing(all_plans):
+            if not _has_differing_replica(all_plans):
                 return create(self, all_plans)
             given, self.dedup_save_to_lowest_rank = self.dedup_save_to_lowest_rank, True
             try:

@@ -10,7 +10,7 @@ from typing import Any, final
 
 from dectool._display._tracebacks import LIBRARIES
 
-_NEAR = 2
+_MAX_OFFSET = 2
 """Largest difference between a variable that counts all steps and their number."""
 
 
@@ -46,11 +46,11 @@ class StepCounters:
         self._first: dict[str, int] | None = None
         self._is_known = False
 
-    def follow(self, position: int) -> None:
+    def update(self, position: int) -> None:
         """Keep the variables that have risen by one with each step so far."""
         if self._first is None:
             self._first = {
-                k: v for k, v in _read_offsets(None, position).items() if abs(v) <= _NEAR
+                k: v for k, v in _read_offsets(None, position).items() if abs(v) <= _MAX_OFFSET
             }
         elif before := self.offsets if self._is_known else self._first:
             now = _read_offsets(before, position)
@@ -65,7 +65,7 @@ def measure_lead(theirs: Mapping[str, int], position: int) -> int:
     behind counts from the start of the process, and says nothing.
     """
     leads = [own - theirs[name] for name, own in _read_offsets(theirs, position).items()]
-    return max((lead for lead in leads if lead >= -_NEAR), default=0)
+    return max((lead for lead in leads if lead >= -_MAX_OFFSET), default=0)
 
 
 def _read_offsets(names: Collection[str] | None, position: int) -> dict[str, int]:

@@ -2,7 +2,7 @@
 
 Shard k of one worker communicates only with shard k of the others. The strategy works on plain
 copies of the local shards, since FSDP owns their memory; that costs one more shard per rank.
-Steps that do not communicate leave the copies behind, and the next reader catches up.
+Steps that do not communicate leave the copies stale, and the next reader catches up.
 """
 
 from __future__ import annotations
@@ -79,19 +79,19 @@ class ShardOptimizer(torch.optim.Optimizer):
     Attributes:
         inner, workers: The arguments.
         module: A module of the model's buffers.
-        arrived: Called with each copy whose gradient is ready.
-        before_pull: Called before the copies are overwritten.
-        caught_up: Called when the copies have received the progress of local steps.
+        on_gradient_ready: Called with each copy whose gradient is ready.
+        before_read: Called before the copies are overwritten.
+        on_caught_up: Called when the copies have received the progress of local steps.
     """
 
     def __init__(self, inner: torch.optim.Optimizer, model: torch.nn.Module, workers: Workers):
         self.inner, self.workers, self._model = inner, workers, model
         self._copies: dict[torch.Tensor, torch.nn.Parameter] = {}
         self._hooks: dict[torch.Tensor, Any] = {}
-        self.arrived: Callable[[torch.Tensor], None] = lambda copy: None
-        self.before_pull: Callable[[], None] = lambda: None
-        self.caught_up: Callable[[], None] = lambda: None
-        self._after_step = self._skipping = self._behind = False
+        self.on_gradient_ready: Callable[[torch.Tensor], None] = lambda copy: None
+        self.before_read: Callable[[], None] = lambda: None
+        self.on_caught_up: Callable[[], None] = lambda: None
+        self._after_step = self._skips_copies = self._copies_are_stale = False
         hook = ModuleHook(bind_weakly(self._catch_up))
         for module in model.modules():  # so that a load is told from the steps before it
             module.register_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
@@ -128,48 +128,48 @@ class ShardOptimizer(torch.optim.Optimizer):
             self._copies[parameter] = torch.nn.Parameter(local(parameter).detach().clone())
             if is_sharded(parameter):  # FSDP1 calls the hooks before it reduces the gradient
                 trained, parameter.requires_grad = parameter.requires_grad, True
-                hook = bind_weakly(self._ready)
+                hook = bind_weakly(self._on_gradient_accumulated)
                 self._hooks[parameter] = parameter.register_post_accumulate_grad_hook(hook)
                 parameter.requires_grad = trained
         self._copies[parameter].requires_grad = parameter.requires_grad
         return self._copies[parameter]
 
-    def _ready(self, parameter: torch.Tensor) -> None:
+    def _on_gradient_accumulated(self, parameter: torch.Tensor) -> None:
         self._copies[parameter].grad = local(parameter.grad)
-        self.arrived(self._copies[parameter])
+        self.on_gradient_ready(self._copies[parameter])
 
     def _catch_up(self, *arguments: Any) -> None:
-        if self._behind:
-            self.pull()
+        if self._copies_are_stale:
+            self.read_shards()
         self._after_step = False
 
-    def pull(self) -> None:
+    def read_shards(self) -> None:
         """Read the model's shards and gradients."""
-        self.before_pull()
+        self.before_read()
         for parameter, copy in self._copies.items():
-            if not self._skipping:
+            if not self._skips_copies:
                 copy.data.copy_(local(parameter))
             copy.grad = local(parameter.grad)
-        behind, self._behind = self._behind, self._skipping
-        if behind and not self._skipping:
-            self.caught_up()
+        was_stale, self._copies_are_stale = self._copies_are_stale, self._skips_copies
+        if was_stale and not self._skips_copies:
+            self.on_caught_up()
 
-    def _push(self) -> None:
+    def _copy_to_model(self) -> None:
         for parameter, copy in self._copies.items():
-            if not self._skipping:
+            if not self._skips_copies:
                 local(parameter).data.copy_(copy)
             if copy.grad is not None and copy.grad is not local(parameter.grad):
                 parameter.grad = shard_like(copy.grad, parameter)
 
-    def publish(self) -> None:
+    def write_shards(self) -> None:
         """Write the copies to the model, which drops the full parameters that it still holds."""
-        self._push()
+        self._copy_to_model()
         for module in self._model.modules():
             if hasattr(module, "reshard") and hasattr(module, "unshard"):
                 module.reshard()  # type: ignore[operator]
 
     @contextmanager
-    def synced(self, *, step: bool = False, local_step: bool = False) -> Iterator[None]:
+    def shards_synced(self, *, step: bool = False, local_step: bool = False) -> Iterator[None]:
         """Read the model's shards and gradients before the block, and write them after it.
 
         Args:
@@ -179,21 +179,21 @@ class ShardOptimizer(torch.optim.Optimizer):
         """
         # FSDP1, which has no hooks here, gathers its parameters before a state_dict could catch up.
         skips = local_step and self._after_step and bool(self._hooks)
-        outer, self._skipping = self._skipping, skips
+        outer, self._skips_copies = self._skips_copies, skips
         try:
-            self.pull()
+            self.read_shards()
             yield
-            self.publish()
+            self.write_shards()
             for copy in self._copies.values() if step else ():
                 copy.grad = None  # or the model's zero_grad() would free nothing
         finally:
-            self._skipping, self._after_step = outer, step
+            self._skips_copies, self._after_step = outer, step
 
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Take the real optimizer's step from the copies."""
-        self._push()
+        self._copy_to_model()
         self.inner.step()
-        self.pull()
+        self.read_shards()
 
     step.hooked = True  # type: ignore[attr-defined]
 

@@ -24,7 +24,7 @@ _SHARED = "(shared) "
 """Prefix of the purposes of the communicator's streams that all ranks share."""
 
 
-class Mark(NamedTuple):
+class IterationStart(NamedTuple):
     """The start of an iteration.
 
     Attributes:
@@ -66,22 +66,26 @@ class Iterations:
         self._loaders = cast(Fallible, comm._operations).survivors.loaders
         self._origins: dict[str, str] = {}
         self.loop = -1
-        self.marks: deque[Mark] = deque(maxlen=2)
+        self.marks: deque[IterationStart] = deque(maxlen=2)
 
     def begin_loop(self) -> None:
         """Note the start of a loop."""
         self.loop += 1
-        texts = {name: repr(_to_plain(_read(one))) for name, one in self._find_streams().items()}
+        texts = {
+            name: repr(_to_plain(_get_rng_state(one))) for name, one in self._find_streams().items()
+        }
         self._origins = {k: hashlib.sha256(text.encode()).hexdigest() for k, text in texts.items()}
 
     def mark(self, step: int, positions: Mapping[int, int]) -> None:
         """Note the start of an iteration."""
         loaders = (reference() for reference in self._loaders)
         places = [None if one is None else one.state_dict() for one in loaders]
-        streams = {name: _read(one) for name, one in self._find_streams().items()}
-        self.marks.append(Mark(self.loop, step, dict(positions), places, streams, self._origins))
+        streams = {name: _get_rng_state(one) for name, one in self._find_streams().items()}
+        self.marks.append(
+            IterationStart(self.loop, step, dict(positions), places, streams, self._origins)
+        )
 
-    def move_to(self, mark: Mark, *, is_own: bool) -> None:
+    def move_to(self, mark: IterationStart, *, is_own: bool) -> None:
         """Move the loaders and random streams to a peer's mark, or one that this rank has saved."""
         comm = self._comm
         for reference, position in zip(self._loaders, mark.loaders, strict=False):
@@ -91,11 +95,13 @@ class Iterations:
         for purpose in (name[5:] for name in mark.streams if name.startswith("comm ")):
             comm.rng(purpose.removeprefix(_SHARED), shared=purpose.startswith(_SHARED))
         for name, one in self._find_streams().items():
-            began_alike = self._origins.get(name, "") == mark.origins.get(name)
-            if name in mark.streams and (is_own or began_alike or _SHARED in name):
-                _write(one, mark.streams[name])
+            began_equal = self._origins.get(name, "") == mark.origins.get(name)
+            if name in mark.streams and (is_own or began_equal or _SHARED in name):
+                _set_rng_state(one, mark.streams[name])
             else:
-                _seed(one, process_seed(comm._clock.seed, int(comm.rank), f"{name} {mark.step}"))
+                _seed_rng(
+                    one, process_seed(comm._clock.seed, int(comm.rank), f"{name} {mark.step}")
+                )
 
     def _find_streams(self) -> dict[str, Any]:
         streams = {"torch": torch.default_generator, "numpy": np.random, "python": random}
@@ -112,7 +118,7 @@ def _to_plain(state: Any) -> Any:
     return state.tolist() if isinstance(state, (np.ndarray, torch.Tensor)) else state
 
 
-def _read(one: Any) -> Any:
+def _get_rng_state(one: Any) -> Any:
     if isinstance(one, np.random.Generator):
         return one.bit_generator.state
     if isinstance(one, torch.Generator):
@@ -120,7 +126,7 @@ def _read(one: Any) -> Any:
     return one.getstate() if hasattr(one, "getstate") else one.get_state(legacy=False)
 
 
-def _write(one: Any, state: Any) -> None:
+def _set_rng_state(one: Any, state: Any) -> None:
     if isinstance(one, np.random.Generator):
         one.bit_generator.state = state
     elif isinstance(one, torch.Generator):
@@ -129,7 +135,7 @@ def _write(one: Any, state: Any) -> None:
         (one.setstate if hasattr(one, "setstate") else one.set_state)(state)
 
 
-def _seed(one: Any, seed: int) -> None:
+def _seed_rng(one: Any, seed: int) -> None:
     if isinstance(one, np.random.Generator):
         one.bit_generator.state = type(one.bit_generator)(seed).state
     else:

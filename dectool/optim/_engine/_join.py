@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 """Options of a parameter group that schedulers change."""
 
-_open: weakref.WeakKeyDictionary[Communicator, list[Join]] = weakref.WeakKeyDictionary()
+_open_blocks: weakref.WeakKeyDictionary[Communicator, list[Join]] = weakref.WeakKeyDictionary()
 """The blocks that a rank is in, one for each of its optimizers."""
 
 
@@ -66,16 +66,16 @@ class Join:
     def block(self) -> Iterator[None]:
         """Announce events inside the block, and follow those of other ranks at its end."""
         r = self._r
-        self._stepper.settle()  # a rank without batches would not
-        blocks = _open.setdefault(r.comm, [])
+        self._stepper.resume_from_newest_state()  # a rank without batches would not
+        blocks = _open_blocks.setdefault(r.comm, [])
         blocks.append(self)
-        r.passes.joining, self._first_options = True, self._options()
+        r.passes.joining, self._first_options = True, self._get_options()
         try:
             yield
             with torch.no_grad():
-                self._follow(blocks)
+                self._follow_training_ranks(blocks)
                 if self._uneven:
-                    self._finish()
+                    self._finish_uneven_block()
         finally:
             blocks.remove(self)
             r.passes.joining = self._idle = self._uneven = False
@@ -84,17 +84,23 @@ class Join:
         """Tell the idle ranks what this rank does next, if it trains inside a block."""
         r, sync = self._r, self._stepper.sync
         if r.passes.joining and not self._idle:
-            message = [event, _open[r.comm].index(self), sync.done, sync.pending is not None, 0]
+            message = [
+                event,
+                _open_blocks[r.comm].index(self),
+                sync.done,
+                sync.pending is not None,
+                0,
+            ]
             self._uneven |= bool(allreduce_survivors(r.comm, np.array(message, np.int8), "max")[-1])
             self._last_step = r.k + 1
 
-    def _follow(self, blocks: list[Join]) -> None:
+    def _follow_training_ranks(self, blocks: list[Join]) -> None:
         idle = np.array([JoinEvent.NOTHING, 0, 0, 0, 1], np.int8)
         while (message := allreduce_survivors(self._r.comm, idle, "max"))[0]:
             event, index, done, pending, _ = message.tolist()
-            blocks[index]._shadow(JoinEvent(event), done=bool(done), pending=bool(pending))
+            blocks[index]._shadow_event(JoinEvent(event), done=bool(done), pending=bool(pending))
 
-    def _shadow(self, event: JoinEvent, *, done: bool, pending: bool) -> None:
+    def _shadow_event(self, event: JoinEvent, *, done: bool, pending: bool) -> None:
         """Take part in an event without a gradient of this rank's own."""
         r, stepper = self._r, self._stepper
         if not pending or not self._idle:
@@ -104,7 +110,7 @@ class Join:
         if event is JoinEvent.SYNCHRONIZE:
             stepper.synchronize(again=True)
         elif event is JoinEvent.STEP:
-            own = self._options()
+            own = self._get_options()
             stepper.step()
             stepper.end_step()
             self.missed += 1
@@ -115,14 +121,14 @@ class Join:
             assert voters is not None
             stepper.loss_scale.vote(voters, None, averaged=done)
 
-    def _finish(self) -> None:
+    def _finish_uneven_block(self) -> None:
         stepper = self._stepper
         if self._idle:
             stepper.drop_gradients()
-        stepper.loss_scale.share(self._last_step)
+        stepper.loss_scale.share_scaler_state(self._last_step)
         if stepper.replicas is not None:
             scheduled = any("initial_lr" in group for group in self._r.optimizer.param_groups)
-            scheduled |= self.lagging or self._options() != self._first_options
+            scheduled |= self.lagging or self._get_options() != self._first_options
             self.lagging = bool(allreduce_survivors(self._r.comm, float(scheduled), "max"))
 
     def before_step(self) -> None:
@@ -131,7 +137,7 @@ class Join:
         if self._uneven or self.lagging:
             ranks = r.comm if self._uneven or replicas is None else replicas
             options = fetch_from_leader(
-                ranks, -1 if self._idle else r.k - self.missed, self._options()
+                ranks, -1 if self._idle else r.k - self.missed, self._get_options()
             )
             if options is not None and (self._idle or replicas is not None):
                 self._set_options(options)
@@ -147,25 +153,25 @@ class Join:
                     r.optimizer.zero_grad()
                     r.set_gradients(gradients, flags)
 
-    def _scheduled(self) -> list[tuple[dict[str, Any], str]]:
+    def _list_scheduled(self) -> list[tuple[dict[str, Any], str]]:
         groups = self._r.optimizer.param_groups
         return [(g, name) for g in groups for name in _SCHEDULED if g.get(name) is not None]
 
-    def _options(self) -> list[float]:
-        values = [group[name] for group, name in self._scheduled()]
-        return [float(x) for one in values for x in (one if _is_several(one) else [one])]
+    def _get_options(self) -> list[float]:
+        values = [group[name] for group, name in self._list_scheduled()]
+        return [float(x) for one in values for x in (one if _is_sequence(one) else [one])]
 
     def _set_options(self, options: list[float]) -> None:
         values = iter(options)
 
         def replaced(old: Any) -> Any:
-            if _is_several(old):
+            if _is_sequence(old):
                 return type(old)(map(replaced, old))
             return old.fill_(next(values)) if isinstance(old, torch.Tensor) else next(values)
 
-        for group, name in self._scheduled():
+        for group, name in self._list_scheduled():
             group[name] = replaced(group[name])
 
 
-def _is_several(option: Any) -> bool:
+def _is_sequence(option: Any) -> bool:
     return isinstance(option, (tuple, list))

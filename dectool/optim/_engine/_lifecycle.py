@@ -83,19 +83,19 @@ class Lifecycle:
         self.resume()
         outdated = r.parameters.outdated()
         load = Load.NONE if self._loads is None else self._loads.poll()
-        if load is not Load.NONE and self._any("weights", load is Load.NEW_VALUES)[0]:
+        if load is not Load.NONE and self._any_rank("weights", load is Load.NEW_VALUES)[0]:
             self.state, changed = self._strategy.reanchored(r, self.state), True
         if outdated:
             r.refresh()
             self.state, changed = self._strategy.resized(r, self.state), True
         if changed:
-            self._restart()
+            self._reset_tracking()
         return changed
 
     def step(self) -> None:
         """Take the strategy's step."""
         r = self._r
-        r.started = self.overlap.take()
+        r.started = self.overlap.take_request()
         try:
             self.state = self._strategy.step(r, self.state)
         except MessageLostError as error:
@@ -107,14 +107,14 @@ class Lifecycle:
             raise
         r.k += 1
         if self._loads is not None and r.deferred is not None and r.deferred.pending:
-            r.deferred.done = self._loads.stepped
+            r.deferred.done = self._loads.record_step
         elif self._loads is not None:
-            self._loads.stepped()
+            self._loads.record_step()
 
     def accept_weights(self) -> None:
         """Take the present weights for the result of a step, not of a load."""
         if self._loads is not None:
-            self._loads.stepped()
+            self._loads.record_step()
 
     def finish_average(self) -> None:
         """Complete an average that the last step has left to the forward pass; not collective."""
@@ -144,14 +144,14 @@ class Lifecycle:
             first = self.state if r.windows else strategy.init(r)
             self.state = strategy.take_over(r, first, received)
         self._loaded = None
-        self._restart()
+        self._reset_tracking()
 
-    def _restart(self) -> None:
+    def _reset_tracking(self) -> None:
         self.overlap.forget()
         if self._loads is not None:
             self._loads.restart()
 
-    def _any(self, loaded: str, *flags: bool) -> list[bool]:
+    def _any_rank(self, loaded: str, *flags: bool) -> list[bool]:
         """Return for each flag whether any rank has set it."""
         __deadlock_hint__ = (
             f"rank {self._r.comm.rank} loaded {loaded} before step {self._r.k}, but another "
@@ -251,11 +251,11 @@ class Lifecycle:
         if saved is not None:
             with torch.no_grad():
                 self._resume(saved)
-                self._restart()
+                self._reset_tracking()
 
     def _resume(self, saved: dict[str, Any]) -> None:
         r, strategy = self._r, self._strategy
-        foreign, replaced, begun = self._any(
+        foreign, replaced, begun = self._any_rank(
             "optimizer state",
             (saved["rank"], saved["world_size"]) != (r.comm.rank, r.comm.size),
             saved.get("weights_replaced", False),

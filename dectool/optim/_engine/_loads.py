@@ -74,57 +74,57 @@ class LoadDetector:
         ]
         self._last_step: tuple[_Sample, _Sample] | None = None
         self._last_edit: tuple[_Sample, _Sample] | None = None
-        self._accept(self.sample())
+        self._set_reference(self.sample())
 
     def sample(self) -> _Sample:
         """Return the sampled elements of each flat buffer."""
         return [flat.index_select(0, indices) for flat, indices in self._indices]
 
-    def stepped(self) -> None:
+    def record_step(self) -> None:
         """Record the result of a step."""
         if self._last_step is not None:
             self._last_edit = self._last_step[1], self._reference
         self._last_step = self._reference, self.sample()
-        self._accept(self._last_step[1])
+        self._set_reference(self._last_step[1])
 
     def poll(self, *, consume: bool = True) -> Load:
         """Return what has happened since the last step or the last consuming call."""
-        if self._unloaded is None and not self._by_value:
+        if self._before_first_load is None and not self._by_value:
             return Load.NONE
         # Comparing values makes the host wait for a GPU, so after the first step it takes a new
         # version. Writes through ``.data`` have none.
         on_gpu = self._r.on_device and not all(flat.is_cpu for flat, _ in self._indices)
         waits = on_gpu and self._last_step is not None
-        if waits and self._unloaded is None and self._version == self._versions():
+        if waits and self._before_first_load is None and self._version == self._versions():
             return Load.NONE
         now = self.sample()
-        verdict = self._verdict(now)
+        verdict = self._classify(now)
         if consume:
-            self._accept(now)
+            self._set_reference(now)
         return verdict
 
-    def _accept(self, sample: _Sample) -> None:
+    def _set_reference(self, sample: _Sample) -> None:
         self._reference = sample
         self._version = self._versions() if self._r.on_device else 0
-        self._unloaded: _Sample | None = None
-        self._swapped = False
+        self._before_first_load: _Sample | None = None
+        self._was_swapped = False
 
     def _versions(self) -> int:
         return sum(map(_torch_compat.version, self._r.trained))
 
     def _before_load(self, *arguments: Any) -> None:
-        if self._unloaded is None:
-            self._unloaded = self.sample()
-        elif not self._swapped:
-            self._swapped = not _equal(self._unloaded, self.sample())
+        if self._before_first_load is None:
+            self._before_first_load = self.sample()
+        elif not self._was_swapped:
+            self._was_swapped = not _equal(self._before_first_load, self.sample())
 
-    def _verdict(self, now: _Sample) -> Load:
+    def _classify(self, now: _Sample) -> Load:
         # Weights that were swapped out and restored, as to evaluate an EMA, are no load.
         unchanged = _equal(now, self._reference)
-        if self._unloaded is not None:
-            if not _equal(now, self._unloaded):
+        if self._before_first_load is not None:
+            if not _equal(now, self._before_first_load):
                 return Load.NONE if unchanged else Load.NEW_VALUES
-            if not self._swapped:
+            if not self._was_swapped:
                 return (
                     Load.SAME_VALUES
                     if unchanged or not self._was_replaced(now)
@@ -134,7 +134,7 @@ class LoadDetector:
 
     def _was_replaced(self, now: _Sample) -> bool:
         """Return whether any parameter has values that are unrelated to its previous ones."""
-        old, new = _rows(self._reference), _rows(now)
+        old, new = _to_rows(self._reference), _to_rows(now)
         if not old.isfinite().all():
             return bool(new.isfinite().all())
         size, jump = old.norm(dim=1), (new - old).norm(dim=1)
@@ -146,7 +146,7 @@ class LoadDetector:
         # A projection moves no farther than the step before it; a load is not repeated every step.
         for pair, factor in ((self._last_step, 1.5), (self._last_edit, 3.0)):
             if pair is not None:
-                replaced &= jump > factor * (_rows(pair[1]) - _rows(pair[0])).norm(dim=1)
+                replaced &= jump > factor * (_to_rows(pair[1]) - _to_rows(pair[0])).norm(dim=1)
         return bool(replaced.any())
 
 
@@ -160,6 +160,6 @@ def _equal(a: _Sample, b: _Sample) -> bool:
     return all(torch.equal(x.view(torch.uint8), y.view(torch.uint8)) for x, y in pairs)
 
 
-def _rows(sample: _Sample) -> torch.Tensor:
+def _to_rows(sample: _Sample) -> torch.Tensor:
     """Return a sample as float64 on the host, shape (parameters, SAMPLES)."""
     return torch.cat([one.real.cpu().double() for one in sample]).view(-1, SAMPLES)

@@ -59,10 +59,10 @@ class Model:
         return real.optimizers if isinstance(real, ModuleOptimizer) else [real]
 
     def has_new_parameters(self) -> bool:
-        """Return whether the optimizer's parameters have changed since :meth:`agree`."""
+        """Return whether the optimizer's parameters have changed since the last check."""
         return not same(parameters_of(self.optimizer), self._optimized)
 
-    def agree(self, lines: Sequence[str] = (), *, vote: bool = False) -> bool:
+    def check_and_broadcast(self, lines: Sequence[str] = (), *, vote: bool = False) -> bool:
         """Check that ranks have the same tensors and ``lines``; broadcast the new tensors.
 
         Returns:

@@ -60,49 +60,51 @@ class Overlap:
     ) -> None:
         self._r = r
         self._send = send
-        self._sent: list[Any] = []
+        self._sent_checksums: list[Any] = []
         self._versions: list[int] = []
         self._guard = ChangeGuard()
         self._connected: set[tuple[int, int]] = set()
-        self._seen: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._used_graphs: weakref.WeakSet[Any] = weakref.WeakSet()
         self._graph: Any = None
         self._request: Waitable | None = None
-        self._allowed: bool | None = False
-        self._sends = type(strategy).send_early is not Strategy.send_early
-        if not self._sends or not r.overlaps:
+        self._may_send_early: bool | None = False
+        self._has_early_messages = type(strategy).send_early is not Strategy.send_early
+        if not self._has_early_messages or not r.overlaps:
             return
-        self._allowed = None
+        self._may_send_early = None
         if model is not None and not r.on_device:
             hook = functools.partial(_if_training, bind_weakly(self.begin))
             model.register_forward_pre_hook(ModuleHook(hook, optional=True))
 
     def begin(self) -> None:
         """Start, unless that has been done."""
-        if self._graph is not None or self._allowed is False or self.paused:
+        if self._graph is not None or self._may_send_early is False or self.paused:
             return
         r = self._r
         with torch.no_grad():
             r.select_graph(r.k)
             self._graph = r.comm.topology
-            self._sent = [sum_of_bits(flat) for flat in r.x.flats]
-            if self._allowed is None:
+            self._sent_checksums = [sum_of_bits(flat) for flat in r.x.flats]
+            if self._may_send_early is None:
                 self._versions = [*map(version, r.trained)]
-            if self._allowed and not (r.on_device and (r.passes.joining or self._new_edges())):
+            if self._may_send_early and not (
+                r.on_device and (r.passes.joining or self._find_new_edges())
+            ):
                 self._request = self._send()
                 if self._request is None:  # the strategy has nothing to send early on this rank
-                    self._allowed = False
+                    self._may_send_early = False
 
     def before_gradient_average(self) -> None:
         """Start in a simulation, where the gradients' time passes before they are averaged."""
         r = self._r
-        if self._sends and r.comm._clock.virtual and self._request is None:
+        if self._has_early_messages and r.comm._clock.virtual and self._request is None:
             self._request = self._send()
-            self._sent = self._checksums(self._request)
+            self._sent_checksums = self._checksums(self._request)
 
     def _checksums(self, request: Waitable | None) -> list[Any]:
         return [] if request is None else [sum_of_bits(flat) for flat in self._r.x.flats]
 
-    def take(self) -> Waitable | None:
+    def take_request(self) -> Waitable | None:
         """Return the pending request, or ``None`` if the messages are sent during the step.
 
         Raises:
@@ -110,15 +112,17 @@ class Overlap:
         """
         r, graph, request = self._r, self._graph, self._request
         self._graph = self._request = None
-        if self._allowed is False:
-            return request if self._sent == self._checksums(request) else None
+        if self._may_send_early is False:
+            return request if self._sent_checksums == self._checksums(request) else None
         if r.on_device:
-            self._connected |= self._new_edges()
-            self._seen.add(r.comm.topology)
-        if self._allowed is None:
+            self._connected |= self._find_new_edges()
+            self._used_graphs.add(r.comm.topology)
+        if self._may_send_early is None:
             if graph is not None:  # else this step had no forward pass, or a load after it
                 untouched = self._versions == [*map(version, r.trained)]
-                self._allowed = untouched and self._sent == [*map(sum_of_bits, r.x.flats)]
+                self._may_send_early = untouched and self._sent_checksums == [
+                    *map(sum_of_bits, r.x.flats)
+                ]
         elif request is not None:
             if graph is not r.comm.topology:
                 return None
@@ -127,7 +131,7 @@ class Overlap:
                 f"the parameters were changed before step {r.k}, after {began} had sent them to "
                 "other ranks; change them right after a step, before the next forward pass"
             )
-            self._guard.check(self._sent, r.x.flats, lambda _: why)
+            self._guard.check(self._sent_checksums, r.x.flats, lambda _: why)
         return request
 
     def wait_for_transfers(self) -> None:
@@ -139,10 +143,10 @@ class Overlap:
         elif pending is not None:
             pending.wait()
 
-    def _new_edges(self) -> set[tuple[int, int]]:
+    def _find_new_edges(self) -> set[tuple[int, int]]:
         """Return the edges of the present graph, between any ranks, that no step has used."""
         W = self._r.comm.topology
-        if W in self._seen:
+        if W in self._used_graphs:
             return set()
         return {(j, i) for i in range(W.size) for j in W.in_neighbors(i)} - self._connected
 

@@ -29,22 +29,22 @@ from dectool.optim._engine._serialization import KEY
 from dectool.optim._engine._wrapping import find_innermost
 
 
-def _by_identity() -> MutableMapping[Any, Any]:
+def _weak_dict() -> MutableMapping[Any, Any]:
     """Return a weak dictionary for objects of any class, which may define ``__eq__``."""
     return WeakIdKeyDictionary()
 
 
-created: MutableMapping[Optimizer, None] = _by_identity()
+created: MutableMapping[Optimizer, None] = _weak_dict()
 """The existing optimizers, the oldest first."""
 
-loaded: MutableMapping[Optimizer, dict[str, Any]] = _by_identity()
+loaded: MutableMapping[Optimizer, dict[str, Any]] = _weak_dict()
 """The strategy's state that an optimizer has loaded, until a wrapper takes it."""
 
-schedulers: MutableMapping[LRScheduler, None] = _by_identity()
+schedulers: MutableMapping[LRScheduler, None] = _weak_dict()
 """The existing learning rate schedulers, the oldest first."""
 
-_watched: MutableMapping[Optimizer, None] = _by_identity()
-_keeping: MutableMapping[Optimizer, None] = _by_identity()
+_watched: MutableMapping[Optimizer, None] = _weak_dict()
+_has_keep_hooks: MutableMapping[Optimizer, None] = _weak_dict()
 
 
 def watch(
@@ -101,7 +101,7 @@ def _find_owner(optimizer: Optimizer) -> Optimizer:
     return inner[0] if len(inner) == 1 else optimizer
 
 
-class _NotesScheduler:
+class _SchedulerOptimizer:
     """Acts as a plain attribute; not all schedulers call ``LRScheduler.__init__``."""
 
     def __get__(self, scheduler: Any, kind: Any = None) -> Any:
@@ -136,7 +136,7 @@ def _patch_state_dict() -> None:
 
 
 def _patch_at_import() -> None:
-    SCHEDULER_REGISTRY.set(LRScheduler, "optimizer", _NotesScheduler())
+    SCHEDULER_REGISTRY.set(LRScheduler, "optimizer", _SchedulerOptimizer())
     construct, load = Optimizer.__init__, Optimizer.load_state_dict
 
     @OPTIMIZER_REGISTRY.replace(Optimizer, "__init__")
@@ -152,8 +152,8 @@ def _patch_at_import() -> None:
             return
         _patch_state_dict()
         owner = _find_owner(optimizer)
-        if owner not in _keeping:
-            _keeping[owner] = None
+        if owner not in _has_keep_hooks:
+            _has_keep_hooks[owner] = None
             owner.register_state_dict_post_hook(_keep_loaded, prepend=True)
             owner.register_step_post_hook(_drop_loaded)
         loaded[owner] = entry

@@ -22,7 +22,7 @@ from dectool.optim._engine._snapshot import merge
 
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
-_WIDEST = 100
+_MAX_ITEMS = 100
 """Number of items up to which an object is searched for a copy of the model."""
 
 
@@ -56,7 +56,7 @@ class Registry:
 
     def __init__(self) -> None:
         self._objects: dict[str, Any] = {}
-        self._mirrors: MutableMapping[str, Any] = weakref.WeakValueDictionary()
+        self._model_copies: MutableMapping[str, Any] = weakref.WeakValueDictionary()
         self.generators: dict[str, Any] = {}
         self.lost: list[str] = []
 
@@ -70,17 +70,17 @@ class Registry:
 
     def capture(self) -> dict[str, Any]:
         """Return the states by name; tensors are not copied."""
-        every = {**self._mirrors, **self._objects}
+        every = {**self._model_copies, **self._objects}
         return {name: one.state_dict() if _has_state(one) else one for name, one in every.items()}
 
     def restore(self, states: Mapping[str, Any]) -> list[str]:
         """Load the states of the objects; return the names that have none."""
-        every = {**self._mirrors, **self._objects}
+        every = {**self._model_copies, **self._objects}
         for name in (name for name in every if name in states):
             _restore(every[name], states[name])
         return [name for name in every if name not in states]
 
-    def find_mirrors(self, models: Collection[Any], own: Collection[torch.Tensor]) -> None:
+    def find_model_copies(self, models: Collection[Any], own: Collection[torch.Tensor]) -> None:
         """Look among the program's variables for copies of the trained parameters, such as an EMA.
 
         Args:
@@ -102,7 +102,7 @@ class Registry:
                 continue
             taken.update(map(address, tensors))
             if _has_state(value) and hasattr(type(value), "__weakref__"):
-                self._mirrors[name] = value
+                self._model_copies[name] = value
             elif re.search(
                 "ema|avg|average|shadow|teacher|target", name.rpartition(":")[2].lower()
             ):
@@ -122,11 +122,11 @@ def _list_candidates() -> Iterator[tuple[str, Any]]:
 
 def _list_items(value: Any) -> list[tuple[Any, Any]]:
     if isinstance(value, (list, tuple)):
-        return [*enumerate(value)] if len(value) <= _WIDEST else []
+        return [*enumerate(value)] if len(value) <= _MAX_ITEMS else []
     if isinstance(value, (type, type(torch))):
         return []
     items = value if isinstance(value, dict) else getattr(value, "__dict__", None)
-    return [*items.items()] if isinstance(items, dict) and len(items) <= _WIDEST else []
+    return [*items.items()] if isinstance(items, dict) and len(items) <= _MAX_ITEMS else []
 
 
 def _list_tensors(value: Any, depth: int = 2) -> list[torch.Tensor]:

@@ -31,7 +31,7 @@ from dectool.errors import BackendError, UnsupportedOperation
 from dectool.optim._checkpoint._of_run import Notice, RunCheckpoint, logger
 from dectool.optim._engine import _founding, _health, _plain_optimizers, _snapshot
 from dectool.optim._engine._frames import StepCounters, measure_lead
-from dectool.optim._engine._iterations import Iterations, Mark
+from dectool.optim._engine._iterations import Iterations, IterationStart
 from dectool.optim._engine._registry import Registry, check_registered
 from dectool.optim._engine._workers import Workers
 from dectool.optim._strategy import Strategy
@@ -39,7 +39,7 @@ from dectool.optim._strategy import Strategy
 if TYPE_CHECKING:
     from dectool.optim._engine._step import Stepper
 
-_CAUSES = {
+_HAZARD_NAMES = {
     "crash": "a crash",
     "restart": "a restart",
     "join": "a late join",
@@ -47,7 +47,7 @@ _CAUSES = {
     "loss of rank 0": "the loss of rank 0",
 }
 
-_MOST_SKIPS = 10
+_MAX_SKIPS = 10
 """Steps in a row that are skipped for non-finite gradients before the run fails."""
 
 
@@ -85,7 +85,7 @@ def get_recovery(
 
 def _check_tolerance(strategy: Strategy, ops: Fallible) -> None:
     tolerance, hazards = strategy.tolerance, ops.hazards
-    if fatal := [text for name, text in _CAUSES.items() if name in hazards & tolerance.fatal]:
+    if fatal := [text for name, text in _HAZARD_NAMES.items() if name in hazards & tolerance.fatal]:
         raise UnsupportedOperation(
             f"{strategy!r} cannot survive {' or '.join(fatal)}, which this run may have; use a "
             "fault-tolerant strategy, such as AllReduce(), DiLoCo() or AWC(), or pass "
@@ -129,20 +129,20 @@ class Recovery:
         self._positions: dict[int, int] = {}
         self._registry, self._counters = Registry(), StepCounters()
         self._iterations = Iterations(comm, self._registry.generators)
-        self._created = self._depth = self._skips = 0
+        self._created = self._loop_depth = self._skips = 0
         self._received: dict[str, Any] | None = None
-        self._last_end: dict[str, Any] | None = None
+        self._last_step_end: dict[str, Any] | None = None
         self._progress: Callable[[], Any] = lambda: None
         self._framework_loops = 0
-        self._newest: int | None = None
-        self._has_jumped = self._is_in_step = self._skips_step = False
+        self._newest_position: int | None = None
+        self._has_skipped_ahead = self._is_in_step = self._skips_step = False
         node = ops.node if by_node else None
-        self._serves = node is None or node.rank == 0  # only that rank has the state of its node
+        self._is_donor = node is None or node.rank == 0  # only that rank has the state of its node
         self._checkpoint = self._notice = None
         if (site := ops.site) is not None:
             self._checkpoint = RunCheckpoint(site, (comm.size, comm._clock.seed))
             self._notice = Notice(self._save_between_steps)
-        self._is_settled = site is None or ops.rejoining
+        self._has_checked_resume = site is None or ops.rejoining
         ops.advance(0)
         if node is not None and node.size > 1:
             node.fail_together(range(node.size))
@@ -153,19 +153,21 @@ class Recovery:
                 own.hold_shards()
         self.is_behind = ops.rejoining and site is not None
         if ops.rejoining:
-            self._fetch()
+            self._request_state()
 
     @property
-    def dry(self) -> bool:
+    def is_dry(self) -> bool:
         """Whether steps do nothing, as the program has not reached that of the other ranks yet."""
         return self._received is not None or self._skips_step
 
     @property
-    def is_far(self) -> bool:
+    def can_skip_computing(self) -> bool:
         """Whether a real process has so many dry steps left that it need not load or compute."""
         if self._received is None or self._checkpoint is None:
             return False
-        return self.is_behind or self._count() < sum(self._received["positions"].values()) - 2
+        return (
+            self.is_behind or self._total_position() < sum(self._received["positions"].values()) - 2
+        )
 
     @property
     def awaits_state(self) -> bool:
@@ -197,7 +199,7 @@ class Recovery:
 
     def set_position(self, number: int, position: int) -> None:
         """Continue from a checkpoint, as the program's loop will."""
-        if not self._has_jumped:
+        if not self._has_skipped_ahead:
             self._positions[number] = position
 
     # -- a step ----------------------------------------------------------------------------------
@@ -210,14 +212,14 @@ class Recovery:
         """
         if self._is_in_step or self._checkpoint is None:
             return
-        self.settle()
+        self.resume_from_newest_state()
         r, length = stepper.r, stepper.strategy.round_length
-        if self.dry or r.comm.size == 1:
+        if self.is_dry or r.comm.size == 1:
             pass
         elif averages and stepper.sync.done:
             self._skip_if_not_finite(stepper)
         elif length is None or (r.k + 1) % length == 0:
-            stepper.pull()
+            stepper.read_shards()
             _health.check_finite(r, gradients=not averages)
         self._is_in_step = True
 
@@ -227,8 +229,8 @@ class Recovery:
         self._skips_step = not _health.are_finite(p.grad for p in r.trained)
         self._skips = self._skips + 1 if self._skips_step else 0
         if self._skips_step:
-            _health.check_finite(r, gradients=self._skips > _MOST_SKIPS)
-            if self._is_first_of(range(self._comm.size)):
+            _health.check_finite(r, gradients=self._skips > _MAX_SKIPS)
+            if self._is_lowest_alive(range(self._comm.size)):
                 logger.warning("step %d is skipped, since its mean gradient is not finite", r.k)
 
     def forget_step(self) -> None:
@@ -242,37 +244,37 @@ class Recovery:
         _ambient.begin_pass(trains=False)  # the step may have made the rank dry
         self._positions[number] += 1
         ops.advance(1)
-        if self._newest is not None:
+        if self._newest_position is not None:
             self._share_loaded_state(number)
         if self._received is not None:
-            self._catch_up(number, self._received)
+            self._end_dry_step(number, self._received)
             return
         if ops.hazards.isdisjoint(RETURNS):
-            self._serve(number)
+            self._serve_joiners(number)
             return
         position = sum(self._positions.values())
         # A joiner skips to the start of an iteration of comm.steps, which may be a whole epoch.
         starts = [sum(mark.positions.values()) for mark in self._iterations.marks]
         is_short = len(starts) == 2 and starts[1] - starts[0] <= len(self._steppers)
         ops.survivors.position = None if is_short else position
-        self._counters.follow(position)
+        self._counters.update(position)
         if self._checkpoint is not None:
-            self._note_end(number)
+            self._record_step_end(number)
             if self._checkpoint.is_due and self._leads_site:
-                self._save(last=False)
-        self._serve(number)
+                self._save_checkpoint(last=False)
+        self._serve_joiners(number)
 
-    def _serve(self, number: int) -> None:
+    def _serve_joiners(self, number: int) -> None:
         ops = self._ops
         while True:
             if self._notice is not None and self._notice.is_given:
-                self._save(last=True)
+                self._save_checkpoint(last=True)
                 self._notice.end()
             if self._has_requests():
-                message = self._prepare_answer(self._describe(number))
+                message = self._prepare_answer(self._describe_progress(number))
                 ops.admit(ops.survivors.issue_ticket(ops), message)
             try:
-                if not self._is_true_in_worker(ops.pause()):
+                if not self._any_in_worker(ops.pause()):
                     return
             except MembershipError as error:
                 path = Path(error.directory, f"rank-{ops.me}.pt").absolute()
@@ -289,7 +291,7 @@ class Recovery:
             ops.allow_joiners(np.flatnonzero(workers.own.allreduce(ready, "min")).tolist())
         return self._can_serve() and ops.has_requests()
 
-    def _is_true_in_worker(self, flag: bool) -> bool:
+    def _any_in_worker(self, flag: bool) -> bool:
         if self._workers is None or self._ops.site is None:
             return flag
         return bool(self._workers.own.allreduce(int(flag), "max"))
@@ -297,31 +299,31 @@ class Recovery:
     def _prepare_answer(self, place: dict[str, Any]) -> Message:
         is_real = self._checkpoint is not None
         try:
-            state = self._capture(place, whole=self._ops.needs_state())
+            state = self._capture_state(place, whole=self._ops.needs_state())
             return _snapshot.encode(state, copy=not is_real)
         except Exception as error:
             if not is_real or isinstance(error, BackendError):
                 raise
             # A joiner that gets only the description starts again, and this rank trains on.
             logger.error("rank %d cannot hand over its state: %r", self._ops.me, error)
-            return _snapshot.encode(self._capture(place, whole=False), copy=False)
+            return _snapshot.encode(self._capture_state(place, whole=False), copy=False)
 
     def _can_serve(self) -> bool:
         """Tell whether a dry step would leave another rank as this one is."""
         busy = (one.sync.done or one.r.passes.joining for one in self._steppers.values())
-        return self._serves and not any(busy)
+        return self._is_donor and not any(busy)
 
     @property
     def _leads_site(self) -> bool:
-        return self._ops.site is not None and self._is_first_of(self._ops.site.ranks)
+        return self._ops.site is not None and self._is_lowest_alive(self._ops.site.ranks)
 
-    def _is_first_of(self, ranks: Any) -> bool:
+    def _is_lowest_alive(self, ranks: Any) -> bool:
         gone = {*map(self._ops.world, self._ops.gone)}
         return all(rank in gone for rank in ranks if rank < self._ops.me)
 
     # -- the state -------------------------------------------------------------------------------
 
-    def _describe(self, number: int) -> dict[str, Any]:
+    def _describe_progress(self, number: int) -> dict[str, Any]:
         """Return where the program is, at the end of a step."""
         # A wrapper meets an optimizer at its first step, so several need a whole dry iteration.
         several = sum(len(one.model.list_optimizers()) for one in self._steppers.values()) > 1
@@ -334,7 +336,7 @@ class Recovery:
             "mark": marks[0 if several else -1] if (marks := self._iterations.marks) else None,
         }
 
-    def _capture(self, place: dict[str, Any], *, whole: bool) -> dict[str, Any]:
+    def _capture_state(self, place: dict[str, Any], *, whole: bool) -> dict[str, Any]:
         """Return the state at a place; unless ``whole``, only what a rank needs for dry steps."""
         steppers, mark = dict(self._steppers), place["mark"]
         setups = {n: _snapshot.describe(one) for n, one in steppers.items()}
@@ -346,16 +348,16 @@ class Recovery:
             return {**state, "steppers": models}
         for one in steppers.values() if self._checkpoint is not None else ():
             _health.check_finite(one.r)
-        self._find_mirrors()
+        self._find_model_copies()
         entries = {n: _snapshot.capture(one) for n, one in steppers.items()}
         return {**state, "steppers": entries, "objects": self._registry.capture()}
 
-    def _find_mirrors(self) -> None:
+    def _find_model_copies(self) -> None:
         steppers = [one for one in self._steppers.values() if one.model.shards is None]
         own = [x for one in steppers for x in _snapshot.list_tensors(one).values()]
-        self._registry.find_mirrors([one.r.trained for one in steppers], own)
+        self._registry.find_model_copies([one.r.trained for one in steppers], own)
 
-    def _fetch(self) -> None:
+    def _request_state(self) -> None:
         self._received = None  # which frees an earlier state before the next arrives
         ticket, message = self._ops.request_state(not self.is_behind)
         self._ops.survivors.apply_ticket(ticket)
@@ -366,30 +368,30 @@ class Recovery:
             if not self.is_behind and self._received["objects"] is None:
                 self._ops.leave()  # the peer could not read its state
 
-    def _catch_up(self, number: int, received: dict[str, Any]) -> None:
+    def _end_dry_step(self, number: int, received: dict[str, Any]) -> None:
         """End a dry step."""
         ops, is_restoring = self._ops, self._ops.survivors.is_restoring
         if self._notice is not None and self._notice.is_given:
             self._notice.end()
-        if not self._has_jumped:
-            self._positions[number] += measure_lead(received["counters"], self._count())
+        if not self._has_skipped_ahead:
+            self._positions[number] += measure_lead(received["counters"], self._total_position())
         if self.is_behind and is_restoring:
-            self.is_behind = self._count() < sum(received["positions"].values()) - 2
+            self.is_behind = self._total_position() < sum(received["positions"].values()) - 2
         elif self.is_behind:
-            if ops.is_behind(self._count()):
+            if ops.is_behind(self._total_position()):
                 return
             self._check_setups(received)
             self.is_behind = False
             del received
-            self._fetch()
+            self._request_state()
         if (state := self._received) is not None:
             target, position = state["after"]
             if number == target and self._positions[number] > position:
                 ops.leave()  # it has loaded a checkpoint that is newer than the state
             if number == target and self._positions[number] == position:
-                self._take_over(state)
+                self._apply_state(state)
 
-    def _count(self) -> int:
+    def _total_position(self) -> int:
         return sum(self._positions.values())
 
     def _check_setups(self, received: dict[str, Any]) -> None:
@@ -397,13 +399,13 @@ class Recovery:
             if number in received["setups"]:
                 _snapshot.check_setup(stepper, received["setups"][number], complete=True)
 
-    def _take_over(self, received: dict[str, Any]) -> None:
+    def _apply_state(self, received: dict[str, Any]) -> None:
         self._check_setups(received)
         with torch.no_grad():
             for number, stepper in list(self._steppers.items()):
                 if number in received["steppers"]:
                     _snapshot.restore(stepper, received["steppers"][number])
-            self._find_mirrors()
+            self._find_model_copies()
             lost = [*self._registry.restore(received["objects"]), *self._registry.lost]
         if lost:
             warnings.warn(
@@ -414,40 +416,42 @@ class Recovery:
                 stacklevel=1,
             )
         self._positions.update(received["positions"])
-        self._received, self._has_jumped, self.is_behind = None, False, False
+        self._received, self._has_skipped_ahead, self.is_behind = None, False, False
         if self._ops.survivors.is_restoring and self._leads_site:
-            logger.warning("the run has caught up, and continues after step %d", self._count())
+            logger.warning(
+                "the run has caught up, and continues after step %d", self._total_position()
+            )
         self._ops.survivors.is_restoring = False
         self._ops.resume()
 
     # -- the run's checkpoint --------------------------------------------------------------------
 
-    def _note_end(self, number: int) -> None:
+    def _record_step_end(self, number: int) -> None:
         """Keep what the rest of the iteration changes, for a save before the next step ends."""
         if not self._can_serve() or not all(map(_can_resume, self._steppers.values())):
-            self._last_end = None
+            self._last_step_end = None
             return
         schedules = {n: _snapshot.capture_schedules(one) for n, one in self._steppers.items()}
-        self._last_end = {**self._describe(number), "schedules": schedules}
-        if self._count().bit_count() == 1:  # at an exit, the program's variables are gone
-            self._find_mirrors()
+        self._last_step_end = {**self._describe_progress(number), "schedules": schedules}
+        if self._total_position().bit_count() == 1:  # at an exit, the program's variables are gone
+            self._find_model_copies()
 
-    def _save(self, *, last: bool) -> None:
-        if self._checkpoint is None or (end := self._last_end) is None or not self._steppers:
+    def _save_checkpoint(self, *, last: bool) -> None:
+        if self._checkpoint is None or (end := self._last_step_end) is None or not self._steppers:
             return
 
         def capture() -> dict[str, Any]:
-            state = self._capture(end, whole=True)
+            state = self._capture_state(end, whole=True)
             for number, schedules in state.pop("schedules").items():
                 state["steppers"][number] |= schedules
             return state
 
-        self._last_end = None if last else end
+        self._last_step_end = None if last else end
         self._checkpoint.write(sum(end["positions"].values()), capture, last=last)
 
     def _save_between_steps(self) -> bool:
         if not self._is_in_step:
-            self._save(last=True)
+            self._save_checkpoint(last=True)
         return not self._is_in_step
 
     def close(self, *, finished: bool) -> None:
@@ -457,7 +461,7 @@ class Recovery:
         if self._ops.survivors.is_restoring:
             return  # the file is still the newest state
         if finished:
-            self._last_end = None  # a SIGTERM from here on has nothing to save
+            self._last_step_end = None  # a SIGTERM from here on has nothing to save
             self._checkpoint.discard()
         else:
             self._save_between_steps()
@@ -466,19 +470,22 @@ class Recovery:
         """Return :meth:`RunCheckpoint.describe`; any thread may ask."""
         return None if self._checkpoint is None else self._checkpoint.describe()
 
-    def settle(self) -> None:
+    def resume_from_newest_state(self) -> None:
         """Continue from the newest state that any rank has; collective, once, on real processes.
 
         That is a checkpoint of the run, or one that the program has loaded.
         """
-        if self._is_settled or self._checkpoint is None:
+        if self._has_checked_resume or self._checkpoint is None:
             return
-        self._is_settled, ops = True, self._ops
+        self._has_checked_resume, ops = True, self._ops
         if not getattr(ops.site, "resume", True):
             self._checkpoint.discard()
         # The wrapper hands a plain optimizer's loaded state to its stepper only at the first step.
         waiting = [one.get("position", one["step"]) for one in _plain_optimizers.loaded.values()]
-        own, (saved, path) = self._count() or sum(waiting), self._checkpoint.find() or (0, None)
+        own, (saved, path) = (
+            self._total_position() or sum(waiting),
+            self._checkpoint.find() or (0, None),
+        )
         newest = _founding.find_newest(self._comm, own, saved)
         if newest.is_loaded and newest.is_everywhere:
             return
@@ -487,7 +494,7 @@ class Recovery:
             logger.warning(text, ops.me, max(own, saved), newest.step)
         if newest.is_loaded:
             # A state is handed over at the end of a step, so all skip their first one, alone.
-            self._newest, self._skips_step = newest.step + 1, True
+            self._newest_position, self._skips_step = newest.step + 1, True
             ops.survivors.is_restoring = True
             return
         state = self._checkpoint.read(path) if path and saved == newest.step else None
@@ -499,11 +506,11 @@ class Recovery:
         )
 
     def _share_loaded_state(self, number: int) -> None:
-        state, newest, self._newest = None, self._newest, None
-        if self._count() == newest:
+        state, newest, self._newest_position = None, self._newest_position, None
+        if self._total_position() == newest:
             for stepper in self._steppers.values():
                 stepper.lifecycle.resume()
-            state = self._capture(self._describe(number), whole=True)
+            state = self._capture_state(self._describe_progress(number), whole=True)
         self._ops.survivors.is_restoring = False
         self._restore_from(_founding.share_state(self._comm, state))
 
@@ -529,44 +536,44 @@ class Recovery:
         """
         loop = self._framework_loops = self._framework_loops + 1
         self._progress = lambda: (loop, progress())
-        self.settle()
+        self.resume_from_newest_state()
         if (received := self._received) is None or received["progress"] is None:
             return None
         (number, position), (theirs, counters) = received["after"], received["progress"]
         ahead = {n for n, one in received["positions"].items() if one != self._positions.get(n, 0)}
         if theirs != loop or counters is None or not ahead <= {number}:
             return None
-        self._positions[number], self._has_jumped = position - 1, True
+        self._positions[number], self._has_skipped_ahead = position - 1, True
         return counters
 
     # -- comm.steps ------------------------------------------------------------------------------
 
     def steps(self, stop: int, start: int) -> Iterator[int]:
         """Yield the steps of a loop; a rank that rejoins skips to the iteration of its peer."""
-        if self._depth or self._ops.hazards.isdisjoint(RETURNS):
+        if self._loop_depth or self._ops.hazards.isdisjoint(RETURNS):
             yield from range(start, stop)
             return
-        self._depth = 1
+        self._loop_depth = 1
         try:
-            self.settle()
+            self.resume_from_newest_state()
             self._iterations.begin_loop()
-            step = self._jump(start, may_return=True)
+            step = self._skip_to_peer(start, may_return=True)
             while step < stop:
                 self._iterations.mark(step, self._positions)
                 yield step
-                step = self._jump(step + 1, may_return=False)
+                step = self._skip_to_peer(step + 1, may_return=False)
         finally:
-            self._depth = 0
+            self._loop_depth = 0
 
-    def _jump(self, step: int, *, may_return: bool) -> int:
+    def _skip_to_peer(self, step: int, *, may_return: bool) -> int:
         """Return the next step of a loop, which is the peer's if its state has come since."""
         received = self._received
         if received is None or received["mark"] is None:
             return step
-        mark = Mark(*received["mark"])
+        mark = IterationStart(*received["mark"])
         if mark.loop != self._iterations.loop or (mark.step < step and not may_return):
             return step
-        received["mark"], self._has_jumped = None, True
+        received["mark"], self._has_skipped_ahead = None, True
         self._positions.update(mark.positions)
         if received["objects"] is not None:  # a registered iterator yields the right batch at once
             self._registry.restore(copy.deepcopy(received["objects"]))

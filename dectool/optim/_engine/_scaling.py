@@ -63,7 +63,7 @@ class LossScale:
             return True
         return bool(skip)
 
-    def share(self, priority: int) -> None:
+    def share_scaler_state(self, priority: int) -> None:
         """Copy the state of the scaler from the voter with the highest priority; collective."""
         if self.voters is None:
             return

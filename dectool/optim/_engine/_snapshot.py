@@ -70,7 +70,7 @@ def decode(message: Message, *, copy: bool) -> dict[str, Any]:
 def save(stepper: Stepper, path: Path) -> None:
     """Write the model and the optimizers as a plain PyTorch checkpoint, without communication."""
     stepper.lifecycle.finish_average()
-    stepper.pull()
+    stepper.read_shards()
     module, local = stepper.model.module, stepper.r.optimizer
     states = [one.state_dict() for one in stepper.model.list_optimizers()]
     if not isinstance(
@@ -138,7 +138,9 @@ def capture_schedules(stepper: Stepper) -> dict[str, Any]:
         return {k: v.clone() if isinstance(v, torch.Tensor) else v for k, v in options.items()}
 
     return {
-        "schedulers": [(type(one).__name__, one.state_dict()) for one in _schedulers(stepper.r)],
+        "schedulers": [
+            (type(one).__name__, one.state_dict()) for one in _find_schedulers(stepper.r)
+        ],
         "options": [[*map(kept, one.param_groups)] for one in stepper.model.list_optimizers()],
     }
 
@@ -147,7 +149,7 @@ def capture(stepper: Stepper) -> dict[str, Any]:
     """Return the state of a stepper at the end of a step; it waits for means in flight."""
     r, lifecycle, optimizers = stepper.r, stepper.lifecycle, stepper.model.list_optimizers()
     lifecycle.finish_average()
-    stepper.pull()
+    stepper.read_shards()
     tensors, trained, buckets = list_tensors(stepper), set(r.trained), r.pipeline.buckets
     scaler = stepper.loss_scale.scaler
     with torch.no_grad():
@@ -189,7 +191,7 @@ def restore(stepper: Stepper, saved: Mapping[str, Any]) -> None:
     Raises:
         ContractError: The peer has other tensors or optimizers.
     """
-    with stepper.synced():
+    with stepper.shards_synced():
         _restore(stepper, saved)
 
 
@@ -222,7 +224,7 @@ def _restore(stepper: Stepper, saved: Mapping[str, Any]) -> None:
         _match_layouts(optimizer, is_sharded=stepper.model.shards is not None)
     # From the newest, since a replaced one may or may not have been collected.
     for scheduler, (name, state) in zip(
-        _schedulers(r)[::-1], saved["schedulers"][::-1], strict=False
+        _find_schedulers(r)[::-1], saved["schedulers"][::-1], strict=False
     ):
         if type(scheduler).__name__ == name:
             scheduler.load_state_dict(merge(scheduler.state_dict(), state))
@@ -254,7 +256,7 @@ def list_tensors(stepper: Stepper) -> dict[str, torch.Tensor]:
     return {**{name: p for p, name in (own | model.names).items()}, **buffers}
 
 
-def _schedulers(r: Any) -> list[Any]:
+def _find_schedulers(r: Any) -> list[Any]:
     own = set(parameters_of(unwrap(r.optimizer)))
     schedulers = list(_plain_optimizers.schedulers)
     return [one for one in schedulers if not own.isdisjoint(parameters_of(one.optimizer))]

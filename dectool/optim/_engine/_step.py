@@ -84,7 +84,7 @@ class Stepper:
         if not follows_module:
             real = model.list_optimizers()[0]
             lines.insert(1, f"{type(real).__name__} with the state of {len(real.state)} parameters")
-        all_loaded = model.agree(lines, vote=loaded is not None)
+        all_loaded = model.check_and_broadcast(lines, vote=loaded is not None)
         declared = strategy.kinds is not None
         self.r = r = Replica(comm, optimizer, model.names, flops, declared=declared, sync=sync)
         self._follows_module = follows_module
@@ -117,14 +117,14 @@ class Stepper:
         if loaded is not None and all_loaded and self.lifecycle.accepts(loaded):
             self.load_state_dict(loaded)
         if shards is not None:
-            shards.arrived = bind_weakly(r.passes.record)
-            shards.before_pull = bind_weakly(self.lifecycle.overlap.wait_for_transfers)
-            shards.publish()
+            shards.on_gradient_ready = bind_weakly(r.passes.record)
+            shards.before_read = bind_weakly(self.lifecycle.overlap.wait_for_transfers)
+            shards.write_shards()
 
     def start(self) -> None:
         """Start a strategy that has waited for its optimizer; collective."""
-        self.settle()
-        with self.synced():
+        self.resume_from_newest_state()
+        with self.shards_synced():
             self.adopt_parameters()
             self.r.parameters.take_back()
             self.r.lay_out(self.r.parameters.trainable())
@@ -132,10 +132,10 @@ class Stepper:
                 self._recovery.restore_model(self.r.number)
             self.lifecycle.start(equal=False)
 
-    def settle(self) -> None:
-        """See :meth:`Recovery.settle`; call it before a rank's values first reach the others."""
+    def resume_from_newest_state(self) -> None:
+        """See :class:`Recovery`; call it before a rank's values first reach the others."""
         if self._recovery is not None:
-            self._recovery.settle()
+            self._recovery.resume_from_newest_state()
 
     def begin_step(self) -> None:
         """Decide whether the step that begins is taken; see :meth:`Recovery.begin_step`."""
@@ -145,12 +145,12 @@ class Stepper:
     @property
     def is_dry(self) -> bool:
         """Whether steps do nothing, because the rank is catching up after a restart."""
-        return self._recovery is not None and self._recovery.dry
+        return self._recovery is not None and self._recovery.is_dry
 
     @property
-    def is_behind(self) -> bool:
+    def can_skip_computing(self) -> bool:
         """Whether it is dry, and so far behind that its passes need not compute."""
-        return self._recovery is not None and self._recovery.is_far
+        return self._recovery is not None and self._recovery.can_skip_computing
 
     @property
     def differs_between_ranks(self) -> bool:
@@ -172,35 +172,35 @@ class Stepper:
 
     def on_pass_end(self) -> None:
         """Complete the average of the gradients."""
-        if self._averages and not (self.r.passes.quiet or self.lifecycle.overlap.paused):
+        if self._averages and not (self.r.passes.in_no_sync or self.lifecycle.overlap.paused):
             with torch.no_grad():
                 self.synchronize()
 
     # -- the step --------------------------------------------------------------------------------
 
-    def synced(self) -> AbstractContextManager[None]:
+    def shards_synced(self) -> AbstractContextManager[None]:
         """Return a block in which the replica holds the shards of a model that FSDP manages."""
-        return nullcontext() if self.model.shards is None else self.model.shards.synced()
+        return nullcontext() if self.model.shards is None else self.model.shards.shards_synced()
 
     def _synced_step(self) -> AbstractContextManager[None]:
         r, shards = self.r, self.model.shards
         if shards is None:
             return nullcontext()
-        shards.caught_up = bind_weakly(self.lifecycle.accept_weights)
+        shards.on_caught_up = bind_weakly(self.lifecycle.accept_weights)
         length = self.strategy.round_length
         within = length is not None and (r.k + 1) % length != 0
         changed = r.parameters.outdated() or self.model.has_new_parameters()
-        return shards.synced(step=True, local_step=within and not changed)
+        return shards.shards_synced(step=True, local_step=within and not changed)
 
-    def pull(self) -> None:
+    def read_shards(self) -> None:
         """Read the shards of a model that FSDP manages."""
         if self.model.shards is not None:
-            self.model.shards.pull()
+            self.model.shards.read_shards()
 
     def adopt_parameters(self) -> None:
         """Check and broadcast the parameters that were added to the optimizer; collective."""
         if self.model.has_new_parameters():
-            self.model.agree()
+            self.model.check_and_broadcast()
             self.r.watch_gradients()
 
     def prepare(self) -> None:
@@ -230,11 +230,11 @@ class Stepper:
     def synchronize(self, *, again: bool = False) -> None:
         """Average the gradients, unless they are averaged and ``again`` is false."""
         self.lifecycle.finish_average()
-        self.settle()
+        self.resume_from_newest_state()
         if self.is_dry:
             return
         if self._averages and (not self.sync.done or (again and not self._after_backward)):
-            with self.r.timing.strategy(), self.synced():
+            with self.r.timing.strategy(), self.shards_synced():
                 self.join.announce(JoinEvent.SYNCHRONIZE)
                 self.prepare()
                 self.sync.average()
@@ -370,7 +370,7 @@ class Stepper:
     @contextmanager
     def _average_temporarily(self) -> Iterator[None]:
         overlap = self.lifecycle.overlap
-        with torch.no_grad(), self.synced():
+        with torch.no_grad(), self.shards_synced():
             iterate = self.lifecycle.iterate()
             tensors = [*self.r.trained, *self.model.buffers()]
             kept = [tensor.clone() for tensor in tensors]
@@ -381,7 +381,7 @@ class Stepper:
             yield
         finally:
             overlap.paused = paused
-            with torch.no_grad(), self.synced():
+            with torch.no_grad(), self.shards_synced():
                 for tensor, before in zip(tensors, kept, strict=True):
                     if tensor.shape != before.shape:  # a quantization observer has resized it
                         tensor.resize_(before.shape)
@@ -389,13 +389,13 @@ class Stepper:
 
     def keep_average(self) -> None:
         """Replace the parameters and buffers by their mean; collective."""
-        with torch.no_grad(), self.synced():
+        with torch.no_grad(), self.shards_synced():
             self.r.vector = allreduce_survivors(self.r.comm, self.lifecycle.iterate())
             self.model.share_buffers("mean")
 
     def sum_squared_deviation(self) -> float:
         """Return the squared distance of this rank's parameters from the mean; collective."""
-        with torch.no_grad(), self.synced():
+        with torch.no_grad(), self.shards_synced():
             self.lifecycle.finish_average()
             # After a cast or a move, the flat buffers still hold what training has left.
             if not self.r.parameters.is_converted():
@@ -408,7 +408,7 @@ class Stepper:
 
     def state_dict(self) -> dict[str, Any]:
         """Return everything but the wrapped optimizer's state."""
-        self.pull()
+        self.read_shards()
         position = (
             self.r.k if self._recovery is None else self._recovery.get_position(self.r.number)
         )
@@ -421,7 +421,7 @@ class Stepper:
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Load a result of :meth:`state_dict`."""
-        self.pull()
+        self.read_shards()
         self.sync.discard()
         if self._recovery is not None:
             self._recovery.set_position(self.r.number, saved.get("position", saved["step"]))

@@ -17,7 +17,7 @@ from dectool.optim._params._parameters import parameters_of
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Strategy
 
-_CHECKSUMMED = 2
+_CHECKSUMMED_AVERAGES = 2
 """Number of initial averages that compare values too: edits of ``grad.data`` have no version."""
 
 
@@ -45,7 +45,7 @@ class GradientSync:
         self._lifecycle = lifecycle
         self.done = False
         self.pending: State | None = None
-        self._marks: dict[torch.Tensor, Any] = {}
+        self._baselines: dict[torch.Tensor, Any] = {}
         self._versions: dict[int, int] = {}
         self._averages = 0
         # With buckets, they check for edits themselves.
@@ -64,7 +64,7 @@ class GradientSync:
         """Average the gradients."""
         r = self._r
         self.check_edits()
-        self._marks.clear()
+        self._baselines.clear()
         self._versions.clear()
         self._averages += 1
         r.select_graph(r.k)
@@ -89,7 +89,7 @@ class GradientSync:
     def discard(self) -> None:
         """Forget the current gradients, as if they had never been averaged."""
         self.done, self.pending = False, None
-        self._marks.clear()
+        self._baselines.clear()
         self._versions.clear()
         self._r.pipeline.discard()
 
@@ -110,9 +110,9 @@ class GradientSync:
     def send(self, parameter: torch.Tensor, backward: object) -> None:
         """Hand a gradient that is ready to its bucket, which starts when it is full."""
         if self._watches_edits:
-            self._mark(parameter)
+            self._record_baseline(parameter)
         buckets = self._r.pipeline.buckets
-        if buckets is None or self._r.passes.quiet or self._lifecycle.overlap.paused:
+        if buckets is None or self._r.passes.in_no_sync or self._lifecycle.overlap.paused:
             return
         if not buckets.has_seen(backward):
             buckets.factor = self._factor()
@@ -128,9 +128,9 @@ class GradientSync:
 
     # -- edits before the average ----------------------------------------------------------------
 
-    def _mark(self, parameter: torch.Tensor) -> None:
+    def _record_baseline(self, parameter: torch.Tensor) -> None:
         gradient = parameter.grad
-        self._marks[parameter] = mark = self._fingerprint(gradient)
+        self._baselines[parameter] = mark = self._fingerprint(gradient)
         if gradient is not None and mark is not None:
             # Views of one buffer share a version, which each of their accumulations increments.
             self._versions[gradient.untyped_storage().data_ptr()] = version(gradient)
@@ -145,20 +145,20 @@ class GradientSync:
     def _fingerprint(self, gradient: torch.Tensor | None) -> Any:
         if gradient is None or gradient.is_meta or gradient.layout != torch.strided:
             return None
-        summed = self._averages < _CHECKSUMMED and not self._r.on_device
+        summed = self._averages < _CHECKSUMMED_AVERAGES and not self._r.on_device
         return gradient.data_ptr(), summed and sum_of_bits(gradient.detach())
 
     def accept_edits(self) -> None:
         """Take the gradients as they are for unedited."""
-        for parameter in self._marks:
-            self._mark(parameter)
+        for parameter in self._baselines:
+            self._record_baseline(parameter)
 
     def check_edits(self) -> None:
         """Warn, once, if a gradient has changed since its backward pass."""
-        for parameter, mark in self._marks.items():
+        for parameter, mark in self._baselines.items():
             gradient = parameter.grad
             if gradient is not None and self._was_edited(gradient, mark) and gradient.any():
-                self._watches_edits, self._marks = False, {}
+                self._watches_edits, self._baselines = False, {}
                 warnings.warn(
                     f"gradients were modified before {self._strategy.name} averaged them, so an "
                     "operation such as clip_grad_norm_ applied to each rank's own gradient; to "

@@ -57,7 +57,7 @@ class _Pass:
         self.seconds: float | None = None
 
 
-class _UnderWay:
+class _PassTracker:
     """The current backward pass, or the last one.
 
     PyTorch numbers its graph tasks, but recomputed layers (checkpointing) start tasks of their own
@@ -75,8 +75,8 @@ class _UnderWay:
         if task == self._task:
             return self._pass
         elsewhere = program != threading.get_ident()
-        call = _outermost(sys._current_frames().get(program)) if elsewhere else None
-        call = call or _outermost(sys._getframe())
+        call = _find_outermost_backward(sys._current_frames().get(program)) if elsewhere else None
+        call = call or _find_outermost_backward(sys._getframe())
         if call is None or call is not self._call:
             self._pass = _Pass()
         self._task, self._call = task, call
@@ -87,7 +87,7 @@ class _UnderWay:
         self._task, self._call = -1, None
 
 
-def _outermost(frame: FrameType | None) -> FrameType | None:
+def _find_outermost_backward(frame: FrameType | None) -> FrameType | None:
     call = None
     while frame is not None:
         if frame.f_code.co_name == _torch_compat.RUN_BACKWARD:
@@ -96,12 +96,12 @@ def _outermost(frame: FrameType | None) -> FrameType | None:
     return call
 
 
-_under_way = _UnderWay()
+_tracker = _PassTracker()
 
 _owners: weakref.WeakValueDictionary[int, BackwardPasses] = weakref.WeakValueDictionary()
 """By the id of a parameter, the counter of the optimizer that used it last."""
 
-_due: dict[int, dict[int, Callable[[], None]]] = {}
+_end_callbacks: dict[int, dict[int, Callable[[], None]]] = {}
 """By thread, what to call when its backward pass has finished, by the age of the optimizer."""
 
 _running: dict[int, BackwardPass] = {}
@@ -123,7 +123,7 @@ def _follow_pass(backward: BackwardPass) -> Iterator[None]:
     finally:
         # Before any callback blocks, since the next simulated rank runs on this thread.
         _running.pop(thread, None)
-        callbacks = _due.pop(thread, {})
+        callbacks = _end_callbacks.pop(thread, {})
     for number in sorted(callbacks):
         callbacks[number]()
 
@@ -133,7 +133,7 @@ def _report_finished_passes() -> None:
     subscribe_to_backward(_follow_pass)
 
 
-def _remove(handles: dict[int, Any]) -> None:
+def _remove_hooks(handles: dict[int, Any]) -> None:
     for handle in handles.values():
         handle.remove()
 
@@ -151,7 +151,7 @@ class BackwardPasses:
 
     Attributes:
         ready_at: For each parameter the share of a pass after which its gradient is ready.
-        quiet: Whether the program is inside ``no_sync()``, where no gradients are sent.
+        in_no_sync: Whether the program is inside ``no_sync()``, where no gradients are sent.
         joining: Whether it is inside ``join()``, where none are sent unannounced.
         reports_end: Whether :meth:`BackwardEvents.on_pass_end` is called.
         gradients: Number of gradients of the latest pass; in ``on_pass_start``, of the one before.
@@ -163,23 +163,23 @@ class BackwardPasses:
         self._events: Callable[[], BackwardEvents | None] = lambda: None
         self._end: Callable[[], None] = lambda: None
         self.ready_at: Sequence[float] = ()
-        self.quiet = self.joining = self.reports_end = False
+        self.in_no_sync = self.joining = self.reports_end = False
         self.gradients = 0
         self._latest: _Pass | None = None
         self._next: _Pass | None = None
         self._reached: dict[_Pass, None] = {}
         self._watched: dict[int, torch.nn.Parameter] = {}
-        self._ceded: set[int] = set()
-        self._program = threading.get_ident()
+        self._owned_elsewhere: set[int] = set()
+        self._program_thread = threading.get_ident()
         self._number = next(_numbers)
         self._handles: dict[int, Any] = {}
-        weakref.finalize(self, _remove, self._handles)
+        weakref.finalize(self, _remove_hooks, self._handles)
 
     def watch(self, parameters: Sequence[torch.nn.Parameter]) -> None:
         """Count passes that reach these parameters, including frozen ones once unfrozen."""
         for key in self._watched.keys() - map(id, parameters):
             self._handles.pop(key).remove()
-            self._ceded.discard(key)
+            self._owned_elsewhere.discard(key)
             if _owners.get(key) is self:
                 del _owners[key]
             del self._watched[key]
@@ -187,7 +187,7 @@ class BackwardPasses:
         for p in parameters:
             if id(p) not in self._watched and not p.is_inference():
                 self._watched[id(p)] = p
-                self._ceded.add(id(p))
+                self._owned_elsewhere.add(id(p))
                 # PyTorch accepts a hook only while the parameter requires a gradient.
                 trained, p.requires_grad = p.requires_grad, True
                 self._handles[id(p)] = p.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
@@ -196,10 +196,10 @@ class BackwardPasses:
 
     def claim(self) -> None:
         """Take over the parameters that another optimizer has used since this one."""
-        while self._ceded:
-            key = self._ceded.pop()
+        while self._owned_elsewhere:
+            key = self._owned_elsewhere.pop()
             if (other := _owners.get(key)) is not None:
-                other._ceded.add(key)
+                other._owned_elsewhere.add(key)
             _owners[key] = self
 
     def report_to(self, events: BackwardEvents, *, end: bool) -> None:
@@ -212,34 +212,34 @@ class BackwardPasses:
 
     def record(self, parameter: torch.Tensor) -> None:
         """Record that a gradient was accumulated; this is the hook of each parameter."""
-        backward, events = _under_way.current(self._program), self._events()
+        backward, events = _tracker.current(self._program_thread), self._events()
         self._reached[backward] = None
         if backward is not self._latest:
-            self._continue(backward)
+            self._carry_over_time(backward)
             if events is not None:
                 events.on_pass_start(parameter)
             self._latest, self.gradients = backward, 0
         self.gradients += 1
-        if events is not None and id(parameter) not in self._ceded:
+        if events is not None and id(parameter) not in self._owned_elsewhere:
             events.on_gradient_ready(parameter, backward)
             if self.reports_end:
-                _due.setdefault(self._program, {})[self._number] = self._end
+                _end_callbacks.setdefault(self._program_thread, {})[self._number] = self._end
 
     def find_nodes(self) -> Iterator[int]:
         """Yield the numbers of the running pass's autograd nodes; it needs ``reports_end``."""
-        if (backward := _running.get(self._program)) is not None:
+        if (backward := _running.get(self._program_thread)) is not None:
             yield from backward.find_node_numbers()
 
     def add(self) -> None:
         """Count a pass that was not run."""
-        self._reached[self._continue(_Pass())] = None
+        self._reached[self._carry_over_time(_Pass())] = None
 
     def begin_next(self, until: float) -> None:
         """Advance a simulated clock by a share of the pass whose forward part is running."""
         self._next = self._next or _Pass()
         self._advance(self._next, until)
 
-    def _continue(self, backward: _Pass) -> _Pass:
+    def _carry_over_time(self, backward: _Pass) -> _Pass:
         begun, self._next = self._next, None
         if begun is not None:
             backward.share, backward.seconds = begun.share, begun.seconds
@@ -256,7 +256,7 @@ class BackwardPasses:
         Args:
             until: Share of the last pass that is to have passed; processes have it all behind them.
         """
-        _under_way.forget()
+        _tracker.forget()
         passes = [*self._reached]
         if until == 1.0:
             self._reached.clear()
