@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Self, final
 
-from dectool._utils._text import format_table
+from dectool._utils._text import digits, format_table
 
 _MOST_LINKS = 24
 
@@ -137,14 +137,14 @@ class FaultReport:
             f"({self.bytes_lost} of {self.bytes} bytes)"
         ]
         if self.events:
-            rows = [(e.rank, e.kind, f"{e.time:.6g} s") for e in self.events]
+            rows = [(e.rank, e.kind, f"{digits(e.time)} s") for e in self.events]
             lines += _table(("rank", "event", "at"), rows)
         if len(self.lost) > _MOST_LINKS:
             lines += _table(("reason", "links", "messages", "bytes"), self._lost_by_reason())
         elif self.lost:
             lines += _table(("from", "to", "reason", "messages", "bytes"), self.lost)
         if self.slow:
-            slowed = [(s.rank, f"{s.seconds:.6g} s", s.computations) for s in self.slow]
+            slowed = [(s.rank, f"{digits(s.seconds)} s", s.computations) for s in self.slow]
             lines += _table(("rank", "slowed by", "computations"), slowed)
         return "\n".join(lines)
 

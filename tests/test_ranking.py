@@ -1,6 +1,7 @@
 """The table, the figures and the report of a comparison, from runs with known numbers."""
 
 import math
+import re
 
 import numpy as np
 import pytest
@@ -114,3 +115,27 @@ def test_figures_and_report(tmp_path):
     assert "&lt;script&gt;alert(1)&lt;/script&gt; red\nnew" in page
     assert not any(tag in page for tag in ("<script", "<b>", "<x>", 'src="http'))
     assert (page.count("<img"), page.count("a &amp; b")) == (4, 1)
+    assert re.findall("<figcaption>(\\w+ \\w+)", page) == [
+        *("Against time", "Against steps", "Time of", "Final val"),
+    ]
+
+
+@pytest.mark.slow
+def test_a_report_has_no_figure_that_only_rescales_another(tmp_path):
+    pytest.importorskip("matplotlib")
+    same_pace = Comparison([*runs("a", [2.0], 3.0), *runs("b", [1.0], 3.0)], {"metric": "val"})
+    page = same_pace.to_html(tmp_path / "report.html").read_text()
+    assert "Against time" in page
+    assert "Against steps" not in page
+
+
+@pytest.mark.slow
+def test_tables_have_words_and_units(tmp_path):
+    pytest.importorskip("matplotlib")
+    both = [*runs("a", [2.0], 1 / 3, metric="val_loss"), *runs("b", [3.0], 1e-6, metric="val_loss")]
+    study = Comparison(both, {"metric": "val_loss", "problem": ""})._with_target()
+    page = study.to_html(tmp_path / "report.html").read_text()
+    cells = re.findall("<t[hd] [^>]*>([^<]*)", page)
+    assert {"strategy", "final val loss", "time to target", "not reached"} <= {*cells}
+    assert {"3.33 s", "10 us"} <= {*cells}
+    assert "_" not in "".join(cells) + str(study) + re.sub("<[^>]*>", "", study._repr_html_())

@@ -26,8 +26,8 @@ def test_a_speedup_is_split_into_steps_and_their_pace():
     ranking = rank(runs("fast", [1.0, 1.1, 0.9], 2.0), command=COMMAND)
     assert ranking.decision == "switch"
     assert ranking.verdict.splitlines() == [
-        "Switch to fast: it reaches val 2.1 6.25 times sooner than ddp (6.2 to 6.2 over 3 seeds), "
-        "with 0.8 times the steps, each 5 times as fast.",
+        "Switch to fast: it reaches val 2.1 in 16 s, 6.25 times sooner than ddp (6.2 to 6.2 over 3 "
+        "seeds), with 0.8 times the steps, each 5 times as fast.",
         "Next: confirm it on your cluster (add --hosts): dectool compare t.py -n 4 --seeds 3 -o s "
         "--backend mpi -- --seeds 1 --lr '{lr}'",
     ]

@@ -12,7 +12,7 @@ import io
 import math
 import reprlib
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from html import escape
 from numbers import Real
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -80,22 +80,47 @@ def table_of(
         >>> table_of(["x"], 1, lambda i: ["<b>"]).count("&lt;b&gt;")
         1
     """
-    short = count <= whole
-    first = [row(i) for i in range(count if short else _HEAD)]
-    last = [] if short else [row(i) for i in range(count - _TAIL, count)]
-    sides = ["right" if _is_number(cell) else "left" for cell in (first or [names])[0]]
-    head = "".join(
-        f'<th style="text-align: {side}">{escape(name)}</th>'
-        for name, side in zip(names, sides, strict=True)
-    )
-    gap = f'<tr><td colspan="{len(names)}" style="text-align: center">... {{}} more ...</td></tr>'
-    body = [*(_row(cells, sides) for cells in first)]
-    if last:
-        body += [gap.format(count - _HEAD - _TAIL), *(_row(cells, sides) for cells in last)]
-    above = f"<thead><tr>{head}</tr></thead>" if any(names) else ""
+    shown = range(count) if count <= whole else (*range(_HEAD), *range(count - _TAIL, count))
+    values = [row(i) for i in shown]
+    align = "".join(">" if isinstance(cell, Real) else "<" for cell in (values or [names])[0])
+    rows: list[Sequence[str]] = [[*map(format_cell, cells)] for cells in values]
+    if len(rows) < count:
+        rows.insert(_HEAD, f"... {count - len(rows)} more ...")
     # The names of columns break, so that there is room for the picture.
-    look = "table-layout: auto; width: min-content"
-    return f'<table style="{look}">{above}<tbody>{"".join(body)}</tbody></table>'
+    return format_html_table(names, rows, align, "table-layout: auto; width: min-content")
+
+
+def format_html_table(
+    head: Sequence[str], rows: Iterable[Sequence[str]], align: str = "", style: str = ""
+) -> str:
+    """Return an HTML table of plain texts.
+
+    Args:
+        head: Titles of the columns; without any, the table has no header.
+        rows: Cells of each row. A shorter row is a heading, and a string a centered remark.
+        align: "<" or ">" for each column; further columns are left-aligned.
+        style: CSS of the table.
+    """
+    sides = ["right" if side == ">" else "left" for side in align.ljust(len(head))]
+
+    def format_row(cells: Sequence[str], tag: str, look: str) -> str:
+        parts = (
+            f'<{tag} style="text-align: {side}{look}">{escape(cell)}</{tag}>'
+            for cell, side in zip(cells, sides, strict=True)
+        )
+        return f"<tr>{''.join(parts)}</tr>"
+
+    body, span = [], f'colspan="{len(head)}" style="text-align'
+    for cells in rows:
+        if isinstance(cells, str):
+            body.append(f'<tr><td {span}: center">{escape(cells)}</td></tr>')
+        elif len(cells) < len(head):
+            body.append(f'<tr><th {span}: left">{escape(cells[0])}</th></tr>')
+        else:
+            body.append(format_row(cells, "td", "; white-space: nowrap"))
+    above = f"<thead>{format_row(head, 'th', '')}</thead>" if any(head) else ""
+    look = style and f' style="{style}"'
+    return f"<table{look}>{above}<tbody>{''.join(body)}</tbody></table>"
 
 
 def picture_of(draw: Callable[[Axes], object], about: str) -> str:
@@ -184,17 +209,5 @@ def outline(value: object) -> str:
     return shorten(text, _VALUE)
 
 
-def _is_number(value: object) -> bool:
-    return isinstance(value, Real)
-
-
 def _says(value: object) -> bool:
     return not math.isnan(value) if isinstance(value, Real) else bool(value)
-
-
-def _row(cells: Sequence[object], sides: Sequence[str]) -> str:
-    parts = (
-        f'<td style="text-align: {side}; white-space: nowrap">{escape(format_cell(cell))}</td>'
-        for cell, side in zip(cells, sides, strict=True)
-    )
-    return f"<tr>{''.join(parts)}</tr>"

@@ -27,7 +27,7 @@ from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import DETECTION, run
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
-from dectool._utils._text import listing, nearest
+from dectool._utils._text import duration as format_duration, format_rate, listing, nearest
 from dectool.comparison import Comparison as Comparison
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.metrics import Metrics
@@ -449,6 +449,8 @@ def _assumptions(
         compute = "the measured time on one core of this machine" if is_script else "no time"
     if settings["network"] is None:
         network = "none, so messages take no time"
+    elif link := _describe_link(settings["network"]):
+        network = link if network.startswith("AlphaBeta(") else f"{network} ({link})"
     elif not (model := shorten(repr(settings["network"]), 200)).startswith(network[:100]):
         network = f"{network}, which is {model}"
     work = "" if large else f"; compute: {compute}"
@@ -456,3 +458,14 @@ def _assumptions(
     if settings["faults"]:
         yield f"Faults: {listing(settings['faults'])}."
     yield from getattr(settings["network"], "caveats", tuple)()
+
+
+def _describe_link(network: NetworkModel) -> str:
+    """Return a network in words if a latency and a bandwidth say all about it; else nothing."""
+    from dectool.sim import AlphaBeta
+
+    latency, rate = getattr(network, "latency", None), getattr(network, "bandwidth", None)
+    if not (isinstance(latency, float) and isinstance(rate, float) and math.isfinite(rate)):
+        return ""
+    is_plain = repr(network) == repr(AlphaBeta(latency, rate))
+    return f"latency {format_duration(latency)}, bandwidth {format_rate(rate)}" if is_plain else ""

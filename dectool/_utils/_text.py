@@ -39,8 +39,8 @@ def duration(seconds: float) -> str:
     """Return a time with three digits and a unit.
 
     Example:
-        >>> duration(0.53), duration(1.096), duration(0.0), duration(7200)
-        ('530 ms', '1.1 s', '0 ms', '2 h')
+        >>> duration(0.53), duration(1.096), duration(0.0), duration(7200), duration(1.234e-5)
+        ('530 ms', '1.1 s', '0 ms', '2 h', '12.3 us')
     """
     for unit, size, least in (
         ("days", 86400, 360_000),
@@ -50,7 +50,19 @@ def duration(seconds: float) -> str:
     ):
         if seconds >= least:
             return f"{digits(seconds / size)} {unit}"
+    if 1e-9 <= seconds < 1e-4:
+        return f"{digits(seconds * 1e6)} us"
     return f"{round(seconds * 1e3, 3):.3g} ms"
+
+
+def format_rate(rate: float) -> str:
+    """Return a bandwidth [byte/s] in bits per second, with three digits.
+
+    Example:
+        >>> format_rate(12.5e6), format_rate(1.25e9)
+        ('100 Mbit/s', '10 Gbit/s')
+    """
+    return f"{digits(8e-6 * rate)} Mbit/s" if rate < 124.9e6 else f"{digits(8e-9 * rate)} Gbit/s"
 
 
 def digits(value: float) -> str:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from dectool._utils._optional import require
-from dectool._utils._text import digits, duration, format_table
+from dectool._utils._text import duration, format_rate, format_table
 from dectool.backends.elastic._ranges import format_ranges
 from dectool.cli._elastic import parse_backend
 from dectool.cli._errors import print_message
@@ -94,6 +94,4 @@ def _format_link(link: Link, own_ports: int) -> list[str]:
 
 
 def _format_rate(rate: float | None) -> str:
-    if rate is None:
-        return "-"
-    return f"{digits(8e-6 * rate)} Mbit/s" if rate < 124.9e6 else f"{digits(8e-9 * rate)} Gbit/s"
+    return "-" if rate is None else format_rate(rate)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool._display._html import display
+from dectool._display._html import display, format_html_table
 from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
 from dectool._utils._text import duration, format_size, format_table, listing, nearest
@@ -122,6 +122,7 @@ class Ranking:
         if metric not in known:
             raise ArgumentError(f"no run has the metric {metric!r}; {nearest(metric, known)}")
         self.metric, self.maximize = metric, sign_of(metric, maximize) < 0
+        self._title = _run.spell(metric)
         self._runs, self._sign = runs, sign_of(metric, maximize)
         self.baseline = runs[0].algorithm if baseline is None else baseline
         best = best_settings(runs, metric, self._sign)
@@ -217,16 +218,17 @@ class Ranking:
     # -- notes -------------------------------------------------------------------------------------
 
     def _definitions(self) -> Iterator[str]:
-        metric, sample = (
-            self.metric,
-            next(r for r in self._runs if self.metric in (r.records or ())),
-        )
+        metric, title = self.metric, self._title
+        sample = next(run for run in self._runs if metric in (run.records or ()))
         if math.isnan(self.target):
-            yield f"The baseline, {self.baseline}, has no final {metric}, so there is no target."
+            yield f"The baseline, {self.baseline}, has no final {title}, so there is no target."
         elif self._own_target:
-            yield f"The target is the final {metric} of the baseline ({self.baseline}), worst seed."
+            yield (
+                f"The target, {self.target:.4g}, is the final {title} of the baseline "
+                f"({self.baseline}) in its worst seed."
+            )
         if self.maximize:
-            yield f"Higher {metric} counts as better."
+            yield f"Higher {title} counts as better."
         if (count := len({run.seed for run in self._runs})) > 1:
             yield (
                 f"Values are medians over {count} seeds, with their range. A difference is within "
@@ -239,14 +241,17 @@ class Ranking:
             )
         steps = np.diff(_run.curve(sample, metric)["step"])
         if (width := _run.window(sample, metric)) > 1:
-            yield f"{metric} is a trailing mean over {width * np.median(steps):g} steps."
+            yield f"The {title} is a trailing mean over {width * np.median(steps):g} steps."
         elif len(steps) and np.median(steps) > 1:
-            yield f"{metric} is logged every {np.median(steps):g} steps; times are no finer."
+            yield f"The {title} is logged every {np.median(steps):g} steps; times are no finer."
+        lengths = {one.strategy: n for one in self if (n := _run.count_steps(one.runs))}
+        if sample.training and len(set(lengths.values())) > 1:
+            yield f"Steps in a run: {listing([f'{n:,} ({name})' for name, n in lengths.items()])}."
 
     def _caveats(self) -> Iterator[str]:
         if _run.is_training_loss(self._runs[0], self.metric):
             yield (
-                f"Ranked by {self.metric}, taken to be each rank's own training loss. That favors "
+                f"Ranked by {self._title}, taken to be each rank's own training loss. That favors "
                 "strategies whose ranks overfit their shards; log a validation loss instead."
             )
         if len({run.seed for run in self._runs}) == 1:
@@ -280,23 +285,27 @@ class Ranking:
 
     # -- output ------------------------------------------------------------------------------------
 
-    def _table(self) -> list[list[str]]:
-        """Return the header and the rows as text."""
-        columns: dict[str, list[str]] = {"strategy": [one.strategy for one in self]}
+    def _list_columns(self) -> dict[tuple[str, str], list[str]]:
+        """Return the cells of each column, by the two lines of its title."""
+        is_training = self._runs[0].training
+        columns = {("", "strategy" if is_training else "algorithm"): [s.strategy for s in self]}
         for name in _run.distinguishing(self._runs):
-            columns[name] = [getattr(one, name) for one in self]
+            columns["", name] = [getattr(one, name) for one in self]
         for name in dict.fromkeys(name for one in self for name in one.settings):
-            columns[f"best {name}"] = [str(one.settings.get(name, "")) for one in self]
+            columns["best", name] = [str(one.settings.get(name, "")) for one in self]
+        target = "target" if math.isnan(self.target) else f"{self.target:.4g}"
+        verdicts = ["-" if math.isnan(one.final) else one.final_verdict for one in self]
         columns |= {
-            f"time to {self.target:.4g}": [_time_cell(one) for one in self],
-            "steps": [_cell(one.steps_to_target, "{:g}".format) for one in self],
-            "speedup": [self._speedup_cell(one) for one in self],
-            f"final {self.metric}": [_final_cell(one) for one in self],
-            "vs baseline": [one.final_verdict if one.final == one.final else "-" for one in self],
-            "sent": [_cell(one.bytes, format_size) for one in self],
-            "exposed": [_cell(one.exposed, "{:.0%}".format) for one in self],
+            ("time to", target): [_time_cell(one) for one in self],
+            ("steps to", target): [_cell(one.steps_to_target, "{:,.0f}".format) for one in self],
+            ("", "speedup"): [self._speedup_cell(one) for one in self],
+            ("final", self._title): [_final_cell(one) for one in self],
+            ("final value", "vs baseline"): verdicts,
+            ("data", "sent"): [_cell(one.bytes, format_size) for one in self],
         }
-        return [list(columns), *map(list, zip(*columns.values(), strict=True))]
+        if is_training:
+            columns["exposed", "communication"] = [_cell(s.exposed, "{:.0%}".format) for s in self]
+        return columns
 
     def _speedup_cell(self, one: Standing) -> str:
         if math.isnan(one.speedup):
@@ -306,7 +315,8 @@ class Ranking:
         return text + f", {NOISE}" * (one.time_verdict == NOISE and one.final_verdict != "baseline")
 
     def __repr__(self) -> str:
-        lines = format_table(self._table())
+        columns = [[*title, *cells] for title, cells in self._list_columns().items()]
+        lines = format_table([*zip(*columns, strict=True)])
         verdict = [
             line
             if line.startswith("Next: ")
@@ -322,19 +332,11 @@ class Ranking:
         return self._html()
 
     def _html(self) -> str:
-        head, *rows = (
-            "".join(f'<{tag} style="text-align: left">{escape(cell)}</{tag}>' for cell in row)
-            for tag, row in zip(["th", *["td"] * len(self)], self._table(), strict=True)
-        )
-        body = "".join(f"<tr>{row}</tr>" for row in rows)
+        columns = self._list_columns()
+        head = [" ".join(title).strip() for title in columns]
+        table = format_html_table(head, zip(*columns.values(), strict=True))
         notes = "".join(f"<li>{escape(note)}</li>" for note in self.notes)
-        table = f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
-        verdict = "".join(
-            f"<p>{escape(line)}</p>"
-            if line.startswith("Next: ")
-            else f"<p><strong>{escape(line)}</strong></p>"
-            for line in self.verdict.splitlines()
-        )
+        verdict = "".join(map(_format_paragraph, self.verdict.splitlines()))
         return f"{verdict}{table}<ul>{notes}</ul>"
 
     def to_records(self) -> list[dict[str, Any]]:
@@ -368,6 +370,15 @@ class Ranking:
 def bullet(note: str) -> str:
     """Return a note as an item of a list in a terminal."""
     return textwrap.fill(f"- {note}", _WIDTH, subsequent_indent="  ", break_long_words=False)
+
+
+def _format_paragraph(line: str) -> str:
+    """Return a line of a verdict as HTML: the decision in bold, or a command as code."""
+    if line.startswith("Next: "):
+        advice, program, arguments = escape(line).partition("dectool compare ")
+        return f"<p>{advice}{program and f'<code>{program}{arguments}</code>'}</p>"
+    decision, stop, caveats = escape(line).partition(". ")
+    return f"<p><strong>{decision}{stop}</strong>{caveats}</p>"
 
 
 def sign_of(metric: str, maximize: bool | None) -> int:

@@ -7,16 +7,30 @@ import io
 import math
 import re
 from collections.abc import Callable, Iterator
+from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any
 
-from dectool._display._html import format_cell
+import numpy as np
+
+from dectool._display._html import format_cell, format_html_table
 from dectool._utils._optional import require
 from dectool._utils._text import duration, format_size
 from dectool.comparison._ranking import Ranking
-from dectool.comparison._run import COSTS, label
+from dectool.comparison._run import (
+    COSTS,
+    REACHED,
+    Run,
+    count_steps,
+    distinguishing,
+    is_training_loss,
+    label,
+    spell,
+)
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
     from dectool.comparison._comparison import Comparison
 
 # The policy keeps a browser from running or loading anything, whatever a script has printed.
@@ -30,23 +44,38 @@ body { font: 15px/1.5 system-ui, sans-serif; color: #222; background: #fff; max-
   margin: 2em auto; padding: 0 1em }
 h1 { font-size: 1.5em } h2 { font-size: 1.15em; margin-top: 1.6em }
 table { border-collapse: collapse; font-variant-numeric: tabular-nums; font-size: 14px }
-th, td { padding: .3em .7em; border-bottom: 1px solid #ddd; text-align: left; white-space: nowrap }
-th { border-bottom: 2px solid #888 }
+th, td { padding: .3em .7em; border-bottom: 1px solid #ddd }
+th { border-bottom: 2px solid #888; vertical-align: bottom }
 pre { background: #f5f5f5; padding: .8em; white-space: pre-wrap; overflow-wrap: anywhere }
 section { overflow-x: auto } summary { cursor: pointer } li { overflow-wrap: anywhere }
-img { width: 610px; max-width: 100% }
+code { background: #f5f5f5; padding: .15em .3em; overflow-wrap: anywhere }
+figure { display: inline-block; vertical-align: top; width: 600px; max-width: 100%;
+  margin: 0 1em 1em 0 }
+figcaption { color: #555; text-align: center } img { width: 100% }
 </style>
 """
 _COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {
     "steps_to": ("steps to target", "{:,.0f}".format),
     "time_to": ("time to target", duration),
-    "bytes_to": ("sent until target", format_size),
+    "bytes_to": ("data sent to target", format_size),
+    "messages_to": ("messages to target", "{:,.0f}".format),
     "step": ("steps", "{:,.0f}".format),
     "time": ("time", duration),
-    "bytes": ("sent", format_size),
+    "bytes": ("data sent", format_size),
+    "messages": ("messages", "{:,.0f}".format),
+    "gradients": ("gradient evaluations", "{:,.0f}".format),
+    "rate": ("contraction per step", "{:.4g}".format),
     "exposed": ("exposed communication", duration),
 }
 """The title of each column of costs, and its format."""
+
+_CAPTIONS = {
+    "time": "Against time: which is first at the target.",
+    "step": "Against steps: how much each step achieves, whatever it costs.",
+    "bytes": "Against the data that all ranks have sent.",
+}
+_SAME_SHAPE = 1.05
+"""A cost gets no figure if its ratio to a cost that has one varies less than this between runs."""
 
 _CONTROL_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b-\x1f]")
 
@@ -64,6 +93,7 @@ def html(comparison: Comparison, ranking: Ranking) -> str:
         "All runs": _runs(comparison),
         "Output of rank 0": "\n".join(
             f"<details><summary>{escape(f'{label(run)}, {run.network}: {run.status}')}</summary>"
+            f"{run.directory and f'<p>Stored in <code>{escape(run.directory)}</code></p>'}"
             f"{_text(run.output)}</details>"
             for run in comparison
             if run.output
@@ -81,50 +111,99 @@ def _text(text: str) -> str:
 
 
 def _runs(comparison: Comparison) -> str:
-    rows = comparison._rows()
+    rows, first = comparison._rows(), comparison.runs[0]
     names = [name for name in rows[0] if len({format_cell(row[name]) for row in rows}) > 1]
-    names = [name for name in names or rows[0] if name != "error"]
+    names = [name for name in names or rows[0] if name not in ("error", "directory")]
+    metrics = {name for run in comparison for name in run.records or ()}
 
-    def cell(name: str, value: Any) -> str:
-        if isinstance(value, float) and math.isnan(value):
-            return "-"
+    def format_title(name: str) -> str:
         if name in _COLUMNS:
-            return escape(_COLUMNS[name][1](value))
-        return escape(
-            f"{value:.4g}" if isinstance(value, float) and value < 1e3 else format_cell(value)
-        )
+            return _COLUMNS[name][0]
+        if name in metrics:
+            return f"final {_name_metric(first, name)}"
+        return "strategy" if name == "algorithm" and first.training else name
 
-    titles = (_COLUMNS[name][0] if name in _COLUMNS else name for name in names)
-    head = "".join(f"<th>{escape(title)}</th>" for title in titles)
-    body = "".join(
-        f"<tr>{''.join(f'<td>{cell(name, row[name])}</td>' for name in names)}</tr>\n"
-        for row in rows
-    )
-    table = f"<table><tr>{head}</tr>{body}</table>"
+    def format_value(name: str, value: Any) -> str:
+        if isinstance(value, float) and math.isnan(value):
+            return "not reached" if name in REACHED else "-"
+        if name in _COLUMNS:
+            return _COLUMNS[name][1](value)
+        return f"{value:.4g}" if isinstance(value, float) and value < 1e3 else format_cell(value)
+
+    align = "".join("<" if isinstance(rows[0][name], str) else ">" for name in names)
+    cells = ([format_value(name, row[name]) for name in names] for row in rows)
+    table = format_html_table([*map(format_title, names)], cells, align)
     return f"<details><summary>{len(rows)} runs</summary>{table}</details>"
 
 
-def _figures(comparison: Comparison, ranking: Ranking) -> Iterator[str]:
-    metric = ranking.metric
+def _name_metric(run: Run, metric: str) -> str:
+    return "training loss" if is_training_loss(run, metric) else spell(metric)
+
+
+def _choose_costs(comparison: Comparison) -> list[str]:
+    """Return the costs to draw the ranked metric against; no two give the same picture."""
     tables = [run.records for run in comparison if run.records]
-    along = [x for x in ("time", "step", "bytes") if any(max(one[x]) > 0 for one in tables)]
-    for x in along:
-        yield _image(lambda ax, x=x: comparison.plot(metric, x, ax), f"{metric} against {x}")  # type: ignore[misc]
+    ends = {x: np.array([max(one[x], default=0) for one in tables], float) for x in _CAPTIONS}
+    if comparison._is_training and ends["time"].any():
+        del ends["bytes"]  # their effect is the exposed communication, which has its own figure
+    chosen: list[str] = []
+    for x, totals in ends.items():
+        with np.errstate(all="ignore"):
+            ratios = [totals / ends[shown] for shown in chosen]
+        if totals.any() and not any(one.max() <= _SAME_SHAPE * one.min() for one in ratios):
+            chosen.append(x)
+    return chosen
+
+
+def _figures(comparison: Comparison, ranking: Ranking) -> Iterator[str]:
+    from dectool.plotting._studies import draw_step_times
+
+    metric, first = ranking.metric, comparison.runs[0]
+
+    def draw_curves(y: str, x: str, ax: Axes) -> None:
+        comparison.plot(y, x, ax)
+        if first.training:
+            ax.set_ylabel(ax.get_ylabel().replace(y, _name_metric(first, y)))
+
+    has_seeds = first.training and len({run.seed for run in comparison}) > 1
+    for k, x in enumerate(_choose_costs(comparison)):
+        bands = " Lines are medians over the seeds, and bands their range." * (has_seeds and not k)
+        yield _figure(partial(draw_curves, metric, x), _CAPTIONS[x] + bands)
+    if times := _split_step_times(comparison, ranking):
+        caption = "Time of a step. Communication is exposed where no computation hides it."
+        yield _figure(partial(draw_step_times, times), caption, min(8.0, 1.3 + 0.4 * len(times)))
     for name in dict.fromkeys(name for run in comparison for name in run.settings):
-        draw = lambda ax, name=name: comparison.plot_sweep(name, metric, ax)  # noqa: E731
-        yield _image(draw, f"final {metric} against {name}")
-    others = dict.fromkeys(name for one in tables for name in one if name not in (*COSTS, metric))
-    for y in others if comparison.runs[0].training else ():
-        yield _image(lambda ax, y=y: comparison.plot(y, "step", ax), f"{y} against step")  # type: ignore[misc]
+        caption = f"Final {_name_metric(first, metric)} for each value of {name}."
+        yield _figure(partial(comparison.plot_sweep, name, metric), caption)
+    others = dict.fromkeys(name for run in comparison for name in run.records or ())
+    titles = {y: _name_metric(first, y) for y in others if y not in (*COSTS, metric)}
+    if first.training and titles:
+        figures = "".join(
+            _figure(partial(draw_curves, y, "step"), f"The {title} against steps.")
+            for y, title in titles.items()
+        )
+        summary = escape(f"Other metrics: {', '.join(titles.values())}")
+        yield f"<details><summary>{summary}</summary>{figures}</details>"
 
 
-def _image(draw: Callable[[Any], object], about: str) -> str:
+def _split_step_times(comparison: Comparison, ranking: Ranking) -> dict[str, tuple[float, float]]:
+    """Return the computation and the exposed communication per step of each standing [s]."""
+    names, times = ["strategy", *distinguishing(comparison.runs)], {}
+    for one in ranking:
+        if one.exposed >= 0.0 and (steps := count_steps(one.runs)):
+            parts = (1 - one.exposed) * one.time / steps, one.exposed * one.time / steps
+            times[", ".join(getattr(one, name) for name in names)] = parts
+    return times
+
+
+def _figure(draw: Callable[[Any], object], caption: str, height: float = 4.2) -> str:
     matplotlib = require("matplotlib", extra="plot", purpose="a report")
     from matplotlib.figure import Figure
 
-    figure, content = Figure(figsize=(6.4, 4.4), layout="constrained"), io.BytesIO()
+    figure, content = Figure(figsize=(6.4, height), layout="constrained"), io.BytesIO()
     draw(figure.add_subplot())
     with matplotlib.rc_context({"svg.hashsalt": "dectool"}):
         figure.savefig(content, format="svg", metadata={"Date": None})
-    data = base64.b64encode(content.getvalue()).decode()
-    return f'<img alt="{escape(about)}" src="data:image/svg+xml;base64,{data}">'
+    data, text = base64.b64encode(content.getvalue()).decode(), escape(caption)
+    image = f'<img alt="{text}" src="data:image/svg+xml;base64,{data}">'
+    return f"<figure>{image}<figcaption>{text}</figcaption></figure>"

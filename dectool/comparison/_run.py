@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import median
 from typing import Any
 
 import numpy as np
@@ -98,6 +99,16 @@ class Run:
 def label(run: Run) -> str:
     """Return the strategy, the swept values and the seed of a run."""
     return ", ".join([run.algorithm, *run.key[len(KEYS) :], f"seed {run.seed}"])
+
+
+def spell(column: str) -> str:
+    """Return the name of a column in words."""
+    return {"grad_norm": "gradient norm"}.get(column, column.replace("_", " "))
+
+
+def count_steps(runs: Sequence[Run]) -> int:
+    """Return the median number of steps of some runs."""
+    return int(median(max(run.records["step"], default=0) if run.records else 0 for run in runs))
 
 
 def with_sizes_apart(runs: Sequence[Run]) -> list[Run]:

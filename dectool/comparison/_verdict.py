@@ -10,12 +10,11 @@ from __future__ import annotations
 import math
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from dectool._utils._text import digits
+from dectool._utils._text import digits, duration
 from dectool.comparison import _run
 from dectool.comparison._run import CONTROL, Run
 from dectool.comparison._significance import BETTER, LEVEL, NOISE, UNKNOWN, welch
@@ -80,7 +79,7 @@ class Judge:
         self._ranking, self._base, self._about = ranking, base, about
         self._others = [one for one in others if one.strategy != CONTROL]
         self._name, self._seeds = base.strategy, len(base.runs)
-        self._goal = f"{ranking.metric} {ranking.target:.4g}"
+        self._goal = f"{ranking._title} {ranking.target:.4g}"
 
     def decide(self) -> Verdict:
         """Return the verdict."""
@@ -93,7 +92,7 @@ class Judge:
         if not self._ranking._has_learned(base):
             return Verdict(
                 UNCLEAR,
-                f"Cannot tell: the {self._ranking.metric} of the baseline, {name}, did not improve "
+                f"Cannot tell: the {self._ranking._title} of the baseline, {name}, did not improve "
                 "after its first value, so a time to reach it means nothing.",
                 advice="train for longer, evaluate earlier, or correct the learning rate",
             )
@@ -138,9 +137,9 @@ class Judge:
         ratios = [self._base.time_to_target / time for time in one.times if time > 0.0]
         spread = f" ({min(ratios):.2g} to {max(ratios):.2g} over {len(one.times)} seeds)"
         gain = (
-            f"reaches {self._goal} {one.speedup:.3g} times sooner than {self._name}"
-            f"{spread * (len(one.times) > 1)}, with {steps:.2g} times the steps, each "
-            f"{pace:.3g} times as fast"
+            f"reaches {self._goal} in {duration(one.time_to_target)}, {one.speedup:.3g} times "
+            f"sooner than {self._name}{spread * (len(one.times) > 1)}, with {steps:.2g} times "
+            f"the steps, each {pace:.3g} times as fast"
         )
         if pace <= _WORTH and self._count_settings(self._base) == 1:
             return Verdict(
@@ -169,7 +168,7 @@ class Judge:
             and one.time * _WORTH**2 < self._base.time_to_target
         ]
         if short and self._about.get("equal") != "time":
-            one, steps = short[0], _count_steps(self._base)
+            one, steps = short[0], _run.count_steps(self._base.runs)
             return Verdict(
                 UNCLEAR,
                 f"Cannot tell: {one.strategy} misses {self._goal}, but it ran for only "
@@ -184,7 +183,8 @@ class Judge:
                 f"long to reach {self._goal}"
             )
         if few := [one for one in self._others if self._count_rounds(one) < LEAST_ROUNDS]:
-            share = _count_steps(self._base) / max(1, _count_steps(few[0]))  # below 1 at equal time
+            # This is below 1 at equal time.
+            share = _run.count_steps(self._base.runs) / max(1, _run.count_steps(few[0].runs))
             steps = math.ceil(LEAST_ROUNDS * self._get_round_length(few[0]) * share)
             advice = f"train for {steps} steps"
             if self._about.get("equal"):
@@ -201,8 +201,8 @@ class Judge:
         return int(self._about.get("rounds", {}).get(name, 0))
 
     def _count_rounds(self, one: Standing) -> float:
-        length = self._get_round_length(one)
-        return _count_steps(one) // length if length and math.isfinite(one.final) else math.inf
+        length, steps = self._get_round_length(one), _run.count_steps(one.runs)
+        return steps // length if length and math.isfinite(one.final) else math.inf
 
     def _list_caveats(self, best: Standing) -> Iterator[str]:
         if self._count_settings(self._base) == 1:
@@ -282,12 +282,6 @@ class Judge:
             command = _replace_option(command, option, None)
         command = _replace_option(command, "--backend", "mpi")
         return f"confirm it on your cluster (add --hosts): {command}"
-
-
-def _count_steps(one: Standing) -> int:
-    return int(
-        median(max(run.records["step"], default=0) if run.records else 0 for run in one.runs)
-    )
 
 
 def _replace_option(command: str, option: str, value: str | None) -> str:

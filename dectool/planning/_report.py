@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from html import escape
 from typing import TYPE_CHECKING
 
+from dectool._display._html import format_html_table
 from dectool._utils._text import digits, duration, format_size, format_table
 from dectool.optim._traits import NOTHING
 from dectool.planning._convergence import find_published_factor
@@ -177,17 +178,8 @@ def text(plan: Plan, scenario: Scenario, *, options: bool = False) -> str:
 
 def html(plan: Plan, scenario: Scenario) -> str:
     """Return the report for a notebook."""
-
-    def cells(row: list[str], tag: str) -> str:
-        if len(row) == 1:
-            return f'<tr><th colspan="9" style="text-align: left">{escape(row[0])}</th></tr>'
-        first, *rest = map(escape, row)
-        others = "".join(f'<{tag} style="white-space: nowrap">{one}</{tag}>' for one in rest)
-        return f'<tr><{tag} style="text-align: left">{first}</{tag}>{others}</tr>'
-
     tables = "".join(
-        f"<table>{cells(header, 'th')}{''.join(cells(row, 'td') for row in rows)}</table>"
-        for header, *rows in _tables(plan)
+        format_html_table(head, rows, "<".ljust(len(head), ">")) for head, *rows in _tables(plan)
     )
     code = escape("\n".join(one.code for one in _list_advised(plan, scenario)))
     code = code and f"* finalists:<pre>{code}</pre>"

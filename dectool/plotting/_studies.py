@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from dectool._utils._text import duration
 from dectool.plotting._axes import label_axes, literal, new_axes
 from dectool.plotting._curves import _count_styles, _normalize_line, _space_markers
 from dectool.plotting._key import LegendSection, collect_labels, draw_legend, wrap_label
@@ -144,6 +146,21 @@ def draw_sweep(
     axes.set(xlabel=literal(x), ylabel=literal(f"final {y}"))
     key.draw(crosses=bool(crossed))
     return axes
+
+
+def draw_step_times(times: Mapping[str, tuple[float, float]], axes: Axes) -> None:
+    """Draw a bar for each name: the computation and the exposed communication of a step [s]."""
+    parts, places = np.array(list(times.values())), range(len(times))
+    totals = parts.sum(axis=1)
+    unit, scale = ("s", 1.0) if totals.max() >= 1.0 else ("ms", 1e3)
+    computing, exposed = scale * parts.T
+    axes.barh(places, computing, 0.6, color="0.75", label="computation")
+    bars = axes.barh(places, exposed, 0.6, computing, color="0.3", label="exposed communication")
+    axes.bar_label(bars, [duration(total) for total in totals], padding=3)
+    axes.set_yticks(places, [literal(textwrap.fill(name, 32)) for name in times])
+    axes.set(xlabel=f"time per step [{unit}]", xlim=(0.0, 1.2 * scale * totals.max()))
+    axes.invert_yaxis()
+    axes.figure.legend(loc="outside lower right", ncols=2, frameon=False, fontsize="small")
 
 
 def _ys(line: Any) -> list[float]:
