@@ -9,7 +9,7 @@ import pytest
 from matplotlib.figure import Figure
 
 from dectool import Comparison
-from dectool.comparison import Run, _comparison
+from dectool.comparison import Run, _notebook
 from dectool.metrics import COLUMNS
 
 
@@ -48,7 +48,7 @@ def test_a_notebook_shows_the_setting_that_plot_chooses(monkeypatch):
     finals = {0.1: (0.2, 0.3), 0.3: (0.01, math.inf)}
     runs = [run("A", v, seed=s, lr=lr) for lr in finals for s, v in enumerate(finals[lr])]
     axes = Figure().subplots()
-    monkeypatch.setattr(_comparison, "picture_of", lambda draw, _: draw(axes) and "")
+    monkeypatch.setattr(_notebook, "picture_of", lambda draw, _: draw(axes) and "")
     study(runs)._repr_html_()
     assert legend(axes) == {"A, lr=0.1"}
 

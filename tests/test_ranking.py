@@ -9,7 +9,7 @@ from scipy import stats
 
 from dectool import Comparison
 from dectool.comparison import Run
-from dectool.comparison._significance import judge
+from dectool.comparison._significance import judge, welch
 from dectool.errors import ArgumentError
 
 
@@ -72,6 +72,11 @@ def test_noise_is_judged_as_by_welchs_test():
         seen.add(verdict := judge(a, b, 1))
         assert verdict == (sign if test.pvalue < 0.05 else "within noise")
     assert len(seen) == 3
+
+
+def test_times_that_do_not_vary_differ_unless_they_are_equal():
+    found = [welch([1.0, 1.0], [other, other], 1) for other in (0.5, 1.0, 2.0)]
+    assert found == ["worse", "within noise", "better"]
 
 
 @pytest.mark.parametrize(("finals", "words"), [([2.0], "one seed"), ([2.0] * 3, "same value")])

@@ -244,6 +244,11 @@ def test_at_equal_time_each_strategy_takes_the_steps_that_fit(tmp_path):
     assert {run.row()["step"] for run in same} == {16}
 
 
+def test_the_assumptions_describe_a_plain_network_in_words():
+    found = compare([optim.AllReduce()], scheduled, steps=4, seeds=1, **LINK)
+    assert "network: latency 0 ms, bandwidth 0.032 Mbit/s;" in found.about["assumptions"][0]
+
+
 def test_the_winner_changes_at_the_bandwidth_that_the_verdict_names():
     def rank(bandwidth):
         options = {**LINK, "network": sim.AlphaBeta(bandwidth=bandwidth)}

@@ -13,17 +13,16 @@ from typing import TYPE_CHECKING, Any, Self, final
 
 import numpy as np
 
-from dectool._display._html import display, find_varying, format_cell, panel, picture_of, table_of
+from dectool._display._html import display
 from dectool._io._atomic import written_whole
 from dectool._io._csv import write_csv
 from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
 from dectool._utils._text import listing, nearest
-from dectool.comparison import _report, _run
+from dectool.comparison import _notebook, _report, _run
 from dectool.comparison._ranking import Ranking, best_settings, bullet, sign_of
 from dectool.comparison._run import COSTS, REACHED, Run, from_json, to_json
 from dectool.errors import ArgumentError, DataError
-from dectool.history import ended_by
 from dectool.metrics import COLUMNS, KNOWN, main_column
 
 if TYPE_CHECKING:
@@ -31,20 +30,6 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 
-_SHOWN = {
-    "steps_to": "steps",
-    "time_to": "time [s]",
-    "bytes_to": "bytes",
-    "gap": "gap",
-    "objective": "objective",
-    "grad_norm": "gradient norm",
-    "accuracy": "accuracy",
-    "consensus_error": "consensus error",
-}
-"""Columns that a notebook shows, and their titles."""
-
-_FAILED = ("refused", "diverged")
-_MOST_ROWS, _MOST_REASONS = 20, 6
 _FORMAT = 2
 
 
@@ -111,51 +96,7 @@ class Comparison:
     @display
     def _repr_html_(self) -> str:
         """Return the notebook view: a row per combination, failures with reasons, curves."""
-        if self._is_training:
-            title = repr(self).strip("<>")
-            picture = picture_of(lambda ax: self.plot(ax=ax), title)
-            notes = self.about.get("assumptions", ())
-            return panel(
-                title, f"<div>{self.ranking()._html()}</div>", notes=notes, picture=picture
-            )
-        failed = [run for run in self.runs if run.status in _FAILED]
-        drawn = Comparison([run for run in self.runs if run.status not in _FAILED], self.about)
-        ended = drawn.groups()
-        groups = {key: runs for key, runs in self.groups().items() if key in ended}
-        columns: dict[str, list[Any]] = {
-            name: [key[i] for key in groups] for i, name in enumerate(KEYS)
-        }
-        columns["settings"] = [", ".join(key[len(KEYS) :]) for key in groups]
-        for name, head in (_SHOWN | {name: name for name in self._own_metrics()}).items():
-            if name in ("objective", "grad_norm") and self._column() == "distance":
-                continue
-            values = [_mean(runs, name) for runs in groups.values()]
-            if name != "time_to" or any(value > 0.0 for value in values):
-                columns[head] = values
-        names, same = find_varying(columns)
-        table = table_of(
-            names, len(groups), lambda i: [columns[name][i] for name in names], whole=_MOST_ROWS
-        )
-        title, notes = repr(self).strip("<>"), []
-        seeds = len({run.seed for run in self.runs})
-        costs = [head for name, head in _SHOWN.items() if name in REACHED and head in names]
-        if costs:
-            limits = [f"{k} ≤ {limit:g}" for k, limit in self.about.get("tolerance", {}).items()]
-            notes.append(
-                f"{', '.join(costs)}: until {' and '.join(limits)}; other columns: at the end"
-            )
-        if seeds > 1:
-            notes.append(f"means over {seeds} seeds")
-        if same:
-            notes.append(
-                f"all runs: {', '.join((f'{k} {format_cell(v)}' for k, v in same.items()))}"
-            )
-        notes += _reasons(failed)
-        # The best setting is chosen among all runs, since a diverged seed counts against it.
-        best = [run for group in self._best(self.runs, self._column()) for run in group]
-        shown = Comparison([run for run in best if run.status not in _FAILED], self.about)
-        picture = picture_of(lambda ax: shown.plot(ax=ax), title) if groups else ""
-        return panel(title, table if groups else "", notes=notes, picture=picture)
+        return _notebook.html(self)
 
     def __len__(self) -> int:
         return len(self.runs)
@@ -482,26 +423,6 @@ def _legend(runs: Sequence[Run]) -> list[tuple[str, str]]:
     """Return for each run its strategy, and the names that tell it from that strategy's others."""
     names = _run.distinguishing(runs)
     return [(run.algorithm, ", ".join(getattr(run, name) for name in names)) for run in runs]
-
-
-def _mean(runs: Sequence[Run], column: str) -> float:
-    """Return the mean of a column; NaN if a run has no number there, as in a summary."""
-    values = [run.row().get(column, math.nan) for run in runs]
-    return values[0] if len(values) == 1 else float(np.mean(values))
-
-
-def _reasons(failed: Sequence[Run]) -> list[str]:
-    """Return a line for each reason for which runs were refused or diverged, with these runs."""
-    found: dict[tuple[str, str], list[Run]] = {}
-    for run in failed:
-        reason = run.error or (ended_by(run.records) if run.records else "no record")
-        found.setdefault((run.status, reason), []).append(run)
-    lines = []
-    for (status, reason), runs in found.items():
-        names = list(dict.fromkeys(f"{run.algorithm} on {run.topology}" for run in runs))
-        lines.append(f"{status}: {listing(names, most=3)}: {reason}")
-    more = len(lines) - _MOST_REASONS
-    return lines if more <= 0 else [*lines[:_MOST_REASONS], f"... and {more} more reasons"]
 
 
 def _summary(

@@ -20,19 +20,16 @@ def judge(ours: Sequence[float], theirs: Sequence[float], sign: int) -> str:
 
 
 def welch(ours: Sequence[float], theirs: Sequence[float], sign: int, level: float = LEVEL) -> str:
-    """Return the verdict of the two-sided test of B. L. Welch, Biometrika 34, 1947."""
-    from scipy import special
+    """Return the verdict of Welch's two-sided t-test."""
+    from scipy import stats  # slow to import
 
-    a, b = np.array(select_finite(ours)), np.array(select_finite(theirs))
-    if min(len(a), len(b)) < 2:
+    samples = [np.array(select_finite(values)) for values in (ours, theirs)]
+    if min(map(len, samples)) < 2:
         return UNKNOWN
-    va, vb, difference = a.var(ddof=1) / len(a), b.var(ddof=1) / len(b), a.mean() - b.mean()
-    margin = 0.0
-    if va + vb > 0.0:
-        share = va / (va + vb)
-        freedom = 1 / (share**2 / (len(a) - 1) + (1 - share) ** 2 / (len(b) - 1))
-        margin = special.stdtrit(freedom, 1 - level / 2) * math.sqrt(va + vb)
-    return NOISE if abs(difference) <= margin else BETTER if sign * difference < 0 else WORSE
+    # Unlike ttest_ind, this does not warn of samples whose values are all equal.
+    a, b = ((one.mean(), one.std(ddof=1), len(one)) for one in samples)
+    test = stats.ttest_ind_from_stats(*a, *b, equal_var=False)
+    return (BETTER if sign * test.statistic < 0 else WORSE) if test.pvalue < level else NOISE
 
 
 def select_finite(values: Sequence[float]) -> list[float]:

@@ -1,0 +1,102 @@
+"""A comparison as the output of a notebook's cell."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from dectool._display._html import find_varying, format_cell, panel, picture_of, table_of
+from dectool._utils._columns import KEYS
+from dectool._utils._text import listing
+from dectool.comparison._run import REACHED, Run
+from dectool.history import ended_by
+
+if TYPE_CHECKING:
+    from dectool.comparison._comparison import Comparison
+
+_SHOWN = {
+    "steps_to": "steps",
+    "time_to": "time [s]",
+    "bytes_to": "bytes",
+    "gap": "gap",
+    "objective": "objective",
+    "grad_norm": "gradient norm",
+    "accuracy": "accuracy",
+    "consensus_error": "consensus error",
+}
+"""Columns that a notebook shows, and their titles."""
+
+_FAILED = ("refused", "diverged")
+_MOST_ROWS, _MOST_REASONS = 20, 6
+
+
+def html(comparison: Comparison) -> str:
+    """Return the ranking of training runs, or a row per combination of algorithms; and curves."""
+    if comparison._is_training:
+        title = repr(comparison).strip("<>")
+        picture = picture_of(lambda ax: comparison.plot(ax=ax), title)
+        notes = comparison.about.get("assumptions", ())
+        return panel(
+            title, f"<div>{comparison.ranking()._html()}</div>", notes=notes, picture=picture
+        )
+    failed = [run for run in comparison.runs if run.status in _FAILED]
+    drawn = type(comparison)(
+        [run for run in comparison.runs if run.status not in _FAILED], comparison.about
+    )
+    ended = drawn.groups()
+    groups = {key: runs for key, runs in comparison.groups().items() if key in ended}
+    columns: dict[str, list[Any]] = {
+        name: [key[i] for key in groups] for i, name in enumerate(KEYS)
+    }
+    columns["settings"] = [", ".join(key[len(KEYS) :]) for key in groups]
+    for name, head in (_SHOWN | {name: name for name in comparison._own_metrics()}).items():
+        if name in ("objective", "grad_norm") and comparison._column() == "distance":
+            continue
+        values = [_mean(runs, name) for runs in groups.values()]
+        if name != "time_to" or any(value > 0.0 for value in values):
+            columns[head] = values
+    names, same = find_varying(columns)
+    table = table_of(
+        names, len(groups), lambda i: [columns[name][i] for name in names], whole=_MOST_ROWS
+    )
+    title, notes = repr(comparison).strip("<>"), []
+    seeds = len({run.seed for run in comparison.runs})
+    costs = [head for name, head in _SHOWN.items() if name in REACHED and head in names]
+    if costs:
+        limits = [f"{k} ≤ {limit:g}" for k, limit in comparison.about.get("tolerance", {}).items()]
+        notes.append(f"{', '.join(costs)}: until {' and '.join(limits)}; other columns: at the end")
+    if seeds > 1:
+        notes.append(f"means over {seeds} seeds")
+    if same:
+        notes.append(f"all runs: {', '.join((f'{k} {format_cell(v)}' for k, v in same.items()))}")
+    notes += _reasons(failed)
+    # The best setting is chosen among all runs, since a diverged seed counts against it.
+    best = [
+        run for group in comparison._best(comparison.runs, comparison._column()) for run in group
+    ]
+    shown = type(comparison)([run for run in best if run.status not in _FAILED], comparison.about)
+    picture = picture_of(lambda ax: shown.plot(ax=ax), title) if groups else ""
+    return panel(title, table if groups else "", notes=notes, picture=picture)
+
+
+def _mean(runs: Sequence[Run], column: str) -> float:
+    """Return the mean of a column; NaN if a run has no number there, as in a summary."""
+    values = [run.row().get(column, math.nan) for run in runs]
+    return values[0] if len(values) == 1 else float(np.mean(values))
+
+
+def _reasons(failed: Sequence[Run]) -> list[str]:
+    """Return a line for each reason for which runs were refused or diverged, with these runs."""
+    found: dict[tuple[str, str], list[Run]] = {}
+    for run in failed:
+        reason = run.error or (ended_by(run.records) if run.records else "no record")
+        found.setdefault((run.status, reason), []).append(run)
+    lines = []
+    for (status, reason), runs in found.items():
+        names = list(dict.fromkeys(f"{run.algorithm} on {run.topology}" for run in runs))
+        lines.append(f"{status}: {listing(names, most=3)}: {reason}")
+    more = len(lines) - _MOST_REASONS
+    return lines if more <= 0 else [*lines[:_MOST_REASONS], f"... and {more} more reasons"]
