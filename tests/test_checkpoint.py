@@ -4,7 +4,6 @@ import signal
 import subprocess
 import sys
 import textwrap
-import time
 
 import numpy as np
 import pytest
@@ -186,8 +185,7 @@ def test_a_run_killed_again_and_again_ends_with_the_bits_of_a_whole_one(tmp_path
         command = [sys.executable, str(script), backend, str(path), str(path) if reached else ""]
         with subprocess.Popen(command, stderr=subprocess.PIPE) as process:
             try:
-                limit = time.monotonic() + 15.0
-                while time.monotonic() < limit and process.poll() is None:
+                while process.poll() is None:
                     # Every look is at a whole file, or this raises.
                     if path.exists() and steps_of(path) >= reached + 20:
                         break

@@ -54,7 +54,7 @@ def test_what_is_no_executor():
         compare(executor=executor, processes=2)
 
 
-@pytest.mark.slow
+@pytest.mark.timed
 def test_an_error_cancels_what_has_not_begun():
     class Fails(problems.Quadratic):
         def gradient(self, *args, **options):

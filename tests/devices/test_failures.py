@@ -24,6 +24,7 @@ def device_of(comm):
     return comm._operations.engine.devices.arrays.device
 
 
+@pytest.mark.timed
 def test_the_oldest_transfer_has_a_deadline(monkeypatch):
     monkeypatch.setattr(_watchdog, "PAUSE", 0.001)
     aborted, events = threading.Event(), iter([False, True, True])
@@ -38,7 +39,7 @@ def test_the_oldest_transfer_has_a_deadline(monkeypatch):
         watchdog.check()
 
 
-@slow
+@pytest.mark.timed
 @pytest.mark.parametrize("devices", ["nccl", "native"], indirect=True)
 def test_the_timeout_covers_a_stalled_transfer(devices):
     def program(comm):

@@ -104,7 +104,7 @@ def test_a_mismatch_raises_instead_of_ending_the_process(devices):
         devices.run(program, n=2, timeout=TIMEOUT)
 
 
-@slow
+@pytest.mark.timed
 @natively
 def test_a_transfer_without_an_answer_times_out_and_the_processes_live_on(devices):
     def program(comm):

@@ -135,6 +135,7 @@ def test_no_process_is_left(number: signal.Signals, tmp_path: Path, rights: None
         assert errors.rstrip().endswith("KeyboardInterrupt")
 
 
+@pytest.mark.timed
 def test_a_host_that_does_not_exist_is_named(quiet: Lab) -> None:
     words = "cannot launch on host nowhere: cannot resolve hostname nowhere"
     with within(20.0), pytest.raises(BackendError, match=words):

@@ -13,6 +13,7 @@ from dectool import topology
 from dectool.backends.mpi.messages import _streams
 from dectool.errors import ContractError
 from dectool.testing import assert_same_bits
+from tests.clusters import TIMEOUT
 from tests.mpi.test_shared_memory import directed, rounds
 
 pytestmark = pytest.mark.slow
@@ -174,6 +175,6 @@ def test_disagreement_is_an_error_on_both_ranks(
             said = str(error)
         return said, float(comm.neighbor_allreduce(np.full(99_999, 3.0), topology.ring(2)).max())
 
-    for said, value in cluster.run(program, n=2, timeout=5.0).values:
+    for said, value in cluster.run(program, n=2, timeout=TIMEOUT).values:
         assert "passed different arrays" in said
         assert value == 3.0

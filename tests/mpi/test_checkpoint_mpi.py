@@ -137,8 +137,7 @@ def test_a_killed_job_goes_on_with_the_bits_of_a_whole_one(
             env=_variables.environment({}),
         ) as process:
             try:
-                limit = time.monotonic() + 20.0
-                while time.monotonic() < limit and process.poll() is None:
+                while process.poll() is None:
                     # Every look is at a whole file, or this raises.
                     if path.exists() and dectool.History.load(path).step >= reached + 20:
                         break

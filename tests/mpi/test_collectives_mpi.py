@@ -14,6 +14,7 @@ import dectool
 from dectool.backends.mpi.operations._order import segments
 from dectool.communicator.operations import _rounds
 from dectool.errors import ContractError, DeadlockError
+from tests.clusters import TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -272,7 +273,7 @@ def test_arrays_that_do_not_match_are_an_error(
         getattr(comm, operation)(x)
 
     with pytest.raises(ContractError, match="passed different arrays") as caught:
-        cluster.run(program, 3, timeout=5.0)
+        cluster.run(program, 3, timeout=TIMEOUT)
     assert f"float64[{elements}]" in str(caught.value)
     assert f"float64[{elements + 1}]" in str(caught.value)
 

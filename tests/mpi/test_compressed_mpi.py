@@ -10,6 +10,7 @@ import pytest
 import dectool
 from dectool import compression, topology
 from dectool.errors import ContractError
+from tests.clusters import TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -52,6 +53,6 @@ def test_ranks_that_compress_differently_are_told_so(cluster: dectool.Cluster) -
             return str(error)
         return ""
 
-    for text in cluster.run(program, n=2, timeout=5.0).values:
+    for text in cluster.run(program, n=2, timeout=TIMEOUT).values:
         assert "passed different arrays" in text
         assert "topk:3 of float64[9]" in text

@@ -294,6 +294,7 @@ def test_what_a_real_network_has_not_is_refused() -> None:
         dectool.run(program, 2, backend="mpi", network=network)
 
 
+@pytest.mark.timed
 def test_output_is_labeled_and_whole(
     cluster: dectool.Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -13,6 +13,7 @@ import pytest
 import dectool
 from dectool.backends.mpi.memory._shared_buffers import native
 from dectool.backends.mpi.memory._shared_memory import SharedMemory, attach
+from tests.clusters import TIMEOUT
 from tests.mpi.test_shared_memory import same_as_sim
 
 pytestmark = [
@@ -109,6 +110,6 @@ def test_ranks_in_namespaces_of_their_own_go_by_message(cluster: dectool.Cluster
         return rendezvous is None, values
 
     graph = dectool.topology.ring(2)
-    got = cluster.run(program, n=2, topology=graph, timeout=5.0).values
+    got = cluster.run(program, n=2, topology=graph, timeout=TIMEOUT).values
     averages = [k + 0.5 for k in range(9)]
     assert got == [(True, [*averages, 11.0]), (True, [*averages, 10.0])]

@@ -21,6 +21,7 @@ from dectool.backends.mpi.memory._shared_memory import MOST_RANKS
 from dectool.errors import ContractError
 from dectool.kernels import weighted_sum
 from dectool.testing import assert_same_bits
+from tests.clusters import TIMEOUT
 
 pytestmark = [
     pytest.mark.skipif(native is None, reason="the C extension was not built"),
@@ -269,7 +270,7 @@ def test_disagreement_is_an_error_on_each_rank_concerned(
             said = str(error)
         return said, [comm.neighbor_allreduce(np.full(3, comm.rank * 1.0), graph)]
 
-    got = cluster.run(program, n=4, timeout=5.0).values
+    got = cluster.run(program, n=4, timeout=TIMEOUT).values
     assert got[3][0] == ""
     for rank, neighbor in ((0, 1), (1, 0), (2, 1)):
         assert (

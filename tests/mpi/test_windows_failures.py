@@ -72,6 +72,7 @@ def put_to(comm: Any) -> None:
             comm.elapse(0.0)
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize(
     ("program", "way"),
     [
@@ -87,6 +88,7 @@ def test_a_rank_that_dies_ends_the_run(cluster: dectool.Cluster, program: Any, w
         cluster.run(by_way(program, way), 2)
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("way", WAYS)
 def test_an_error_on_one_rank_stops_the_other(cluster: dectool.Cluster, way: str) -> None:
     def program(comm: Any) -> None:
