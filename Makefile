@@ -59,7 +59,7 @@ OLDEST_TESTS := dectool/topology dectool/problems dectool/cli dectool/*.py decto
 # that depend most on the version and build of PyTorch.
 CUDA := .venv-cuda
 CUDA_PIP := $(CUDA)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(CUDA)/constraints.txt
-CUDA_TESTS := tests/cuda tests/test_torch_compat.py tests/optim/test_ddp.py \
+CUDA_TESTS := tests/cuda tests/test_torch_compat.py tests/conformance/test_coverage.py tests/optim/test_ddp.py \
   $(addprefix tests/integrations/test_scripts.py::,test_a_script_sees_a_gpu \
     test_every_public_name_of_pytorch_is_served_or_excluded \
     test_torchvision_trains_on_the_virtual_gpu) \

@@ -1,4 +1,4 @@
-"""Private PyTorch API stays in one module, and optional packages stay optional."""
+"""Private PyTorch API stays in one module."""
 
 import inspect
 import pkgutil
@@ -12,7 +12,6 @@ import torch
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_optimizer_state_dict
 
 from dectool._utils import _torch_compat
-from dectool.testing import CHECKS, SIM
 
 PRIVATE = re.compile(
     r"(?<![.\w])torch(\.\w+)*(\._[a-zA-Z]| import .*\b_[a-zA-Z])"
@@ -103,11 +102,3 @@ def test_saved_tensor_hooks_are_swapped_without_a_getter():
     assert real == [(5, 6)]
     old_autograd._pop_saved_tensors_default_hooks()
     assert not stack.active()
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("small_suite")
-def test_backend_checks_run_without_ml_dtypes(monkeypatch):
-    monkeypatch.setitem(sys.modules, "ml_dtypes", None)
-    for check in CHECKS:
-        check(SIM)

@@ -32,14 +32,17 @@ def used(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     return names
 
 
-def test_every_operation_is_checked(used: set[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, module in list(sys.modules.items()):
-        if name.startswith("dectool.testing.") and hasattr(module, "SIZES"):
-            # Which operations are called does not depend on the number of ranks.
-            monkeypatch.setattr(module, "SIZES", (1, 3))
+@pytest.mark.usefixtures("small_suite")
+def test_every_operation_is_checked_even_without_ml_dtypes(
+    used: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "ml_dtypes", None)
     for check in CHECKS:
         if "all_ranks" not in check.name:
             check(SIM)
     missing = sorted(set(PUBLIC) - used)
     assert not missing, missing
     assert len(PUBLIC) > 45
+    for check in CHECKS:
+        if "all_ranks" in check.name:
+            check(SIM)
