@@ -314,9 +314,9 @@ def _study(
     from dectool._experiments.studies._function import TrainingFunction
     from dectool._experiments.studies._strategies import entries
     from dectool._experiments.studies._training import Study
-    from dectool.cli._strategies import parse_candidate
     from dectool.integrations.script._launch import _size, checked_options
     from dectool.integrations.script._study import Metrics as Printed, ScriptRunner
+    from dectool.optim._parsing import parse_candidate
 
     known = inspect.signature(run).parameters.keys() - {"program", "seed", "args", "trace"}
     _check_known(settings, [*known, *(() if callable(subject) else _OF_SCRIPTS)])

@@ -13,9 +13,8 @@ import typer
 
 from dectool._runtime._arguments import replay_outages
 from dectool._runtime._elastic import Elastic
-from dectool._utils._spec import plain
+from dectool._utils._spec import Form, parse_bool, parse_int, parse_spec, plain
 from dectool._utils._units import seconds, size
-from dectool.cli._forms import Form, parse_bool, parse_int, parse_spec
 from dectool.errors import ArgumentError
 from dectool.fault_report import FaultReport
 

@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
+from dectool._utils._spec import parse_int, plain
 from dectool._utils._units import seconds, size
 from dectool.backends._hosts import checked_hosts, slots_of
-from dectool.cli._forms import parse_int, plain
 from dectool.errors import ArgumentError
 from dectool.topology import WEIGHTS
 from dectool.topology.weights._rules import FASTEST

@@ -10,9 +10,10 @@ from typing import Any
 
 from dectool import sim
 from dectool._utils import _units as units
-from dectool.cli._forms import (
+from dectool._utils._spec import (
     Convert,
     Form as Form,
+    explain_errors,
     parse_bool as parse_bool,
     parse_float as parse_float,
     parse_int as parse_int,
@@ -20,14 +21,14 @@ from dectool.cli._forms import (
     parse_value as parse_value,
     plain as plain,
 )
-from dectool.cli._graphs import (
+from dectool.errors import ArgumentError
+from dectool.problems import partition as cuts
+from dectool.sim.gpu._gpu import OnGPUs
+from dectool.topology._parsing import (
     TOPOLOGIES as TOPOLOGIES,
     parse_topology as parse_topology,
     takes_weights as takes_weights,
 )
-from dectool.errors import ArgumentError
-from dectool.problems import partition as cuts
-from dectool.sim.gpu._gpu import OnGPUs
 
 
 def parse_assignments(option: str, texts: Iterable[str], convert: Convert) -> dict[str, Any]:
@@ -198,7 +199,7 @@ def parse_partition(text: str, seed: int) -> cuts.Partitioner:
 def _parse_per_rank(text: str, rest: str) -> sim.PerRank:
     pairs, _, base = re.sub(r"\bbase\s*=", "base=", rest, count=1, flags=re.I).partition("base=")
     factors: dict[int, float] = {}
-    try:
+    with explain_errors("compute", text, _COMPUTES["per_rank"].example):
         for pair in pairs.rstrip(", ").split(","):
             name, equals, factor = pair.partition("=")
             if pair.strip() and not equals:
@@ -207,9 +208,6 @@ def _parse_per_rank(text: str, rest: str) -> sim.PerRank:
             if rank in factors:
                 raise ArgumentError(f"rank {rank} is given twice")
             factors[rank] = parse_float(factor)
-    except ArgumentError as error:
-        example = "per_rank:3=10,base=constant:1e-3"
-        raise ArgumentError(f"compute {text!r}: {error} (example: {example})") from None
     return sim.PerRank(factors, parse_compute(base or None))
 
 

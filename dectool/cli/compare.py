@@ -22,11 +22,11 @@ from dectool._utils._optional import require
 from dectool.cli import _options as options, _recipe, _specs as specs
 from dectool.cli._errors import FAILED, print_message
 from dectool.cli._faults import check_detection, parse_faults
-from dectool.cli._graphs import parse_worker_topology
 from dectool.cli._output import check_target, new_figure, save_figure
 from dectool.cli._tables import print_json, save_table
 from dectool.cli.plan import _load_function, _option
 from dectool.errors import ArgumentError
+from dectool.topology._parsing import parse_worker_topology
 
 _RANKS = 4
 

@@ -14,7 +14,7 @@ from dectool import sim
 from dectool._utils._optional import require
 from dectool._utils._text import nearest
 from dectool._utils._units import seconds
-from dectool.cli import _options as options, _recipe, _specs as specs, _strategies
+from dectool.cli import _options as options, _recipe, _specs as specs
 from dectool.cli._output import check_distinct_files, check_target, new_figure, save_figure
 from dectool.cli._tables import print_json
 from dectool.cli.run import _extend_path, _import_file
@@ -144,6 +144,7 @@ def plan(
     """
     del debug
     torch = require("torch", extra="torch", purpose="dectool plan")
+    from dectool.optim._parsing import parse_candidate
     from dectool.planning import _report
     from dectool.planning._candidates import workers
     from dectool.planning._recipe import Recipe
@@ -174,9 +175,7 @@ def plan(
         fabric = _parse_fabric(network, ranks, 8)
     slow = specs.parse_assignments("--straggler", straggler or (), specs.parse_float)
     replicas = fabric.size // checked.count_shards(fabric)
-    candidates = [
-        _strategies.parse_candidate(text, replicas, workers(fabric)) for text in strategy or ()
-    ]
+    candidates = [parse_candidate(text, replicas, workers(fabric)) for text in strategy or ()]
     with ExitStack() as stack:
         if json:  # the user's code may print
             stack.enter_context(redirect_stdout(sys.stderr))

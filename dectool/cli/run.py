@@ -22,13 +22,13 @@ from dectool._utils._spec import plain
 from dectool._utils._text import nearest
 from dectool.cli import _elastic, _options as options, _script, _specs as specs
 from dectool.cli._faults import check_detection, parse_faults
-from dectool.cli._graphs import parse_worker_topology
 from dectool.cli._output import check_distinct_files, check_target, console, format_number
 from dectool.cli._tables import print_json
 from dectool.errors import ArgumentError, DataError, DectoolError
 from dectool.integrations.script import _source
 from dectool.integrations.script._launch import launch
 from dectool.integrations.script._state import Options
+from dectool.topology._parsing import parse_worker_topology
 
 _RANKS = 4
 _SHOWN = 16

@@ -24,7 +24,7 @@ def get(text: str | Compressor | StatefulCompressor) -> Compressor | StatefulCom
     parameters in constructor order; a shape is written 64x100. ``a|b`` applies b to the values that
     a keeps. A wrapper precedes its inner compressor, ``ef:topk:0.01``, with its own parameters in
     brackets, ``difference:[rate=0.5]:qsgd:4``. Class names work too, and "fp16" and "bf16" are
-    aliases of the 16-bit casts.
+    aliases of the 16-bit casts. Names and keys are case-insensitive.
 
     Raises:
         ArgumentError: No compressor has that name, or it has no such parameter.
@@ -52,7 +52,7 @@ def get(text: str | Compressor | StatefulCompressor) -> Compressor | StatefulCom
         return _get_stateless(first) | _get_stateless(second)
     if kind is None:
         raise ArgumentError(f"compressor {name!r} is unknown; {nearest(name, COMPRESSORS)}")
-    made: Compressor | StatefulCompressor = kind(**_parse_parameters(kind, name, rest))
+    made: Compressor | StatefulCompressor = kind(**_parse_parameters(kind, text, rest))
     return made
 
 
@@ -79,32 +79,21 @@ def _parse_wrapper(kind: type[Any], text: str, rest: str) -> Compressor | Statef
             f"{text!r} wraps a compressor: append one, as in {text.strip(':')}:topk:1"
         )
     options, closing, inner = rest.partition("]") if rest.startswith("[") else ("", "", rest)
-    given = _parse_parameters(kind, text, options.removeprefix("["), skip=1) if closing else {}
+    given = _parse_parameters(kind, text, options.removeprefix("[")) if closing else {}
     made: Compressor | StatefulCompressor = kind(inner=get(inner.removeprefix(":")), **given)
     return made
 
 
-def _parse_parameters(kind: type[Any], name: str, text: str, skip: int = 0) -> dict[str, Any]:
-    """Parse a comma-separated parameter list into keyword arguments."""
-    fields = [field.name for field in dataclasses.fields(kind)][skip:]
-    given: dict[str, Any] = {}
-    for position, part in enumerate(filter(None, _spec.split(text))):
-        key, value = _spec.key_and_value(part)
-        if key is None:
-            if position >= len(fields):
-                most = f"at most {len(fields)} parameters" if fields else "no parameters"
-                raise ArgumentError(f"{name}:{text}: {kind.__name__} takes {most}")
-            key = fields[position]
-        if key not in fields:
-            choices = nearest(key, fields) if fields else "it has none"
-            raise ArgumentError(f"{name}: {kind.__name__} has no parameter {key!r}; {choices}")
-        if key in given:
-            raise ArgumentError(f"{name}: {key} is given twice")
-        given[key] = _parse_value(value)
-    for field in dataclasses.fields(kind)[skip:]:
-        if field.default is dataclasses.MISSING and field.name not in given:
-            raise ArgumentError(f"{name}: {kind.__name__} needs {field.name}, as in {name}:1")
-    return given
+def _parse_parameters(kind: type[Any], text: str, items: str) -> dict[str, Any]:
+    """Parse the comma-separated parameters in a specification, apart from a wrapper's ``inner``."""
+    form = _spec.derive_form(kind, _parse_value, "qsgd:4,norm=max")
+    if _is_wrapper(kind):
+        form = form._replace(
+            parameters=dict([*form.parameters.items()][1:]), required=form.required[1:]
+        )
+    # No comma is taken for a decimal mark: "moniqua:1,4" is Moniqua(1, bits=4).
+    with _spec.explain_errors("compressor", text, form.example):
+        return _spec.bind_items(form, [item for item in _spec.split(items) if item])
 
 
 def _parse_value(text: str) -> Any:

@@ -21,9 +21,9 @@ from typing import Any, NamedTuple
 
 from dectool import algorithms, compression, topology
 from dectool.algorithms import Algorithm
-from dectool.cli import _graphs as command_line
 from dectool.errors import TopologyError
 from dectool.optim import Strategy
+from dectool.topology import _parsing as command_line
 
 MODULES = (
     "dectool",

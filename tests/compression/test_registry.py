@@ -43,6 +43,9 @@ TEXTS = {
     "TopK:0.01": c.TopK(0.01),
     "ScaledSign": c.ScaledSign(),
     "ErrorFeedback:TopK:1": c.ErrorFeedback(c.TopK(1)),
+    "qsgd:Levels=4,NORM=max": c.QSGD(4, "max"),
+    "Difference:[Rate=0.5]:qsgd:2": c.Difference(c.QSGD(2), rate=0.5),
+    "moniqua:1,4,": c.Moniqua(1, 4),
     " qsgd : 4 , norm = max ": c.QSGD(4, "max"),
 }
 
@@ -77,10 +80,11 @@ def test_long_chains_associate_to_the_right():
 WRONG = {
     "topq:1": "compressor 'topq' is unknown; did you mean 'topk'",
     "zzzzzz": "known: blocktopk, cast, difference, ef, ",
-    "topk": "TopK needs k, as in topk:",
-    "topk:1,2": "at most 1 parameter",
-    "identity:3": "takes no parameters",
-    "qsgd:4,nrom=max": "no parameter 'nrom'; did you mean 'norm'",
+    "topk": "compressor 'topk': k is required (example: ",
+    "topk:1,2": "unexpected extra value '2'",
+    "identity:3": "unexpected extra value '3'",
+    "identity:a=3": "takes no parameters",
+    "qsgd:4,nrom=max": "unknown parameter 'nrom'; did you mean 'norm'",
     "qsgd:4,levels=3": "levels is given twice",
     "qsgd:levels=0": "QSGD: levels=0 must be at least 1",
     "qsgd:40000": "at most 32767",

@@ -8,8 +8,8 @@ import torch
 
 import dectool
 from dectool import optim
-from dectool.cli._strategies import parse_strategy as named
 from dectool.errors import ArgumentError
+from dectool.optim._parsing import parse_strategy as named
 
 
 def train(comm, strategy, way, steps=range(5), saved=None):

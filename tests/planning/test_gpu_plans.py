@@ -16,7 +16,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperatio
 torch = pytest.importorskip("torch", reason="needs the extra torch")
 optim = dectool.optim
 
-from dectool.cli._strategies import parse_strategy as parse  # noqa: E402
+from dectool.optim._parsing import parse_strategy as parse  # noqa: E402
 from dectool.optim.flops import profile  # noqa: E402
 from dectool.planning._candidates import Candidate  # noqa: E402
 

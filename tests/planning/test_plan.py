@@ -195,7 +195,7 @@ def test_default_candidates_cover_all_groups_and_crown_none(plan):
 
 @pytest.mark.slow
 def test_the_lines_to_paste_build_the_candidates(plan):
-    from dectool.cli import _strategies
+    from dectool.optim._parsing import parse_strategy
 
     quantized = optim.StreamingDiLoCo(8, compressor="qsgd:7,norm=max,block=64")
     for found in (*plan, one(quantized), one(optim.PerNode(optim.AWC("minmax8")))):
@@ -203,7 +203,7 @@ def test_the_lines_to_paste_build_the_candidates(plan):
         names = {"optim": optim, "topology": topology}
         for built in (
             eval(strategy, names),
-            _strategies.parse_strategy(found.options.split()[1], 8, 4),
+            parse_strategy(found.options.split()[1], 8, 4),
         ):
             assert repr(vars(built)) == repr(vars(found.strategy))
         if found.topology is not None:

@@ -11,8 +11,8 @@ import pytest
 from scipy import io as scipy_io, sparse
 
 from dectool import topology
-from dectool.cli import _graphs as texts
 from dectool.errors import ArgumentError, DataError, TopologyError
+from dectool.topology import _parsing as texts
 
 SQUARE = nx.Graph([(1, 2), (2, 3), (3, 4), (4, 1), (1, 3)])
 A = nx.to_numpy_array(SQUARE).astype(int)

@@ -235,7 +235,7 @@ def _strategy(strategy: Any, size: int, nodes: Nodes) -> Any:
     from dectool.optim.strategies._from_algorithm import as_strategy
 
     if isinstance(strategy, str):
-        from dectool.cli._strategies import parse_strategy as parse
+        from dectool.optim._parsing import parse_strategy as parse
 
         strategy = parse(strategy, size, nodes.count)
     if isinstance(strategy, (optim.Hierarchical, optim.PerNode)) and nodes.count == 1 < size:

@@ -1,4 +1,4 @@
-"""Parser of topologies on the command line, such as ``torus:4x4`` or ``erdos_renyi:0.3,seed=1``."""
+"""Parser of topologies, such as ``torus:4x4`` or ``erdos_renyi:0.3,seed=1``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,15 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dectool import topology as graphs
-from dectool.cli._forms import Convert, Form, parse_bool, parse_float, parse_int, parse_spec, plain
+from dectool._utils._spec import (
+    Convert,
+    Form,
+    parse_bool,
+    parse_float,
+    parse_int,
+    parse_spec,
+    plain,
+)
 from dectool.errors import ArgumentError
 
 Graph = graphs.Topology | graphs.Schedule
@@ -249,7 +257,7 @@ def _derive_forms() -> dict[str, Form]:
 _READ: dict[str, Convert] = {"int": parse_int, "float": parse_float, "bool": parse_bool}
 _SAMPLES = {"int": "4", "float": "0.5", "bool": "true"}
 
-TOPOLOGIES: dict[str, Form] = {
+_FORMS = {
     **_derive_forms(),
     "grid": _make_graph_form(_build_from_sides(graphs.grid), "grid:4x4", sides=_parse_sides),
     "torus": _make_graph_form(_build_from_sides(graphs.torus), "torus:4x4", sides=_parse_sides),
@@ -335,6 +343,7 @@ TOPOLOGIES: dict[str, Form] = {
         graphs.laplacian_sequence, "laplacian_sequence:torus"
     ),
 }
+TOPOLOGIES = {name: form._replace(keyword_only=("weights",)) for name, form in _FORMS.items()}
 """Syntax of each topology, by name."""
 
 

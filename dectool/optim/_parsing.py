@@ -1,4 +1,4 @@
-"""Training strategies on the command line, such as ``diloco:every=50``."""
+"""Parser of training strategies, such as ``diloco:every=50``."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import functools
 import re
 from typing import Any
 
-from dectool import algorithms
+from dectool import algorithms, optim
 from dectool._utils import _spec, _units as units
+from dectool._utils._spec import Convert, parse_spec, parse_value, plain
 from dectool._utils._text import nearest
-from dectool.cli._forms import Convert, Form, parse_spec, parse_value, plain
-from dectool.cli._graphs import parse_topology
 from dectool.errors import ArgumentError
+from dectool.topology._parsing import parse_topology
 
 _HALVES = ("fp16", "bf16")
 _SIZE = re.compile(r"[\d.]+\s*[kmg]i?b", re.IGNORECASE)
@@ -30,8 +30,6 @@ def parse_strategy(text: str, ranks: int, nodes: int) -> Any:
         ranks: Number of ranks.
         nodes: Number of nodes, which is the size of a hierarchical strategy's topology.
     """
-    from dectool import optim
-
     kinds: dict[str, Any] = {}
     for name, algorithm in algorithms.ALGORITHMS.items():
         kinds[name.lower()] = kinds[f"algorithms.{name.lower()}"] = algorithm
@@ -55,12 +53,9 @@ def parse_strategy(text: str, ranks: int, nodes: int) -> Any:
         "compressor": lambda spec: None if spec.lower() == "none" else spec.replace(";", ","),
         "bucket_bytes": lambda spec: round(units.size(spec)),
     }
-    fields = [field for field in dataclasses.fields(kinds[name]) if field.init]
-    missing = dataclasses.MISSING
-    required = tuple(f.name for f in fields if f.default is missing is f.default_factory)
-    parameters = {field.name: special.get(field.name, _parse_optional) for field in fields}
-    form = Form(kinds[name], parameters, "diloco:every=50,lr=0.7", required, nests=True)
-    rest = ",".join(map(_add_implied_key, _spec.split(rest, parameters)))
+    example = "diloco:every=50,lr=0.7"
+    form = _spec.derive_form(kinds[name], _parse_optional, example, **special)._replace(nests=True)
+    rest = ",".join(map(_add_implied_key, _spec.split(rest, form.parameters)))
     return parse_spec("strategy", f"{name}:{rest}" if rest else name, {name: form})
 
 
