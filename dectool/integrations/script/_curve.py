@@ -1,4 +1,8 @@
-"""Logs a rank's training loss at ``backward()``, with the costs and the output of each step."""
+"""Logs a rank's training loss at ``backward()``, with the costs and the output of each step.
+
+Invariant: logging changes neither the results nor the simulated time of a script; its work is
+untimed.
+"""
 
 from __future__ import annotations
 
@@ -39,21 +43,23 @@ class CurveRecorder:
         self._timings = self._costs.timings = []
         self._is_late = rank.comm._operations.rejoining
         self._marks: list[Spent] = []
-        self._losses: list[Any] = []
-        self._loss: Any = None
+        self._losses: list[torch.Tensor | float | None] = []
+        self._loss: torch.Tensor | None = None
         self._scale: torch.Tensor | None = None
         self._stepped: set[int] = set()
         self._offsets: list[int] = []
         self._file: int | None = None
         self._output = b""
 
-    def scaling(self, scale: Callable[..., Any], scaler: Any, loss: Any) -> None:
+    def record_scale(
+        self, scale: Callable[..., torch.Tensor], scaler: torch.amp.GradScaler, loss: object
+    ) -> None:
         """Note the factor that a ``GradScaler`` applies to the next pass."""
         if isinstance(loss, torch.Tensor):
             with _untimed():
                 self._scale = scale(scaler, torch.ones((), device=loss.device))
 
-    def backward(self, roots: list[torch.Tensor]) -> None:
+    def record_losses(self, roots: list[torch.Tensor]) -> None:
         """Add the losses from which a backward pass starts."""
         self._complete_mark()
         if not self._marks:
@@ -65,13 +71,15 @@ class CurveRecorder:
                 self._loss = loss.clone() if self._loss is None else self._loss + loss
         self._scale = None
 
-    def step(self, optimizer: Any) -> None:
+    def end_step(self, optimizer: torch.optim.Optimizer | None) -> None:
         """End a step; without an optimizer, one that a ``GradScaler`` may have skipped."""
         if not self._marks or (optimizer is None and self._loss is None):
             return
         with _untimed():
-            loss, self._loss = self._loss, None
+            loss: torch.Tensor | float | None = self._loss
+            self._loss = None
             if optimizer is not None and self._stepped and id(optimizer) not in self._stepped:
+                # Another optimizer of the same iteration, so this extends the last step.
                 last = self._losses.pop()
                 loss = loss if last is None else last if loss is None else last + loss
                 self._marks.pop()
@@ -81,7 +89,7 @@ class CurveRecorder:
             self._stepped |= set() if optimizer is None else {id(optimizer)}
             self._losses.append(loss)
             if len(self._losses) % _PENDING == 0:
-                self._losses[-_PENDING:] = map(_number, self._losses[-_PENDING:])
+                self._losses[-_PENDING:] = map(_to_float, self._losses[-_PENDING:])
         self._marks.append(self._spent())
 
     def _spent(self) -> Spent:
@@ -124,7 +132,7 @@ class CurveRecorder:
         if self._is_late or not self._losses:
             return None
         self._complete_mark()
-        losses = {k: _number(one) for k, one in enumerate(self._losses, 1) if one is not None}
+        losses = {k: float(one) for k, one in enumerate(self._losses, 1) if one is not None}
         return RankLog(np.array(self._marks), {"loss": losses} if losses else {})
 
     def output(self) -> dict[int, str]:
@@ -134,7 +142,7 @@ class CurveRecorder:
         return {k: part.decode(errors="replace") for k, part in enumerate(parts) if part}
 
 
-def _number(loss: Any) -> Any:
+def _to_float(loss: torch.Tensor | float | None) -> float | None:
     return None if loss is None else float(loss)
 
 
@@ -159,23 +167,24 @@ def install(seed: int) -> None:
     def before_backward(backward: BackwardPass) -> None:
         if active is not None and backward.accumulates:
             roots = (one for one in backward.roots if isinstance(one, torch.Tensor))
-            active.backward([one for one in roots if one.numel() == 1 and not one.is_meta])
+            active.record_losses([one for one in roots if one.numel() == 1 and not one.is_meta])
 
     def after_step(optimizer: torch.optim.Optimizer | None) -> None:
         if active is not None:
-            active.step(optimizer)
+            active.end_step(optimizer)
 
-    scaler: Any = torch.amp.GradScaler
+    scaler = torch.amp.GradScaler
     scale, update = scaler.scale, scaler.update
 
     @LOSS_SCALE.replace(scaler, "scale")
-    def scaled(self: Any, outputs: Any) -> Any:
+    def scaled(self: torch.amp.GradScaler, outputs: torch.Tensor) -> torch.Tensor:
         if active is not None:
-            active.scaling(scale, self, outputs)
+            active.record_scale(scale, self, outputs)
         return scale(self, outputs)
 
     @LOSS_SCALE.replace(scaler, "update")
-    def updated(self: Any, *args: Any, **named: Any) -> Any:
+    def updated(self: torch.amp.GradScaler, *args: Any, **named: Any) -> None:
+        # GradScaler skips the optimizer after an overflow, but the script still calls this.
         after_step(None)
         return update(self, *args, **named)
 
@@ -183,15 +192,15 @@ def install(seed: int) -> None:
     subscribe_to_steps(after=after_step)
     seeders = (torch, "manual_seed"), (torch.random, "manual_seed"), (np.random, "seed")
     for module, name in (*seeders, (random, "seed")) if seed else ():
-        SEEDS.set(module, name, _shift(getattr(module, name), _SEED_STRIDE * seed))
+        SEEDS.set(module, name, _shift_seeds(getattr(module, name), _SEED_STRIDE * seed))
 
 
-def _shift(set_seed: Callable[..., Any], shift: int) -> Callable[..., Any]:
-    def shifted(value: Any) -> Any:
+def _shift_seeds(set_seed: Callable[..., object], shift: int) -> Callable[..., object]:
+    def shifted(value: object) -> object:
         return (int(value) + shift) % 2**32 if isinstance(value, (int, np.integer)) else value
 
     @functools.wraps(set_seed)
-    def call(*args: Any, **named: Any) -> Any:
+    def call(*args: object, **named: object) -> object:
         if active is None:
             return set_seed(*args, **named)
         return set_seed(

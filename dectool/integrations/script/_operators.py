@@ -1,6 +1,7 @@
 """Times a script by the operators that it runs, on a GPU or at a FLOP rate.
 
-The stopwatch then reads the sum of their times, in place of the processor's clock.
+Invariant: the stopwatch reads the sum of their modeled times instead of the processor's clock, so
+the load of the machine does not affect a run.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _REMEMBERED = 2 * 4096
 
 @final
 class _CompiledCode:
-    """Tells the operators of what ``torch.compile`` returns, which runs eagerly, in both passes."""
+    """Recognizes the forward and backward operators of compiled code, which runs eagerly here."""
 
     def __init__(self) -> None:
         self._depth = 0
@@ -38,7 +39,7 @@ class _CompiledCode:
         compile_ = torch.compile
 
         @COMPILED_CODE.replace(torch, "compile")
-        def follow(model: Any = None, **options: Any) -> Any:
+        def follow(model: Callable[..., object] | None = None, **options: Any) -> object:
             if model is None:
                 return functools.partial(follow, **options)
             compiled = compile_(model, **options)
@@ -49,9 +50,9 @@ class _CompiledCode:
             compiled.forward = self._wrap(compiled.forward)
             return compiled
 
-    def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap(self, function: Callable[..., object]) -> Callable[..., object]:
         @functools.wraps(function)
-        def run(*args: Any, **named: Any) -> Any:
+        def run(*args: object, **named: object) -> object:
             first = _torch_compat.next_node_number()
             self._depth += 1
             try:
@@ -106,6 +107,7 @@ class _Counter:
         self._depth += 1
 
     def end_step(self, optimizer: torch.optim.Optimizer) -> None:
+        # Steps nest when an optimizer wraps another; only the outermost ends a training step.
         self._depth = max(0, self._depth - 1)
         if not self._depth:
             self.synchronize()  # scripts read the loss of each step
@@ -133,12 +135,13 @@ def start(model: ComputeModel, comm: Communicator) -> Meter:
 
 def _exclude_loaders(meter: Meter) -> None:
     """Leave out what a loader without workers computes, which stays on the host."""
+    # PyTorch's class of that iterator is private. A generator keeps the global RNG unchanged.
     empty: Any = []
     kind: Any = type(iter(torch.utils.data.DataLoader(empty, generator=torch.Generator())))
     fetch = kind.__next__
 
     @LOADER_OPERATORS.replace(kind, "__next__")
-    def on_host(iterator: Any) -> Any:
+    def on_host(iterator: object) -> object:
         before, meter.paused = meter.paused, True
         try:
             return fetch(iterator)

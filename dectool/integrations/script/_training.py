@@ -1,4 +1,8 @@
-"""Puts the strategy into a script's training, and follows its backward passes and steps."""
+"""Puts the strategy into a script's training, and follows its backward passes and steps.
+
+Invariant: a run with ``--strategy`` either trains with that strategy or raises an error. It never
+reports the script's own communication as the strategy's.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ import weakref
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from statistics import median
+from types import ModuleType
 from typing import Any, final
 
 import torch
@@ -19,6 +24,7 @@ import torch.distributed as dist
 
 from dectool._utils._script_patches import DDP_CLASS, TOKEN_COUNTS
 from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
+from dectool.algorithms import Algorithm
 from dectool.communicator import when_imported
 from dectool.communicator.operations._membership import Membership
 from dectool.errors import ArgumentError, ContractError
@@ -40,18 +46,18 @@ _FRAMEWORKS = {
 }
 
 
-def replace_ddp(chosen: Any) -> None:
+def replace_ddp(chosen: Strategy | Algorithm) -> None:
     """Make ``DistributedDataParallel`` train with a strategy."""
 
-    class Inclusive(abc.ABCMeta):
-        def __instancecheck__(cls, instance: Any) -> bool:
+    class AcceptsWrapper(abc.ABCMeta):
+        def __instancecheck__(cls, instance: object) -> bool:
             if cls is Replacement:  # frameworks must also recognize the class of the integrations
                 return isinstance(instance, DistributedDataParallel)
             return super().__instancecheck__(instance)
 
-    class Replacement(DistributedDataParallel, metaclass=Inclusive):
+    class Replacement(DistributedDataParallel, metaclass=AcceptsWrapper):
         def __init__(
-            self, module: torch.nn.Module, device_ids: Any = None, *a: Any, **k: Any
+            self, module: torch.nn.Module, device_ids: object = None, *a: object, **k: object
         ) -> None:
             given = signature.bind(self, module, device_ids, *a, **k).arguments
             del given["self"], given["module"]
@@ -59,7 +65,7 @@ def replace_ddp(chosen: Any) -> None:
                 given["device_ids"] = None
             super().__init__(module, chosen, **given)
 
-        def register_comm_hook(self, state: object, hook: Any) -> None:
+        def register_comm_hook(self, state: object, hook: object) -> None:
             if _state.current().comm.rank == 0:
                 warnings.warn(
                     f"--strategy replaces the communication hook "
@@ -69,7 +75,7 @@ def replace_ddp(chosen: Any) -> None:
                     stacklevel=2,
                 )
 
-        def _register_builtin_comm_hook(self, comm_hook_type: Any) -> None:
+        def _register_builtin_comm_hook(self, comm_hook_type: object) -> None:
             self.register_comm_hook(None, comm_hook_type)
 
     parallel: Any = torch.nn.parallel
@@ -82,12 +88,12 @@ def replace_ddp(chosen: Any) -> None:
         when_imported("transformers.trainer", _keep_token_counts_local)
 
 
-def _keep_token_counts_local(module: Any) -> None:
-    """Stop ``Trainer`` from gathering the token count in every step, for a mean of gradients."""
+def _keep_token_counts_local(module: ModuleType) -> None:
+    """Stop ``Trainer`` from gathering token counts, which only a mean of gradients needs."""
     construct = module.Trainer.__init__
 
     @TOKEN_COUNTS.replace(module.Trainer, "__init__")
-    def created(trainer: Any, *args: Any, **named: Any) -> None:
+    def __init__(trainer: Any, *args: object, **named: object) -> None:  # noqa: N807
         construct(trainer, *args, **named)
         trainer.args.average_tokens_across_devices = False
 
@@ -102,7 +108,7 @@ class _Progress:
     """
 
     def __init__(self) -> None:
-        self.times: weakref.WeakKeyDictionary[Any, list[float]] = weakref.WeakKeyDictionary()
+        self.times = weakref.WeakKeyDictionary[torch.optim.Optimizer, list[float]]()
         self.longest: list[float] = []
         self._stepped = False
         self._bucket_bytes = 0
@@ -115,6 +121,7 @@ class _Progress:
         stepped, self._stepped = self._stepped, False
         if stepped:
             _saving.note_replica(rank)
+        # Only the thread that runs the script advances the simulated clock.
         if clock is None or not clock.is_programs_thread():
             return None
         if stepped:

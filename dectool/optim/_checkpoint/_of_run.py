@@ -15,7 +15,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, final
@@ -95,7 +95,7 @@ class RunCheckpoint:
         is_busy = self._thread is not None and self._thread.is_alive()
         return time.monotonic() >= self._written_at + self._every and not is_busy
 
-    def write(self, step: int, capture: Callable[[], dict[str, Any]], *, last: bool) -> None:
+    def write(self, step: int, capture: Callable[[], Mapping[str, object]], *, last: bool) -> None:
         """Replace the file, in the background unless it is the ``last``; log any error."""
         self._wait()
         self._written_at = time.monotonic()

@@ -1,4 +1,8 @@
-"""Cheap forward and backward passes, with which a restarted rank catches up with the others."""
+"""Cheap forward and backward passes, with which a restarted rank catches up with the others.
+
+Invariant: a cached output has the structure and shapes of the real one, and gives every trained
+parameter a gradient of zero. If the shapes cannot be inferred, the module is called.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ class _Anchor(torch.autograd.Function):
         return torch.zeros(())
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Any) -> Any:
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         return None, *map(ctx.zeros, ctx.parameters)
 
 
@@ -40,7 +44,7 @@ class _Attach(torch.autograd.Function):
         return output.clone()
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Any) -> Any:
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         zeros = map(torch.zeros_like, ctx.inputs)
         # A gradient penalty differentiates these again.
         return None, torch.zeros(()), *(_attach(x, ctx.anchor) for x in zeros)
@@ -56,13 +60,15 @@ class _ConvertOnCopy(TorchFunctionMode):
     def __init__(self, convert: Callable[[Tensor], Tensor]) -> None:
         self._convert = convert
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_function__(
+        self, func: Any, types: object, args: Any = (), kwargs: Any = None
+    ) -> Any:
         if func is Tensor.__deepcopy__:
             return self._convert(args[0])
         return func(*args, **(kwargs or {}))
 
 
-def _find_leaves(value: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, Any]]:
+def _find_leaves(value: object, path: str = "", depth: int = 0) -> Iterator[tuple[str, object]]:
     """Yield what the arguments of a call contain, each with its place."""
     if isinstance(value, (Tensor, torch.nn.Module)) or depth > 6:
         yield path, value
@@ -82,7 +88,7 @@ class _Example(NamedTuple):
     """An output, with the sizes of the inputs and its own tensors; those require no gradient."""
 
     sizes: tuple[int, ...]
-    output: Any
+    output: object
     tensors: list[Tensor]
     differentiable: list[bool]
 
@@ -140,16 +146,17 @@ class CachedForward:
     def _zero_gradient(self, parameter: Tensor) -> Tensor:
         """Return zeros without allocating them again; scripts and scalers expect a gradient."""
         zeros, cleared = self._zeros.get(parameter) or (torch.empty_like(parameter), -1)
+        # The script may have written to the gradient, which shares this memory.
         if version(zeros) != cleared:
             self._zeros[parameter] = zeros.zero_(), version(zeros)
         return zeros.detach()  # autograd copies a gradient that has another reference
 
-    def _copy(self, output: Any, convert: Callable[[Tensor], Tensor]) -> Any:
+    def _copy(self, output: object, convert: Callable[[Tensor], Tensor]) -> object:
         shared = {id(one): one for one in (*self._module.modules(), *self._module.parameters())}
         with _ConvertOnCopy(convert):
             return copy.deepcopy(output, shared)
 
-    def _record_example(self, output: Any, sizes: tuple[int, ...]) -> _Example:
+    def _record_example(self, output: object, sizes: tuple[int, ...]) -> _Example:
         tensors, differentiable = [], []
 
         def keep(x: Tensor) -> Tensor:
@@ -160,9 +167,9 @@ class CachedForward:
         return _Example(sizes, self._copy(output, keep), tensors, differentiable)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def __call__(self, inputs: Any, keywords: Any) -> Any:
+    def __call__(self, inputs: Sequence[object], keywords: Mapping[str, object]) -> object:
         """Return the output of the module, or one like it."""
-        kinds, numbers, sources = list[Any](), list[int](), list[Tensor]()
+        kinds, numbers, sources = list[object](), list[int](), list[Tensor]()
         for path, x in _find_leaves((inputs, keywords)):
             if isinstance(x, Tensor):
                 kinds.append((path, x.dim(), x.dtype))
@@ -189,7 +196,7 @@ class CachedForward:
 
     def _replay_example(
         self, example: _Example, shapes: list[list[int]] | None, sources: Sequence[Tensor]
-    ) -> Any:
+    ) -> object:
         trained = [p for p in self._module.parameters() if p.requires_grad]
         anchor = _Anchor.apply(self._zero_gradient, *trained)  # type: ignore[no-untyped-call]
         places = {id(x): index for index, x in enumerate(example.tensors)}

@@ -1,4 +1,9 @@
-"""One instance of a strategy, on parameters of a wrapped module."""
+"""One instance of a strategy, on parameters of a wrapped module.
+
+Invariant: ``_step_greenlet`` exists only from ``begin_step`` to ``end_step``, while the strategy
+waits for the local step. A backward pass in between comes from the optimizer's closure, and its end
+starts no average.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +11,7 @@ import contextvars
 import functools
 from collections.abc import Callable, Collection, Sequence
 from types import FrameType
-from typing import Any, final
+from typing import final
 
 import greenlet
 import torch
@@ -75,7 +80,7 @@ class DDPEngine:
         self._passes.in_no_sync = True
         self._passes.report_to(self, end=True)
         self._armed = self.bypassed = False
-        self._step_greenlet: Any = None
+        self._step_greenlet: greenlet.greenlet | None = None
         self._hidden_gradients: list[tuple[torch.Tensor, torch.Tensor | None]] = []
 
     @property
@@ -100,9 +105,8 @@ class DDPEngine:
 
     def send_early(self) -> None:
         """Start the messages that need only the model."""
-        if (
-            self._step_greenlet is None
-        ):  # else an optimizer evaluates its closure again, within the step
+        # Within a step, the forward pass is that of an optimizer that evaluates its closure again.
+        if self._step_greenlet is None:
             self.stepper.lifecycle.overlap.begin()
 
     def on_pass_start(self, first: torch.Tensor) -> None:
@@ -114,6 +118,7 @@ class DDPEngine:
         elif self._armed:
             self.send_early()
         elif self._forwards.should_communicate(self._passes.find_nodes()):
+            # A further pass through an earlier forward pass, as with retain_graph=True.
             self.arm(synchronized=True)
         if self._armed:
             self.stepper.on_pass_start(first)
@@ -149,7 +154,7 @@ class DDPEngine:
     # -- the optimizer's step --------------------------------------------------------------------
 
     def skip_local_step(self, *, overflow: bool) -> None:
-        """Take the strategy's step although no optimizer does, or does before this returns."""
+        """Take the strategy's whole step now, with a local step that does nothing."""
         stepper = self.stepper
         if self._strategy.only_averages_gradients and stepper.sync.pending is None:
             stepper.r.compute()  # there was no average, or another optimizer has used it
@@ -160,7 +165,7 @@ class DDPEngine:
             stepper.scaled_step(overflow, None)
         finally:
             self.local.take_step = None
-            self._restore_gradients()  # the strategy has stepped without those that overflowed
+            self._restore_gradients()  # the strategy has dropped those that overflowed
 
     def begin_step(self, caller: FrameType | None, *, overflow: bool) -> None:
         """Run the strategy's step up to the local step, which the script's optimizer then takes.
@@ -179,7 +184,7 @@ class DDPEngine:
         suspended = self._step_greenlet = create_greenlet(
             functools.partial(self._run_strategy, caller)
         )
-        suspended.gr_context = contextvars.copy_context()
+        suspended.gr_context = contextvars.copy_context()  # a greenlet starts with an empty one
         self.local.take_step = lambda: suspended.parent.switch()
         self._resume_strategy()
         if self._step_greenlet is None:
@@ -188,6 +193,7 @@ class DDPEngine:
             self.local.zero_grad()
 
     def _run_strategy(self, __continues__: FrameType | None) -> None:
+        """Run in the greenlet; a deadlock report finds the caller by this argument's name."""
         self.stepper.step()
 
     def end_step(self) -> None:
@@ -211,6 +217,7 @@ class DDPEngine:
 
     def _resume_strategy(self) -> None:
         suspended = self._step_greenlet
+        assert suspended is not None
         suspended.parent = greenlet.getcurrent()
         try:
             result = suspended.switch()

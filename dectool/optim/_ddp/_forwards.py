@@ -1,4 +1,8 @@
-"""Tells whether a backward pass goes through a forward pass of the wrapper."""
+"""Tells whether a backward pass goes through a forward pass of the wrapper.
+
+Invariant: the answer depends only on the calls that the program has made, so ranks that run the
+same code agree.
+"""
 
 from __future__ import annotations
 

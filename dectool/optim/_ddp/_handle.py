@@ -1,4 +1,8 @@
-"""The items of ``DistributedDataParallel.optimizers``."""
+"""The items of ``DistributedDataParallel.optimizers``.
+
+Invariant: a handle holds neither the optimizer's state nor the strategy's. It forwards to the plain
+optimizer, whose hooks run the strategy, so stepping either has the same effect.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,7 @@ class OptimizerHandle(DistributedOptimizer):
         passes: The same for backward passes.
     """
 
+    # The base class's flag would make GradScaler call step() after an overflow.
     _step_supports_amp_scaling = False
 
     def __init__(self, optimizer: torch.optim.Optimizer | None, engine: DDPEngine) -> None:
@@ -41,14 +46,17 @@ class OptimizerHandle(DistributedOptimizer):
         self._comm = self._replica.comm if shards is None else shards.workers.world
         self._model = self._tensors.module
 
-    def __setattr__(self, name: str, value: Any) -> None:
+    def __setattr__(self, name: str, value: object) -> None:
+        # The base class would write these to an optimizer that has attributes of the same name.
         if name in ("engine", "parameters", "members", "selected", "forwards", "passes"):
             vars(self)[name] = value
         else:
             super().__setattr__(name, value)
 
-    def assign(self, engine: DDPEngine, parameters: list[Any], members: set[torch.Tensor]) -> None:
-        """Set the attributes of these names."""
+    def assign(
+        self, engine: DDPEngine, parameters: list[torch.nn.Parameter], members: set[torch.Tensor]
+    ) -> None:
+        """Bind the optimizer to an engine, and record the parameters that both have now."""
         self.engine, self.parameters, self.members = engine, parameters, members
         self.selected = engine.local.parameters
 

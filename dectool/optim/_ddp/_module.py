@@ -1,11 +1,16 @@
-"""Which engines a wrapped module has, and which of the script's optimizers drive them."""
+"""Which engines a wrapped module has, and which of the script's optimizers drive them.
+
+Invariant: each parameter belongs to at most one engine, and all ranks create, merge and retire the
+same engines in the same order, since creating or merging is collective. So no such decision may
+depend on when a rank collects its garbage.
+"""
 
 from __future__ import annotations
 
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, final
+from typing import TYPE_CHECKING, final
 
 import torch
 
@@ -26,6 +31,9 @@ from dectool.optim._params._hooks import bind_weakly
 from dectool.optim._params._parameters import parameters_of, same
 from dectool.optim._pipeline._deferred import finish_averages
 from dectool.optim._strategy import Strategy
+
+if TYPE_CHECKING:
+    from dectool.optim._ddp._optimizer_hooks import StepCall
 
 wrapped_modules: weakref.WeakValueDictionary[int, WrappedModule] = weakref.WeakValueDictionary()
 """The wrapped modules of this process, by number; simulated ranks may share a process."""
@@ -83,7 +91,7 @@ class WrappedModule:
         self._ignored = ignored_by_ddp(module)
         self.engines: list[DDPEngine] = []
         self.handles: list[OptimizerHandle] = []
-        self.active_step: Any = None
+        self.active_step: StepCall | None = None
         self.updates = UpdateWatch(strategy)
         self.forward_passes = ForwardPasses(is_synchronized)
         self.cached_forward = CachedForward(module)
@@ -196,17 +204,20 @@ class WrappedModule:
 
     def before_forward(self, *, synchronized: bool) -> None:
         """Prepare for the backward pass of a forward pass that records gradients."""
+        # Master weights or a hand-written update: no hook has reported that step.
         if self.updates.has_missed_step():
             with torch.no_grad():
                 self.engines[0].skip_local_step(overflow=self.updates.has_overflowed)
             self.engines[0].stepper.forget_step()
         self.prepare()
         if self.module.training:
+            # Two forward passes in a row; PyTorch's DDP broadcasts buffers before each.
             if self._awaits_backward and self.engines:
                 self.engines[0].stepper.share_buffers_again()
             for engine in self.engines:
                 engine.send_early()
         self._awaits_backward = synchronized and self.module.training
+        # The first forward pass after a step: earlier graphs belong to that step.
         if self._forward_count == self._forwards_at_step:
             self.forward_passes.clear()
         self.arm(synchronized=synchronized)
@@ -353,7 +364,7 @@ class WrappedModule:
                 "that have parameters in common; give each parameter to one optimizer"
             )
         for engine in others:
-            engine.stepper.keep_average()  # its state is lost, so nothing else would even them out
+            engine.stepper.keep_average()  # the replicas' differences would outlive its state
         self._retire_engines(others)
         if chosen != set(first.local.parameters):
             self._set_parameters(first, [p for p in self.parameters if p in chosen])

@@ -1,5 +1,9 @@
 """Runs the strategies of wrapped modules around the steps of a script's plain optimizers.
 
+Invariant: a strategy acts once around each local step, however optimizers nest. It acts around the
+innermost of optimizers that wrap each other, and around the outermost call of a subclass that calls
+``super().step()``.
+
 PyTorch calls two global hooks around every ``Optimizer.step``. They find the modules by the
 optimizer's parameters, so it does not matter which was created first. ``GradScaler`` is patched,
 because it leaves out a step on which other ranks may count.
@@ -12,7 +16,7 @@ import itertools
 import traceback
 import warnings
 from collections.abc import Callable, Collection, Iterator
-from typing import Any, final
+from typing import final
 
 import torch
 
@@ -112,7 +116,7 @@ def _find_engines(
 
 
 @final
-class _StepCall:
+class StepCall:
     """One call of an optimizer's ``step``, with the engines that act around it."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, modules: list[WrappedModule]) -> None:
@@ -138,11 +142,11 @@ class _StepCall:
                 self._engines.append(engine)
                 engine.begin_step(self.frame and self.frame.f_back, overflow=overflow)
 
-    def wrap_closure(self, closure: Callable[..., Any]) -> Callable[..., Any]:
+    def wrap_closure(self, closure: Callable[..., object]) -> Callable[..., object]:
         """Return a closure that begins the step after its first evaluation."""
 
         @functools.wraps(closure, updated=())
-        def evaluate(*args: Any, **kwargs: Any) -> Any:
+        def evaluate(*args: object, **kwargs: object) -> object:
             loss = closure(*args, **kwargs)
             self.begin()
             return loss
@@ -182,24 +186,24 @@ class _StepCall:
         )
 
     def abandon(self) -> None:
-        """Clean up after a step that has raised an exception, for which no hook is called."""
+        """Clean up after a step that has raised an exception."""
         for engine in self._engines or ():
             engine.abandon_step()
         for module in self._modules:
             module.active_step = None
 
 
-def is_in_step(module: WrappedModule) -> bool:
-    """Return whether the caller is inside the ``step`` of one of a module's optimizers."""
-    step: _StepCall | None = module.active_step
+def abandon_failed_step(module: WrappedModule) -> None:
+    """Clean up a step whose frame has left the stack: PyTorch calls no hook after an exception."""
+    step = module.active_step
     if step is not None and step.frame not in [*_torch_compat.optimizer_step_frames()]:
         step.abandon()
-    return module.active_step is not None
 
 
 def _before_step(
     optimizer: torch.optim.Optimizer, arguments: StepArguments
 ) -> StepArguments | None:
+    # A strategy that calls the optimizer itself is already inside its own step.
     if not _module.wrapped_modules or id(optimizer) in stepping:
         return None
     parameters = parameters_of(optimizer)
@@ -209,12 +213,18 @@ def _before_step(
                 optimizer, [p for p in parameters if p not in module.members]
             )
     modules = find_modules(parameters)
+    for module in modules:
+        abandon_failed_step(module)
     # Of a subclass that calls super().step(), only the outer call counts.
-    if not modules or any([*map(is_in_step, modules)]) or find_innermost(optimizer) != [optimizer]:
+    if not modules or any(module.active_step is not None for module in modules):
         return None
+    if find_innermost(optimizer) != [optimizer]:  # the hook runs again for those that it wraps
+        return None
+    # torch.distributed.checkpoint steps with a learning rate of zero to create the state.
     if _torch_compat.is_initializing_state():
         return None
-    step, (args, kwargs) = _StepCall(optimizer, modules), arguments
+    # With a closure, there are no gradients until the optimizer has evaluated it.
+    step, (args, kwargs) = StepCall(optimizer, modules), arguments
     if len(args) > 1 and callable(args[1]):
         return (args[0], step.wrap_closure(args[1]), *args[2:]), kwargs
     if callable(kwargs.get("closure")):
@@ -225,8 +235,9 @@ def _before_step(
 
 def _after_step(optimizer: torch.optim.Optimizer) -> None:
     for module in _module.wrapped_modules.values():
-        step: _StepCall | None = module.active_step
+        step = module.active_step
         if step is not None and step.optimizer is optimizer:
+            # The hook also runs at the end of a nested super().step().
             if step.frame is next(_torch_compat.optimizer_step_frames(), None):
                 step.end()
             return
@@ -246,9 +257,10 @@ def _unscale_for_step(optimizer: torch.optim.Optimizer) -> None:
 
 
 def _find_scaled_optimizers(
-    optimizer: Any,
+    optimizer: torch.optim.Optimizer,
 ) -> Iterator[tuple[torch.optim.Optimizer, list[WrappedModule]]]:
     """Yield the optimizers behind one that a ``GradScaler`` got, with their modules."""
+    # A DistributedOptimizer votes on overflows itself; a handle only stands for a plain optimizer.
     wraps = isinstance(optimizer, DistributedOptimizer) and type(optimizer) is not OptimizerHandle
     if _module.wrapped_modules and not wraps:
         plain = optimizer._inner if type(optimizer) is OptimizerHandle else optimizer
@@ -256,7 +268,9 @@ def _find_scaled_optimizers(
             yield inner, find_modules(parameters_of(inner))
 
 
-def _unscale(scaler: Any, optimizer: Any, unscale: Callable[[], FoundInf]) -> FoundInf:
+def _unscale(
+    scaler: torch.amp.GradScaler, optimizer: torch.optim.Optimizer, unscale: Callable[[], FoundInf]
+) -> FoundInf:
     with torch.no_grad():
         for inner, modules in _find_scaled_optimizers(optimizer):
             for engine in _find_engines(inner, modules):
@@ -264,7 +278,7 @@ def _unscale(scaler: Any, optimizer: Any, unscale: Callable[[], FoundInf]) -> Fo
         return unscale()
 
 
-def skip_step(optimizer: Any) -> None:
+def skip_step(optimizer: torch.optim.Optimizer) -> None:
     """Take the strategy's step without that of an optimizer, since other ranks count on it."""
     with torch.no_grad():
         for inner, modules in _find_scaled_optimizers(optimizer):

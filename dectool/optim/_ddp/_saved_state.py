@@ -1,5 +1,9 @@
 """Keeps the state of a wrapped module's strategy in the ``state_dict`` of its plain optimizers.
 
+Invariant: an entry that an optimizer has loaded stays in ``_plain_optimizers.loaded``, and in its
+``state_dict``, until an engine takes it or a step without a strategy outdates it. So loading and
+wrapping may come in either order.
+
 The entry is that of ``DistributedOptimizer``. It identifies a parameter by its index in the
 optimizer, or by its name if only the module has it. An optimizer of several wrapped modules has
 the further entries in a list, under "others".
@@ -54,7 +58,7 @@ def _known_handles(optimizer: torch.optim.Optimizer) -> list[tuple[WrappedModule
 def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
     if plain.omits_strategies.get():
         return
-    indices: dict[Any, int] = {p: i for i, p in enumerate(parameters_of(optimizer))}
+    indices: dict[torch.Tensor, int] = {p: i for i, p in enumerate(parameters_of(optimizer))}
     entries = plain.split_entries(state.pop(KEY, None))  # loaded, and not handed over yet
     stateful, known = bool(entries), _known_handles(optimizer)
     for module, handle in known:
@@ -74,6 +78,7 @@ def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
         stateful |= bool(entry["state"]) or not module.strategy.only_averages_gradients
     if not entries:
         return
+    # torch.distributed.checkpoint drops every key but "state" and "param_groups".
     if (options := distributed_checkpoint_options()) is None:
         state[KEY] = plain.join_entries(entries)
     elif stateful and (workers := next((one.workers for one, _ in known), None)) is not None:

@@ -1,5 +1,8 @@
 """Runs a strategy between the workers of modules that FSDP shards, with the wrapper's engines.
 
+Invariant: each backward pass through the root reaches its engines once, as under the wrapper,
+whether or not FSDP calls the hooks of the sharded parameters.
+
 FSDP has no wrapper to replace. So a hook takes the place of the wrapper's ``forward``, on the root:
 the outermost sharded module, which the first forward pass shows.
 """
@@ -12,6 +15,7 @@ from contextlib import contextmanager
 from typing import Any, final
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from dectool._utils import _torch_compat
 from dectool._utils._script_patches import ZERO_GRAD
@@ -53,7 +57,7 @@ def _watch_zero_grad() -> None:
     def zero_grad_of_module(module: torch.nn.Module, *args: Any, **named: Any) -> None:
         own = set(module.parameters())
         inner = (one for one in plain.created if find_innermost(one) == [one])
-        # An older optimizer may be garbage, which only some ranks have collected.
+        # An older optimizer may be garbage that only some ranks have collected.
         newest = {id(ps[0]): one for one in inner if (ps := parameters_of(one)) and own >= {*ps}}
         for optimizer in newest.values():
             skip_if_due(optimizer)
@@ -72,7 +76,7 @@ class ShardedTraining:
     def __init__(self, strategy: Strategy, workers: Workers) -> None:
         check_strategy(strategy)
         self.strategy, self.workers = strategy, workers
-        self._hooks: dict[int, Any] = {}
+        self._hooks: dict[int, RemovableHandle] = {}
         self._unreported: dict[_Root, None] = {}
         _optimizer_hooks.install()
         _dcp.load_saved_entries()
@@ -87,14 +91,15 @@ class ShardedTraining:
         hook = torch.compiler.disable(self._before_forward)  # type: ignore[no-untyped-call]
         self._hooks[id(module)] = module.register_forward_pre_hook(hook, prepend=True)
 
-    def _before_forward(self, module: torch.nn.Module, inputs: Any) -> None:
+    def _before_forward(self, module: torch.nn.Module, inputs: object) -> None:
         root: _Root | None = vars(module).get(_ATTRIBUTE)
         if root is None:
+            # Only the root keeps its hook; the nested sharded modules are part of it.
             for inner in module.modules():
                 if inner is not module and id(inner) in self._hooks:
                     self._hooks.pop(id(inner)).remove()
             root = vars(module)[_ATTRIBUTE] = _Root(module, self.strategy, self.workers)
-        if _torch_compat.graph_task_id() != -1:  # a recomputation
+        if _torch_compat.graph_task_id() != -1:  # activation checkpointing recomputes the pass
             return
         _ambient.begin_pass(trains=torch.is_grad_enabled())
         if torch.is_grad_enabled() and root.before_forward() and not root.reports_gradients:
@@ -133,11 +138,11 @@ class _Root:
         """Do what the wrapper does before a forward pass; return whether anything trains."""
         if not any(p.requires_grad for p in self._module.parameters()):
             return False
-        # load_state_dict(assign=True) replaces them.
+        # load_state_dict(assign=True) replaces the shards, which then need new engines.
         wrapped, shards = self._wrapped, _torch_compat.list_fsdp2_shards(self._module)
         if wrapped is None or any(p not in wrapped.names for p in shards):
             wrapped = self._wrapped = self._start()
-        _optimizer_hooks.is_in_step(wrapped)  # which cleans up after a failed one
+        _optimizer_hooks.abandon_failed_step(wrapped)
         _worker_state.restore_records(wrapped.members, self._workers)
         _saved_state.register_loaded_optimizers(wrapped)
         wrapped.before_forward(synchronized=True)
@@ -145,6 +150,7 @@ class _Root:
 
     def _start(self) -> WrappedModule:
         module: Any = self._module
+        # FSDP2 lists the sharded parameters only while a module is resharded.
         for inner in module.modules() if self._is_fsdp2 else ():
             if hasattr(inner, "unshard"):
                 inner.reshard()

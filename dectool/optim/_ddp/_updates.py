@@ -1,4 +1,8 @@
-"""Detects parameters that are updated outside of any optimizer that trains them."""
+"""Detects parameters that are updated outside of any optimizer that trains them.
+
+Invariant: a step is reported as missed only on repeated or corroborated evidence, since a false
+report would make this rank take a step that the others do not.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +74,7 @@ class UpdateWatch:
         self, optimizer: torch.optim.Optimizer, foreign: Sequence[torch.Tensor]
     ) -> None:
         """Note an optimizer whose parameters outside the module include a copy of a watched one."""
+        # Simulated ranks share a process, so the optimizer may be another rank's.
         if self._rank_greenlet is not greenlet.getcurrent() or self._master_optimizer:
             return
         pairs = ((a, b) for a in foreign for b in self._watched if a.shape == b.shape)

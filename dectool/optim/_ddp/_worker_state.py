@@ -1,5 +1,7 @@
 """Keeps what differs between the workers of a sharded model in the script's own DCP checkpoint.
 
+Invariant: the checkpoint stays one that plain PyTorch can load, and records only add keys to it.
+
 All workers have the same shards, of which ``torch.distributed.checkpoint`` (DCP) stores those of
 worker 0. So that is the model that any program finds there. With an optimizer's state, each rank
 also stores a *record* under a key of its own: the strategy's state, and on the other workers their
@@ -14,7 +16,8 @@ import io
 import re
 import warnings
 from collections.abc import Collection
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -29,6 +32,11 @@ from dectool.optim._engine._workers import Workers
 from dectool.optim._engine._wrapping import find_inner
 from dectool.optim._params._collectives import allreduce_survivors
 from dectool.optim._params._parameters import parameters_of
+
+if TYPE_CHECKING:
+    from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner, DefaultSavePlanner
+    from torch.distributed.checkpoint.planner import ReadItem
+    from torch.distributed.checkpoint.state_dict import StateDictOptions
 
 FORMAT = 1
 """Format of a record, and part of its key."""
@@ -53,7 +61,7 @@ def add_record(
     state: dict[str, Any],
     entry: dict[str, Any],
     workers: Workers,
-    options: Any,
+    options: StateDictOptions,
 ) -> None:
     """Put this rank's record into the ``state_dict`` that DCP asks an optimizer for."""
     if options.full_state_dict:
@@ -117,7 +125,7 @@ def _format_key(group: str, workers: Workers, worker: int, count: int) -> str:
     return f"dectool.v{FORMAT}.{group}.worker{worker}of{count}.{shard}"
 
 
-def _pop_records(planner: Any) -> dict[str, bytes]:
+def _pop_records(planner: DefaultSavePlanner | DefaultLoadPlanner) -> dict[str, bytes]:
     """Remove the records from a planner's flat state; return each by the key of its group."""
     records: dict[str, bytes] = {}
     for key in [key for key in planner.state_dict if str(key).endswith(f".{_dcp.RECORD}")]:
@@ -154,13 +162,13 @@ def _select_records(planner: Any, workers: Workers) -> list[str]:
 def install(workers: Workers) -> None:
     """Make DCP's default planners store and load the records, for the rest of the process."""
 
-    def patch(planners: Any) -> None:
+    def patch(planners: ModuleType) -> None:
         saving, loading = planners.DefaultSavePlanner, planners.DefaultLoadPlanner
         set_up, plan = saving.set_up_planner, loading.create_local_plan
         commit = loading.commit_tensor
 
         @WORKER_STATE.replace(saving, "set_up_planner")
-        def set_up_planner(planner: Any, *args: Any, **named: Any) -> None:
+        def set_up_planner(planner: DefaultSavePlanner, *args: object, **named: object) -> None:
             set_up(planner, *args, **named)
             for group, record in _pop_records(planner).items():
                 key = _format_key(group, workers, workers.peers.rank, workers.peers.size)
@@ -170,6 +178,7 @@ def install(workers: Workers) -> None:
 
         @WORKER_STATE.replace(loading, "create_local_plan")
         def create_local_plan(planner: Any) -> Any:
+            # Converters such as dcp_to_torch_save read every key, and restore no training.
             if is_planner_of_everything(planner):
                 return plan(planner)
             _pop_records(planner)
@@ -182,7 +191,9 @@ def install(workers: Workers) -> None:
             return dataclasses.replace(given, items=[*given.items, *own])
 
         @WORKER_STATE.replace(loading, "commit_tensor")
-        def commit_tensor(planner: Any, read_item: Any, tensor: torch.Tensor) -> None:
+        def commit_tensor(
+            planner: DefaultLoadPlanner, read_item: ReadItem, tensor: torch.Tensor
+        ) -> None:
             commit(planner, read_item, tensor)
             if _KEY_PATTERN.fullmatch(read_item.dest_index.fqn) and not is_planner_of_everything(
                 planner

@@ -1,4 +1,9 @@
-"""A replacement for ``DistributedDataParallel`` under which plain optimizers follow a strategy."""
+"""A replacement for ``DistributedDataParallel`` under which plain optimizers follow a strategy.
+
+Invariant: the class inherits from PyTorch's only so that frameworks recognize it. PyTorch's
+constructor never runs, so there is no reducer, and all communication goes through ``_wrapped``. A
+copy or pickle has no ``_wrapped``, and does not communicate until it is trained.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +11,7 @@ import types
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import torch
 
@@ -42,10 +47,10 @@ class _Origin(NamedTuple):
     comm: Communicator | None
     size: int
 
-    def __deepcopy__(self, memo: Any) -> _Origin:
+    def __deepcopy__(self, memo: object) -> _Origin:
         return self
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> tuple[object, ...]:
         return tuple, ((None, self.size),)
 
 
@@ -198,9 +203,10 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         _ambient.begin_pass(trains=torch.is_grad_enabled())
         wrapped = (self._wrapped or self._start_copy()) if torch.is_grad_enabled() else None
         if wrapped is not None:
-            _optimizer_hooks.is_in_step(wrapped)  # which cleans up after a failed one
+            _optimizer_hooks.abandon_failed_step(wrapped)
             _saved_state.register_loaded_optimizers(wrapped)
             wrapped.before_forward(synchronized=self.require_backward_grad_sync)
+        # Without CUDA, a script's device_ids name GPUs that do not exist.
         if self.device_ids and (inputs or keywords) and torch.cuda.is_available():
             return _torch_compat.move_inputs(inputs, keywords, self.device_ids[0])
         return inputs, keywords
@@ -224,6 +230,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         """Return whether ``torch.compile`` should cut the model, so that buckets start early."""
         for stepper in self._steppers:
             if stepper.r.has_buckets and stepper.r.overlaps:
+                # Dynamo reads this attribute of the active wrapper.
                 self.bucket_bytes_cap = auto_bytes(stepper.r.x)
                 return True
         return False
@@ -305,7 +312,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         if wrapped is None:
             return
         wrapped.prepare()
-        # An older one may be garbage, which only some ranks have collected.
+        # An older optimizer may be garbage that only some ranks have collected.
         seen, found = set[torch.Tensor](), []
         for optimizer in reversed(list(_plain_optimizers.created)):
             own = wrapped.members.intersection(parameters_of(optimizer))
@@ -317,14 +324,14 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     # -- the rest of PyTorch's interface ---------------------------------------------------------
 
-    def register_comm_hook(self, state: object, hook: Any) -> None:
+    def register_comm_hook(self, state: object, hook: object) -> None:
         """Raise an ``UnsupportedOperation``: the strategy decides how gradients are sent."""
         raise UnsupportedOperation(
             f"{self._strategy.name} replaces communication hooks; remove register_comm_hook, and "
             "use a strategy such as AllReduce(compressor='cast:float16') or PowerSGD()"
         )
 
-    def train(self, mode: bool = True) -> Any:
+    def train(self, mode: bool = True) -> Self:
         """Set the training mode."""
         return torch.nn.Module.train(self, mode)
 
@@ -338,14 +345,14 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
     def _set_static_graph(self) -> None:
         """Do nothing: unused parameters and recomputed layers need no option."""
 
-    def _get_ddp_logging_data(self) -> dict[str, Any]:
+    def _get_ddp_logging_data(self) -> dict[str, object]:
         return {}
 
     @property
-    def reducer(self) -> Any:  # type: ignore[override]
+    def reducer(self) -> types.SimpleNamespace:  # type: ignore[override]
         """What Lightning calls before each backward pass of manual optimization."""
 
-        def prepare_for_backward(outputs: Any) -> None:
+        def prepare_for_backward(outputs: object) -> None:
             if self._wrapped is not None:
                 self._wrapped.arm(synchronized=True)
 
@@ -362,6 +369,7 @@ def _select_communicator(comm: Communicator | None, group: Any) -> Communicator:
     comm = comm or _ambient.script.comm  # type: ignore[union-attr]
     if group is None or group.size() == comm.size:
         return comm
+    # The process groups that dectool run creates have a communicator; PyTorch's do not.
     if not isinstance(getattr(group, "comm", None), Communicator):
         raise UnsupportedOperation(
             "DistributedDataParallel: process_group is a subset of the ranks; pass "

@@ -1,21 +1,33 @@
-"""Validation of a distributed optimizer's arguments."""
+"""Validation of a distributed optimizer's arguments.
+
+Invariant: these checks are local, and send nothing.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+import warnings
 
 import torch
 
 from dectool.algorithms import Needs, check_needs
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import lives_on_device
+from dectool.communicator.operations._survivors import Fallible
 from dectool.errors import ArgumentTypeError, UnsupportedOperation
 from dectool.optim._params._parameters import dtype_name, memory_format, parameters_of
 from dectool.optim._replica import schedule_of
 from dectool.optim._strategy import Strategy
 
+_HAZARD_NAMES = {
+    "crash": "a crash",
+    "restart": "a restart",
+    "join": "a late join",
+    "loss": "lost messages",
+    "loss of rank 0": "the loss of rank 0",
+}
 
-def check_arguments(optimizer: Any, comm: Any, model: Any) -> None:
+
+def check_arguments(optimizer: object, comm: object, model: object) -> None:
     """Raise unless optimizer, communicator and model are valid and supported.
 
     Raises:
@@ -86,6 +98,31 @@ def check_topology(strategy: Strategy, comm: Communicator) -> None:
     """
     if strategy.needs != Needs("any"):
         check_needs(strategy.name, strategy.needs, schedule_of(comm) or comm.topology)
+
+
+def check_tolerance(strategy: Strategy, ops: Fallible) -> None:
+    """Raise if a strategy cannot survive the faults of a run; warn if they degrade it."""
+    tolerance, hazards = strategy.tolerance, ops.hazards
+    if fatal := [text for name, text in _HAZARD_NAMES.items() if name in hazards & tolerance.fatal]:
+        raise UnsupportedOperation(
+            f"{strategy!r} cannot survive {' or '.join(fatal)}, which this run may have; use a "
+            "fault-tolerant strategy, such as AllReduce(), DiLoCo() or AWC(), or pass "
+            "missing='error' to end the run when a rank is lost"
+        )
+    if ops.rank == 0 and tolerance.biased and hazards:
+        warnings.warn(
+            f"{strategy.name} continues after a fault, but keeps a permanent error in its "
+            "correction term; AWC() and ATC() do not",
+            RuntimeWarning,
+            stacklevel=1,
+        )
+    if ops.rank == 1 and tolerance.needs_rank_0 and "loss of rank 0" in hazards:
+        warnings.warn(
+            f"{strategy!r} keeps the global model on rank 0, which may fail in this run; while it "
+            "is away the other ranks exchange nothing. DiLoCo() depends on no rank",
+            RuntimeWarning,
+            stacklevel=1,
+        )
 
 
 def collect_tensors(

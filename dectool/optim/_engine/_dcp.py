@@ -1,5 +1,8 @@
 """Makes ``torch.distributed.checkpoint`` (DCP) store one rank's model, and a strategy's state.
 
+Invariant: the patched planners treat a state dict without a wrapped model or a strategy's state as
+PyTorch's do.
+
 DCP takes plain tensors to be equal on all ranks, and lets a different rank write each. Its
 ``get_state_dict`` keeps only an optimizer's "state" and "param_groups", and it loads only the keys
 that the receiving dict already has. So the strategy's state travels as bytes in the first parameter
@@ -11,7 +14,8 @@ from __future__ import annotations
 import functools
 import io
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -20,19 +24,24 @@ from dectool.communicator import _ambient, when_imported
 from dectool.errors import UnsupportedOperation
 from dectool.optim._engine._serialization import KEY
 
+if TYPE_CHECKING:
+    from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner, DefaultSavePlanner
+    from torch.distributed.checkpoint.planner import SavePlan
+    from torch.distributed.checkpoint.state_dict import StateDictOptions
+
 PLANNERS = "torch.distributed.checkpoint.default_planner"
 
 RECORD = f"{KEY}_worker"
-"""The option of a parameter group that has the entry of a sharded model's rank instead."""
+"""The key, in a parameter group, of the record of a sharded model's rank (``_worker_state``)."""
 
 pending_records: list[dict[str, Any]] = []
-"""Such entries that were loaded, until a forward pass gives them to their optimizers."""
+"""The records that were loaded, until a forward pass gives them to their optimizers."""
 
 _replica_shapes: list[frozenset[tuple[int, ...]]] = []
 """The shapes of the parameters of each model whose replicas differ, in the running programs."""
 
 
-def add_entry(state: dict[str, Any], entry: dict[str, Any], options: Any) -> None:
+def add_entry(state: dict[str, Any], entry: dict[str, Any], options: StateDictOptions) -> None:
     """Put a strategy's state into an optimizer's ``state_dict``, where DCP keeps it.
 
     Raises:
@@ -86,7 +95,7 @@ def save_from_lowest_rank(parameters: Iterable[torch.Tensor]) -> None:
     _patch_save_planner()
 
 
-def _has_differing_replica(plans: Iterable[Any]) -> bool:
+def _has_differing_replica(plans: Iterable[SavePlan]) -> bool:
     shapes = frozenset().union(*_replica_shapes)
     tensors = (item.tensor_data for plan in plans for item in plan.items)
     return bool(shapes) and any(one is not None and tuple(one.size) in shapes for one in tensors)
@@ -94,11 +103,11 @@ def _has_differing_replica(plans: Iterable[Any]) -> bool:
 
 @functools.cache
 def _patch_save_planner() -> None:
-    def patch(planners: Any) -> None:
+    def patch(planners: ModuleType) -> None:
         create = planners.DefaultSavePlanner.create_global_plan
 
         @SAVE_PLANNER.replace(planners.DefaultSavePlanner, "create_global_plan")
-        def create_global_plan(self: Any, all_plans: Any) -> Any:
+        def create_global_plan(self: DefaultSavePlanner, all_plans: list[SavePlan]) -> object:
             if not _has_differing_replica(all_plans):
                 return create(self, all_plans)
             given, self.dedup_save_to_lowest_rank = self.dedup_save_to_lowest_rank, True
@@ -114,13 +123,17 @@ def _patch_save_planner() -> None:
 def load_saved_entries() -> None:
     """Make DCP load a strategy's state if the checkpoint has one, and only then."""
 
-    def patch(planners: Any) -> None:
+    def patch(planners: ModuleType) -> None:
         set_up = planners.DefaultLoadPlanner.set_up_planner
 
         @LOAD_PLANNER.replace(planners.DefaultLoadPlanner, "set_up_planner")
         def set_up_planner(
-            planner: Any, state_dict: Any, metadata: Any = None, *args: Any, **kwargs: Any
-        ) -> Any:
+            planner: DefaultLoadPlanner,
+            state_dict: object,
+            metadata: object = None,
+            *a: object,
+            **k: object,
+        ) -> object:
             # Another planner may have stored anything there.
             data = getattr(metadata, "planner_data", None)
             paths = data.values() if isinstance(data, Mapping) else ()
@@ -131,12 +144,12 @@ def load_saved_entries() -> None:
                 group.pop(RECORD, None)
                 if (*path, KEY) in saved:
                     group.setdefault(KEY, b"")  # a script may have its own option of this name
-            return set_up(planner, state_dict, metadata, *args, **kwargs)
+            return set_up(planner, state_dict, metadata, *a, **k)
 
     when_imported(PLANNERS, patch)
 
 
-def _find_groups(value: Any, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:
+def _find_groups(value: object, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:
     """Yield the parameter groups in nested containers, with their paths."""
     if isinstance(value, dict) and path[-2:-1] == ("param_groups",):
         yield path, value

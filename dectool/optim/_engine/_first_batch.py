@@ -1,15 +1,20 @@
-"""Warnings for two silent mistakes with training frameworks: unsharded data, and leftover DDP."""
+"""Warnings for two silent mistakes with training frameworks: unsharded data, and leftover DDP.
+
+Invariant: only the first step is affected. Its end removes the hooks, and costs at most one
+all-gather.
+"""
 
 from __future__ import annotations
 
 import sys
 import traceback
 import warnings
-from collections.abc import Sequence
-from typing import Any, final
+from collections.abc import Iterable, Sequence
+from typing import final
 
 import numpy as np
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from dectool._utils._tensors import hash_sample, map_tensors
 from dectool.communicator import Communicator, _ambient
@@ -18,8 +23,9 @@ from dectool.optim._params._hooks import ModuleHook, bind_weakly
 _FRAMEWORKS = ("accelerate", "lightning", "pytorch_lightning", "transformers")
 
 
-def warn_of_ddp(modules: Any) -> None:
+def warn_of_ddp(modules: Iterable[object]) -> None:
     """Warn if PyTorch's ``DistributedDataParallel`` is among some objects."""
+    # dectool's wrapper inherits from that class, but has no reducer in its __dict__.
     if any(isinstance(one, torch.nn.Module) and "reducer" in vars(one) for one in modules):
         warnings.warn(
             "the model is inside PyTorch's DistributedDataParallel, which averages gradients in "
@@ -53,16 +59,17 @@ class FirstBatch:
 
     def __init__(self, model: torch.nn.Module | None) -> None:
         self.pending, self.digest = True, 0
-        self._handles: list[Any] = []
+        self._handles: list[RemovableHandle] = []
         watched = _ambient.script is not None or not sys.modules.keys().isdisjoint(_FRAMEWORKS)
         if model is not None and watched:
             hook = ModuleHook(bind_weakly(self._record), optional=True)
             # A LightningModule may call only its children.
             for module in (model, *model.children()):
+                # TorchScript modules refuse hooks.
                 if not isinstance(module, torch.jit.ScriptModule):
                     self._handles.append(module.register_forward_pre_hook(hook, with_kwargs=True))
 
-    def _record(self, module: torch.nn.Module, *inputs: Any) -> None:
+    def _record(self, module: torch.nn.Module, *inputs: object) -> None:
         if self.digest or not torch.is_grad_enabled():
             return
         found: list[torch.Tensor] = []

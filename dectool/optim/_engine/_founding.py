@@ -1,18 +1,23 @@
 """How ranks that start together find the newest state among them, and share it.
 
-After an outage, sites without a common disk have checkpoints of different steps.
+Invariant: all ranks of a new generation continue from the same step. After an outage, sites without
+a common disk have checkpoints of different steps.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 
 from dectool.communicator import Communicator, Message
+from dectool.communicator.arrays._packing import Buffer
 from dectool.optim._engine import _snapshot
+from dectool.optim._engine._snapshot import RunState
 from dectool.optim._params._collectives import run_among_survivors
+
+_T = TypeVar("_T")
 
 
 class Newest(NamedTuple):
@@ -29,9 +34,10 @@ class Newest(NamedTuple):
     is_everywhere: bool
 
 
-def _among_founders(comm: Communicator, work: Callable[[Communicator], Any]) -> Any:
+def _among_founders(comm: Communicator, work: Callable[[Communicator], _T]) -> _T:
     # In a group of its own, since ranks may have begun different numbers of gradient buckets.
-    return run_among_survivors(comm.subgroup("resume", range(comm.size)), work)
+    result: _T = run_among_survivors(comm.subgroup("resume", range(comm.size)), work)
+    return result
 
 
 def find_newest(comm: Communicator, loaded: int, saved: int) -> Newest:
@@ -41,11 +47,11 @@ def find_newest(comm: Communicator, loaded: int, saved: int) -> Newest:
     return Newest(step, is_loaded, bool(rows[:, 0 if is_loaded else 1].min() == step))
 
 
-def share_state(comm: Communicator, state: dict[str, Any] | None) -> dict[str, Any] | None:
+def share_state(comm: Communicator, state: RunState | None) -> RunState | None:
     """Return a copy of the lowest rank's state, or ``None`` if no rank has one; collective."""
     own = () if state is None else _snapshot.encode(state, copy=False).buffers
 
-    def exchange(group: Communicator) -> list[Any]:
+    def exchange(group: Communicator) -> list[Buffer]:
         counts = group.allgather(np.array([len(own)]))[:, 0]
         root = int(np.argmax(counts > 0))
         mine = own if group.rank == root else [np.empty(0, np.uint8)] * int(counts[root])

@@ -1,4 +1,7 @@
-"""The variables of the user's running functions, which tell where an unchanged script is."""
+"""The variables of the user's running functions, which tell where an unchanged script is.
+
+Invariant: only integers are kept between calls, so that no tensor of the program stays alive.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import inspect
 import sys
 import traceback
 from collections.abc import Collection, Mapping
-from typing import Any, final
+from typing import final
 
 from dectool._display._tracebacks import LIBRARIES
 
@@ -14,12 +17,13 @@ _MAX_OFFSET = 2
 """Largest difference between a variable that counts all steps and their number."""
 
 
-def read_variables(names: Collection[str] | None = None) -> dict[str, Any]:
+def read_variables(names: Collection[str] | None = None) -> dict[str, object]:
     """Return the variables of the user's frames, or some of them, as "function:variable"."""
-    found: dict[str, Any] = {}
+    found: dict[str, object] = {}
     for frame, _ in traceback.walk_stack(sys._getframe()):
         code, module = frame.f_code, str(frame.f_globals.get("__name__"))
         if code.co_filename.startswith(LIBRARIES) or module.partition(".")[0] == "dectool":
+            # These start a program: integrations/script/_rank.py and communicator/_ambient.py.
             if code.co_name in ("run_rank", "call") and found:
                 break  # further out is the launcher, or the simulation with all ranks' objects
             continue

@@ -1,8 +1,11 @@
 """Models that FSDP shards within each worker, while a strategy runs between the workers.
 
+Invariant: FSDP's shards are the model. The strategy changes the copies only inside
+``shards_synced``, which refreshes them first and writes them back.
+
 Shard k of one worker communicates only with shard k of the others. The strategy works on plain
 copies of the local shards, since FSDP owns their memory; that costs one more shard per rank.
-Steps that do not communicate leave the copies stale, and the next reader catches up.
+Steps that do not communicate leave the copies stale, and the next reader updates them.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from contextlib import contextmanager
 from typing import Any, final
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from dectool._utils import _torch_compat
 from dectool._utils._tensors import map_tensors
@@ -40,8 +44,9 @@ def check_strategy(strategy: Strategy) -> None:
         )
 
 
-def is_sharded(value: Any) -> bool:
+def is_sharded(value: object) -> bool:
     """Return whether a value is a ``DTensor``."""
+    # No DTensor exists before its module is imported.
     kind = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", None)
     return kind is not None and isinstance(value, kind)
 
@@ -87,13 +92,13 @@ class ShardOptimizer(torch.optim.Optimizer):
     def __init__(self, inner: torch.optim.Optimizer, model: torch.nn.Module, workers: Workers):
         self.inner, self.workers, self._model = inner, workers, model
         self._copies: dict[torch.Tensor, torch.nn.Parameter] = {}
-        self._hooks: dict[torch.Tensor, Any] = {}
+        self._hooks: dict[torch.Tensor, RemovableHandle] = {}
         self.on_gradient_ready: Callable[[torch.Tensor], None] = lambda copy: None
         self.before_read: Callable[[], None] = lambda: None
         self.on_caught_up: Callable[[], None] = lambda: None
         self._after_step = self._skips_copies = self._copies_are_stale = False
         hook = ModuleHook(bind_weakly(self._catch_up))
-        for module in model.modules():  # so that a load is told from the steps before it
+        for module in model.modules():  # stale copies would make local steps look like a load
             module.register_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
             _torch_compat.before_load_state_dict(module, hook)
         self.module = torch.nn.Module()
@@ -127,6 +132,7 @@ class ShardOptimizer(torch.optim.Optimizer):
         if parameter not in self._copies:
             self._copies[parameter] = torch.nn.Parameter(local(parameter).detach().clone())
             if is_sharded(parameter):  # FSDP1 calls the hooks before it reduces the gradient
+                # PyTorch accepts a hook only while the parameter requires a gradient.
                 trained, parameter.requires_grad = parameter.requires_grad, True
                 hook = bind_weakly(self._on_gradient_accumulated)
                 self._hooks[parameter] = parameter.register_post_accumulate_grad_hook(hook)
@@ -138,7 +144,7 @@ class ShardOptimizer(torch.optim.Optimizer):
         self._copies[parameter].grad = local(parameter.grad)
         self.on_gradient_ready(self._copies[parameter])
 
-    def _catch_up(self, *arguments: Any) -> None:
+    def _catch_up(self, *arguments: object) -> None:
         if self._copies_are_stale:
             self.read_shards()
         self._after_step = False
@@ -195,6 +201,7 @@ class ShardOptimizer(torch.optim.Optimizer):
         self.inner.step()
         self.read_shards()
 
+    # Otherwise PyTorch would wrap it in the global step hooks, which the real optimizer calls.
     step.hooked = True  # type: ignore[attr-defined]
 
     def zero_grad(self, set_to_none: bool = True) -> None:
@@ -214,6 +221,6 @@ class _ShardParamGroup(dict[str, Any]):
         super().__init__(real, params=copies)
         self._real = real
 
-    def __setitem__(self, name: str, value: Any) -> None:
+    def __setitem__(self, name: str, value: object) -> None:
         self._real[name] = value
         super().__setitem__(name, value)

@@ -1,4 +1,8 @@
-"""Keeps one rank's non-finite values out of the others' models, where ranks can be replaced."""
+"""Keeps one rank's non-finite values out of the others' models, where ranks can be replaced.
+
+Invariant: a non-finite value in any element makes its tensor's sum non-finite, so one sum per
+tensor is enough.
+"""
 
 from __future__ import annotations
 

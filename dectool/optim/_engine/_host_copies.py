@@ -1,4 +1,7 @@
-"""The warning for a strategy whose compressor or algorithm exists only for the CPU."""
+"""The warning for a strategy whose compressor or algorithm exists only for the CPU.
+
+Invariant: such a strategy still trains correctly, so this module only warns.
+"""
 
 from __future__ import annotations
 

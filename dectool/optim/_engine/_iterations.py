@@ -1,9 +1,9 @@
 """The iterations of ``comm.steps``: what a rank needs in order to skip to that of a peer.
 
-A random stream that began the loop as the peer's did is common to the ranks, such as one that
-shuffles a dataset before it is sharded, and continues as the peer's. Any other belongs to this
-rank, and is seeded from the run's seed, the rank and the step, so that it does not repeat its first
-batches.
+Invariant: a random stream whose state at the start of the loop equals the peer's is common to the
+ranks, such as one that shuffles a dataset before it is sharded, and continues as the peer's. Any
+other belongs to this rank, and is seeded from the run's seed, the rank and the step, so that it
+does not repeat its first batches.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ class IterationStart(NamedTuple):
     Attributes:
         loop: Number of earlier loops.
         step: The loop's variable.
-        positions: Those of the steppers.
-        loaders: Those of the loaders.
+        positions: The position of each stepper.
+        loaders: The position of each loader.
         streams: The states of the random generators.
         origins: Hashes of their states at the start of the loop.
     """
@@ -40,7 +40,7 @@ class IterationStart(NamedTuple):
     step: int
     positions: dict[int, int]
     loaders: list[dict[str, int] | None]
-    streams: dict[str, Any]
+    streams: dict[str, object]
     origins: dict[str, str]
 
     def to_plain(self) -> tuple[Any, ...]:
@@ -61,7 +61,7 @@ class Iterations:
         marks: The last two iterations.
     """
 
-    def __init__(self, comm: Communicator, generators: Mapping[str, Any]) -> None:
+    def __init__(self, comm: Communicator, generators: Mapping[str, object]) -> None:
         self._comm, self._generators = comm, generators
         self._loaders = cast(Fallible, comm._operations).survivors.loaders
         self._origins: dict[str, str] = {}
@@ -103,7 +103,7 @@ class Iterations:
                     one, process_seed(comm._clock.seed, int(comm.rank), f"{name} {mark.step}")
                 )
 
-    def _find_streams(self) -> dict[str, Any]:
+    def _find_streams(self) -> dict[str, object]:
         streams = {"torch": torch.default_generator, "numpy": np.random, "python": random}
         if torch.cuda.is_initialized() and torch.cuda.default_generators:  # type: ignore[no-untyped-call]
             streams["cuda"] = torch.cuda.default_generators[torch.cuda.current_device()]
@@ -111,14 +111,14 @@ class Iterations:
         return streams | {f"registered {name}": one for name, one in self._generators.items()}
 
 
-def _to_plain(state: Any) -> Any:
+def _to_plain(state: object) -> Any:
     """Return a state with lists for arrays, whose unsigned types old safetensors lacks."""
     if isinstance(state, dict):
         return {key: _to_plain(one) for key, one in state.items()}
     return state.tolist() if isinstance(state, (np.ndarray, torch.Tensor)) else state
 
 
-def _get_rng_state(one: Any) -> Any:
+def _get_rng_state(one: Any) -> object:
     if isinstance(one, np.random.Generator):
         return one.bit_generator.state
     if isinstance(one, torch.Generator):

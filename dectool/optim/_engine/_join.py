@@ -1,7 +1,7 @@
 """Uneven inputs: ranks without batches take part in the collective operations of the others.
 
-Inside ``join()`` a training rank announces each operation before it starts it, and the idle ranks
-do what is announced.
+Invariant: inside ``join()`` a training rank announces each operation in an all-reduce before it
+starts it, and the idle ranks do what is announced. The block ends when no rank announces anything.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Join:
     def block(self) -> Iterator[None]:
         """Announce events inside the block, and follow those of other ranks at its end."""
         r = self._r
-        self._stepper.resume_from_newest_state()  # a rank without batches would not
+        self._stepper.resume_from_newest_state()  # collective; an idle rank takes no step
         blocks = _open_blocks.setdefault(r.comm, [])
         blocks.append(self)
         r.passes.joining, self._first_options = True, self._get_options()
@@ -84,13 +84,9 @@ class Join:
         """Tell the idle ranks what this rank does next, if it trains inside a block."""
         r, sync = self._r, self._stepper.sync
         if r.passes.joining and not self._idle:
-            message = [
-                event,
-                _open_blocks[r.comm].index(self),
-                sync.done,
-                sync.pending is not None,
-                0,
-            ]
+            index = _open_blocks[r.comm].index(self)
+            message = [event, index, sync.done, sync.pending is not None, 0]
+            # The last element is 1 on idle ranks, so its maximum tells whether there are any.
             self._uneven |= bool(allreduce_survivors(r.comm, np.array(message, np.int8), "max")[-1])
             self._last_step = r.k + 1
 
@@ -127,6 +123,7 @@ class Join:
             stepper.drop_gradients()
         stepper.loss_scale.share_scaler_state(self._last_step)
         if stepper.replicas is not None:
+            # PyTorch's schedulers add "initial_lr" to each parameter group.
             scheduled = any("initial_lr" in group for group in self._r.optimizer.param_groups)
             scheduled |= self.lagging or self._get_options() != self._first_options
             self.lagging = bool(allreduce_survivors(self._r.comm, float(scheduled), "max"))
@@ -173,5 +170,5 @@ class Join:
             group[name] = replaced(group[name])
 
 
-def _is_sequence(option: Any) -> bool:
+def _is_sequence(option: object) -> bool:
     return isinstance(option, (tuple, list))

@@ -1,4 +1,8 @@
-"""Keeps a strategy's state valid when weights, parameters or saved state are loaded or added."""
+"""Keeps a strategy's state valid when weights, parameters or saved state are loaded or added.
+
+Invariant: loading and saving never communicate, since a script may do either on one rank. What was
+loaded takes effect at the next collective call, where the ranks first agree on what has changed.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ import numpy as np
 import torch
 
 from dectool.algorithms import State
+from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError, ContractError, DataError, MessageLostError
 from dectool.optim._engine import _serialization
 from dectool.optim._engine._loads import Load, LoadDetector, fingerprint
@@ -83,6 +88,7 @@ class Lifecycle:
         self.resume()
         outdated = r.parameters.outdated()
         load = Load.NONE if self._loads is None else self._loads.poll()
+        # Rank 0 may load its own weights, which are new only to the others.
         if load is not Load.NONE and self._any_rank("weights", load is Load.NEW_VALUES)[0]:
             self.state, changed = self._strategy.reanchored(r, self.state), True
         if outdated:
@@ -107,12 +113,13 @@ class Lifecycle:
             raise
         r.k += 1
         if self._loads is not None and r.deferred is not None and r.deferred.pending:
+            # The weights are not final until the next forward pass has averaged them.
             r.deferred.done = self._loads.record_step
         elif self._loads is not None:
             self._loads.record_step()
 
     def accept_weights(self) -> None:
-        """Take the present weights for the result of a step, not of a load."""
+        """Record the current weights as the result of a step, so that they are no load."""
         if self._loads is not None:
             self._loads.record_step()
 
@@ -121,7 +128,7 @@ class Lifecycle:
         if self._r.deferred is not None:
             self._r.deferred.finish()
 
-    def iterate(self) -> Any:
+    def iterate(self) -> Buckets:
         """Return this rank's iterate; collective if state was loaded."""
         self.resume()
         self._r.parameters.take_back()

@@ -1,18 +1,19 @@
 """Tells loaded weights from small edits, by a fixed sample of each parameter.
 
-A load resets the strategy, which is a collective operation, so all ranks must reach the same
-verdict from their own, slightly different models. The tests below therefore leave a wide gap
-between what clamping, pruning, weight decay or noise do and what a load does.
+Invariant: all ranks reach the same verdict from their own, slightly different models, since a load
+resets the strategy collectively. The tests below therefore leave a wide gap between what clamping,
+pruning, weight decay or noise do and what a load does.
 """
 
 from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from typing import Any, final
+from typing import final
 
 import numpy as np
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from dectool._utils import _torch_compat
 from dectool._utils._tensors import hash_sample
@@ -48,7 +49,7 @@ class LoadDetector:
         self._by_value = by_value
         self._r = r
         self._model = model
-        self._handles: list[Any] = []
+        self._handles: list[RemovableHandle] = []
         self.restart()
 
     def restart(self) -> None:
@@ -112,7 +113,7 @@ class LoadDetector:
     def _versions(self) -> int:
         return sum(map(_torch_compat.version, self._r.trained))
 
-    def _before_load(self, *arguments: Any) -> None:
+    def _before_load(self, *arguments: object) -> None:
         if self._before_first_load is None:
             self._before_first_load = self.sample()
         elif not self._was_swapped:
@@ -135,12 +136,14 @@ class LoadDetector:
     def _was_replaced(self, now: _Sample) -> bool:
         """Return whether any parameter has values that are unrelated to its previous ones."""
         old, new = _to_rows(self._reference), _to_rows(now)
+        # After a divergence, only a load can make the weights finite again.
         if not old.isfinite().all():
             return bool(new.isfinite().all())
         size, jump = old.norm(dim=1), (new - old).norm(dim=1)
         replaced = jump > 0.1 * size.clamp(min=float(size.mean()))
         if self._last_step is None:
             return bool(replaced.any())
+        # Weight decay, clamping and pruning only move values toward zero.
         shrunk = ((new * old >= 0) & (new.abs() <= old.abs())).all(1) & (new != 0).any(1)
         replaced &= ~shrunk & ((new != old).sum(1) > SAMPLES // 2)
         # A projection moves no farther than the step before it; a load is not repeated every step.

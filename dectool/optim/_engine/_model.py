@@ -1,4 +1,8 @@
-"""The parameters and buffers on which the ranks must agree."""
+"""The parameters and buffers on which the ranks must agree.
+
+Invariant: the ranks compare the shape, dtype and strides of each tensor before it is first
+broadcast or averaged, so a mismatch raises an error that names it.
+"""
 
 from __future__ import annotations
 

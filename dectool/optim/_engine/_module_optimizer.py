@@ -1,4 +1,8 @@
-"""A script's optimizers, seen as one optimizer of a module's parameters."""
+"""A script's optimizers, seen as one optimizer of a module's parameters.
+
+Invariant: it holds only weak references to them, and an option that a strategy writes lands in the
+script's own parameter group.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,7 @@ class ModuleOptimizer(torch.optim.Optimizer):
     def select(self, parameters: list[torch.nn.Parameter]) -> None:
         """Replace the parameters."""
         self.parameters = parameters
-        self._layout: Any = None
+        self._layout: list[tuple[int, int]] | None = None
 
     def bind(self, optimizer: torch.optim.Optimizer) -> None:
         """Follow an optimizer, in place of earlier ones that train the same parameters."""
@@ -66,7 +70,7 @@ class ModuleOptimizer(torch.optim.Optimizer):
         layout = [(id(group), len(group["params"])) for group in groups]
         if layout != self._layout:
             self._regroup(groups)
-            self._layout, self._identified = layout, groups  # which keeps the ids in use
+            self._layout, self._identified = layout, groups  # keeps their ids from being reused
         return self._groups
 
     def _regroup(self, groups: list[dict[str, Any]]) -> None:
@@ -102,5 +106,5 @@ class ModuleOptimizer(torch.optim.Optimizer):
 
 
 class _ChainedParamGroup(ChainMap[str, Any]):
-    def __setitem__(self, name: str, value: Any) -> None:
+    def __setitem__(self, name: str, value: object) -> None:
         self.maps[1][name] = value

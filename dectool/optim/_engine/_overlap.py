@@ -1,4 +1,9 @@
-"""Overlap of communication with the gradient computation, in eager and in compiled models."""
+"""Overlap of communication with the gradient computation, in eager and in compiled models.
+
+Invariant: what is sent early is what the step would have sent. Sending during a pass begins only
+after one step has shown that the program leaves the parameters alone until the step; a later change
+raises an error.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +23,10 @@ from dectool.optim._params._spans import auto_bytes
 from dectool.optim._pipeline._exchange import Exchange
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Strategy
+from dectool.topology import Topology
 
 
-def _if_training(begin: Callable[[], None], model: torch.nn.Module, inputs: Any) -> None:
+def _if_training(begin: Callable[[], None], model: torch.nn.Module, inputs: object) -> None:
     if model.training and torch.is_grad_enabled():
         begin()
 
@@ -64,10 +70,10 @@ class Overlap:
         self._versions: list[int] = []
         self._guard = ChangeGuard()
         self._connected: set[tuple[int, int]] = set()
-        self._used_graphs: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._graph: Any = None
+        self._used_graphs: weakref.WeakSet[Topology] = weakref.WeakSet()
+        self._graph: Topology | None = None
         self._request: Waitable | None = None
-        self._may_send_early: bool | None = False
+        self._may_send_early: bool | None = False  # None until a step has been observed
         self._has_early_messages = type(strategy).send_early is not Strategy.send_early
         if not self._has_early_messages or not r.overlaps:
             return
@@ -77,7 +83,7 @@ class Overlap:
             model.register_forward_pre_hook(ModuleHook(hook, optional=True))
 
     def begin(self) -> None:
-        """Start, unless that has been done."""
+        """Start the messages of the next step, once."""
         if self._graph is not None or self._may_send_early is False or self.paused:
             return
         r = self._r
@@ -95,7 +101,7 @@ class Overlap:
                     self._may_send_early = False
 
     def before_gradient_average(self) -> None:
-        """Start in a simulation, where the gradients' time passes before they are averaged."""
+        """Start the messages in a simulation, before the time of the backward pass elapses."""
         r = self._r
         if self._has_early_messages and r.comm._clock.virtual and self._request is None:
             self._request = self._send()
@@ -124,6 +130,7 @@ class Overlap:
                     *map(sum_of_bits, r.x.flats)
                 ]
         elif request is not None:
+            # The program has changed the topology since, so the step sends again.
             if graph is not r.comm.topology:
                 return None
             began = "the first gradient, which" if r.on_device else "a forward pass that"
@@ -172,14 +179,14 @@ class GraphSplits:
 
     def __init__(self, r: Replica, model: torch.nn.Module) -> None:
         self.bucket_bytes_cap = auto_bytes(r.x)
-        self._outer: list[Any] = []
+        self._outer: list[object] = []
         model.register_forward_pre_hook(ModuleHook(bind_weakly(self._enter), optional=True))
         leave = ModuleHook(bind_weakly(self._leave), optional=True)
         model.register_forward_hook(leave, always_call=True)
 
-    def _enter(self, *arguments: Any) -> None:
+    def _enter(self, *arguments: object) -> None:
         self._outer.append(_torch_compat.set_active_ddp(self))
 
-    def _leave(self, *arguments: Any) -> None:
+    def _leave(self, *arguments: object) -> None:
         if self._outer:
             _torch_compat.set_active_ddp(self._outer.pop())

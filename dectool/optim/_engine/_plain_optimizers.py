@@ -1,4 +1,4 @@
-"""What must be known of plain optimizers before any wrapper has met them.
+"""What must be known of plain optimizers before any wrapper has registered them.
 
 Invariant: every optimizer and scheduler created since the import of ``dectool.optim`` is known in
 the order of creation, and a strategy's state that an optimizer loads is kept until a wrapper takes
@@ -90,32 +90,32 @@ def _keep_loaded(optimizer: Optimizer, state: dict[str, Any]) -> None:
         state[KEY] = loaded[optimizer]
 
 
-def _drop_loaded(optimizer: Optimizer, *arguments: Any) -> None:
+def _drop_loaded(optimizer: Optimizer, *arguments: object) -> None:
     if optimizer not in _watched:  # it trains without a strategy, which outdates the state
         loaded.pop(optimizer, None)
 
 
 def _find_owner(optimizer: Optimizer) -> Optimizer:
-    """Return the optimizer that a strategy meets: the one that this wraps, or itself."""
+    """Return the optimizer that a wrapper registers: the one that this wraps, or itself."""
     inner = find_innermost(optimizer)
     return inner[0] if len(inner) == 1 else optimizer
 
 
 class _SchedulerOptimizer:
-    """Acts as a plain attribute; not all schedulers call ``LRScheduler.__init__``."""
+    """Records each scheduler that sets ``optimizer``; not all call ``LRScheduler.__init__``."""
 
-    def __get__(self, scheduler: Any, kind: Any = None) -> Any:
+    def __get__(self, scheduler: LRScheduler | None, kind: type | None = None) -> object:
         if scheduler is None or "optimizer" not in vars(scheduler):
             owner = (kind or type(scheduler)).__name__
             raise AttributeError(f"{owner!r} object has no attribute 'optimizer'")
         return vars(scheduler)["optimizer"]
 
-    def __delete__(self, scheduler: Any) -> None:
+    def __delete__(self, scheduler: LRScheduler) -> None:
         self.__get__(scheduler)
         del vars(scheduler)["optimizer"]
         schedulers.pop(scheduler, None)
 
-    def __set__(self, scheduler: Any, optimizer: Any) -> None:
+    def __set__(self, scheduler: LRScheduler, optimizer: object) -> None:
         vars(scheduler)["optimizer"] = optimizer
         if hasattr(optimizer, "param_groups"):
             schedulers[scheduler] = None

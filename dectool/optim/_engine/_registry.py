@@ -1,6 +1,6 @@
 """The program's own objects that belong to a run's state: registered ones, and copies of the model.
 
-Objects are restored in place, since the program keeps its references to them.
+Invariant: objects are restored in place, since the program keeps its references to them.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import random
 import re
 import weakref
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, MutableMapping
+from collections.abc import Collection, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, final
 
 import numpy as np
@@ -26,7 +26,7 @@ _MAX_ITEMS = 100
 """Number of items up to which an object is searched for a copy of the model."""
 
 
-def check_registered(objects: Mapping[str, Any]) -> None:
+def check_registered(objects: Mapping[str, object]) -> None:
     """Raise an ``ArgumentTypeError`` unless all objects can be restored in place."""
     for name, one in objects.items():
         if isinstance(one, (dict, list, torch.Tensor, np.ndarray)):
@@ -39,7 +39,7 @@ def check_registered(objects: Mapping[str, Any]) -> None:
             )
 
 
-def _has_state(value: Any) -> bool:
+def _has_state(value: object) -> bool:
     return all(
         callable(getattr(type(value), name, None)) for name in ("state_dict", "load_state_dict")
     )
@@ -60,7 +60,7 @@ class Registry:
         self.generators: dict[str, Any] = {}
         self.lost: list[str] = []
 
-    def add(self, objects: Mapping[str, Any]) -> None:
+    def add(self, objects: Mapping[str, object]) -> None:
         """Register objects; dectool's loaders and optimizers are part of the state anyway."""
         for name, one in objects.items():
             if isinstance(one, GENERATORS):
@@ -68,19 +68,21 @@ class Registry:
             elif not any(hasattr(type(one), mark) for mark in ("_move_to", "consensus_distance")):
                 self._objects[name] = one
 
-    def capture(self) -> dict[str, Any]:
+    def capture(self) -> dict[str, object]:
         """Return the states by name; tensors are not copied."""
         every = {**self._model_copies, **self._objects}
         return {name: one.state_dict() if _has_state(one) else one for name, one in every.items()}
 
-    def restore(self, states: Mapping[str, Any]) -> list[str]:
+    def restore(self, states: Mapping[str, object]) -> list[str]:
         """Load the states of the objects; return the names that have none."""
         every = {**self._model_copies, **self._objects}
         for name in (name for name in every if name in states):
             _restore(every[name], states[name])
         return [name for name in every if name not in states]
 
-    def find_model_copies(self, models: Collection[Any], own: Collection[torch.Tensor]) -> None:
+    def find_model_copies(
+        self, models: Collection[Sequence[torch.Tensor]], own: Collection[torch.Tensor]
+    ) -> None:
         """Look among the program's variables for copies of the trained parameters, such as an EMA.
 
         Args:
@@ -98,6 +100,7 @@ class Registry:
                 has = Counter(x.shape for x in tensors)
             except RuntimeError:  # nested and traced tensors have no shape or no address
                 continue
+            # A copy has at least the shapes of one model's trained parameters.
             if all(needed - has for needed in shapes):
                 continue
             taken.update(map(address, tensors))
@@ -110,7 +113,7 @@ class Registry:
                 self.lost.append(name)
 
 
-def _list_candidates() -> Iterator[tuple[str, Any]]:
+def _list_candidates() -> Iterator[tuple[str, object]]:
     """Yield the program's variables, and the objects with a state in those that have none."""
     for name, value in read_variables().items():
         if type(value) in weakref.ProxyTypes:  # its object may be gone
@@ -120,7 +123,7 @@ def _list_candidates() -> Iterator[tuple[str, Any]]:
         yield name, value
 
 
-def _list_items(value: Any) -> list[tuple[Any, Any]]:
+def _list_items(value: object) -> list[tuple[object, object]]:
     if isinstance(value, (list, tuple)):
         return [*enumerate(value)] if len(value) <= _MAX_ITEMS else []
     if isinstance(value, (type, type(torch))):
@@ -129,7 +132,7 @@ def _list_items(value: Any) -> list[tuple[Any, Any]]:
     return [*items.items()] if isinstance(items, dict) and len(items) <= _MAX_ITEMS else []
 
 
-def _list_tensors(value: Any, depth: int = 2) -> list[torch.Tensor]:
+def _list_tensors(value: object, depth: int = 2) -> list[torch.Tensor]:
     """Return the tensors of an object, without calling any of its code."""
     if isinstance(value, torch.Tensor):
         return [] if torch.nn.parameter.is_lazy(value) else [value]

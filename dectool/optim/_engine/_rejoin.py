@@ -1,5 +1,8 @@
 """How a rank that restarts, joins late or resumes after an outage reaches the state of the run.
 
+Invariant: state is sent only at the end of a step, and replaces the receiver's at the end of that
+same step of its own loop. Until then, the receiver's strategy and optimizer take no step.
+
 It asks for a peer's state when it wraps its model. The first peer to end a step sends it, and from
 there on the others count on the new rank. Its program meanwhile runs its loop *dry*, with steps
 that do nothing, until it ends the same step and takes over the state. ``comm.steps`` skips all but
@@ -17,7 +20,7 @@ from __future__ import annotations
 import copy
 import warnings
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast, final
 
@@ -26,32 +29,26 @@ import torch
 
 from dectool.communicator import Communicator, Message, _ambient
 from dectool.communicator.operations._membership import MembershipError
-from dectool.communicator.operations._survivors import RETURNS, Fallible
-from dectool.errors import BackendError, UnsupportedOperation
+from dectool.communicator.operations._survivors import RETURNS, Fallible, Survivors
+from dectool.errors import BackendError
 from dectool.optim._checkpoint._of_run import Notice, RunCheckpoint, logger
 from dectool.optim._engine import _founding, _health, _plain_optimizers, _snapshot
+from dectool.optim._engine._checks import check_tolerance
 from dectool.optim._engine._frames import StepCounters, measure_lead
 from dectool.optim._engine._iterations import Iterations, IterationStart
 from dectool.optim._engine._registry import Registry, check_registered
+from dectool.optim._engine._snapshot import RunState
 from dectool.optim._engine._workers import Workers
 from dectool.optim._strategy import Strategy
 
 if TYPE_CHECKING:
     from dectool.optim._engine._step import Stepper
 
-_HAZARD_NAMES = {
-    "crash": "a crash",
-    "restart": "a restart",
-    "join": "a late join",
-    "loss": "lost messages",
-    "loss of rank 0": "the loss of rank 0",
-}
-
 _MAX_SKIPS = 10
 """Steps in a row that are skipped for non-finite gradients before the run fails."""
 
 
-def register(comm: Communicator, objects: Mapping[str, Any]) -> None:
+def register(comm: Communicator, objects: Mapping[str, object]) -> None:
     """Do :meth:`DistributedOptimizer.register`."""
     check_registered(objects)
     if (recovery := find_recovery(comm)) is not None:
@@ -60,7 +57,7 @@ def register(comm: Communicator, objects: Mapping[str, Any]) -> None:
 
 def find_recovery(comm: Communicator) -> Recovery | None:
     """Return the rank's recovery, if ranks can fail and it has wrapped a model or an optimizer."""
-    survivors: Any = comm._operations.survivors
+    survivors = cast("Survivors | None", comm._operations.survivors)
     return None if survivors is None else cast("Recovery | None", survivors.loop)
 
 
@@ -76,40 +73,16 @@ def get_recovery(
         return None
     ops = cast(Fallible, comm._operations)
     if ops.missing != "error":
-        _check_tolerance(strategy, ops)
+        check_tolerance(strategy, ops)
     if ops.survivors.loop is None:
         by_node = strategy.tolerance.by_node and ops.survives
         ops.survivors.loop = Recovery(comm, workers if ops.survives else None, by_node=by_node)
     return cast(Recovery, ops.survivors.loop)
 
 
-def _check_tolerance(strategy: Strategy, ops: Fallible) -> None:
-    tolerance, hazards = strategy.tolerance, ops.hazards
-    if fatal := [text for name, text in _HAZARD_NAMES.items() if name in hazards & tolerance.fatal]:
-        raise UnsupportedOperation(
-            f"{strategy!r} cannot survive {' or '.join(fatal)}, which this run may have; use a "
-            "fault-tolerant strategy, such as AllReduce(), DiLoCo() or AWC(), or pass "
-            "missing='error' to end the run when a rank is lost"
-        )
-    if ops.rank == 0 and tolerance.biased and hazards:
-        warnings.warn(
-            f"{strategy.name} continues after a fault, but keeps a permanent error in its "
-            "correction term; AWC() and ATC() do not",
-            RuntimeWarning,
-            stacklevel=1,
-        )
-    if ops.rank == 1 and tolerance.needs_rank_0 and "loss of rank 0" in hazards:
-        warnings.warn(
-            f"{strategy!r} keeps the global model on rank 0, which may fail in this run; while it "
-            "is away the other ranks exchange nothing. DiLoCo() depends on no rank",
-            RuntimeWarning,
-            stacklevel=1,
-        )
-
-
 @final
 class Recovery:
-    """Serves the ranks that rejoin, or is one; a rank has one for all its steppers.
+    """Both sides of a rejoin, donor and joiner; a rank has one for all its steppers.
 
     A stepper's *position* is how often the program has ended its step, skipped ones included.
 
@@ -130,9 +103,9 @@ class Recovery:
         self._registry, self._counters = Registry(), StepCounters()
         self._iterations = Iterations(comm, self._registry.generators)
         self._created = self._loop_depth = self._skips = 0
-        self._received: dict[str, Any] | None = None
-        self._last_step_end: dict[str, Any] | None = None
-        self._progress: Callable[[], Any] = lambda: None
+        self._received: RunState | None = None
+        self._last_step_end: tuple[RunState, dict[int, dict[str, Any]]] | None = None
+        self._progress: Callable[[], tuple[int, object] | None] = lambda: None
         self._framework_loops = 0
         self._newest_position: int | None = None
         self._has_skipped_ahead = self._is_in_step = self._skips_step = False
@@ -165,9 +138,10 @@ class Recovery:
         """Whether a real process has so many dry steps left that it need not load or compute."""
         if self._received is None or self._checkpoint is None:
             return False
-        return (
-            self.is_behind or self._total_position() < sum(self._received["positions"].values()) - 2
-        )
+        return self.is_behind or self._is_far_from(self._received)
+
+    def _is_far_from(self, state: RunState) -> bool:
+        return self._total_position() < sum(state["positions"].values()) - 2
 
     @property
     def awaits_state(self) -> bool:
@@ -181,7 +155,7 @@ class Recovery:
         self._positions.setdefault(number, 0)
         return number
 
-    def register(self, objects: Mapping[str, Any]) -> None:
+    def register(self, objects: Mapping[str, object]) -> None:
         """Add objects to the state."""
         self._registry.add(objects)
 
@@ -252,7 +226,7 @@ class Recovery:
         if ops.hazards.isdisjoint(RETURNS):
             self._serve_joiners(number)
             return
-        position = sum(self._positions.values())
+        position = self._total_position()
         # A joiner skips to the start of an iteration of comm.steps, which may be a whole epoch.
         starts = [sum(mark.positions.values()) for mark in self._iterations.marks]
         is_short = len(starts) == 2 and starts[1] - starts[0] <= len(self._steppers)
@@ -265,6 +239,7 @@ class Recovery:
         self._serve_joiners(number)
 
     def _serve_joiners(self, number: int) -> None:
+        """Admit the ranks that have asked, and wait for more while too few are present."""
         ops = self._ops
         while True:
             if self._notice is not None and self._notice.is_given:
@@ -288,6 +263,7 @@ class Recovery:
         if workers is not None and workers.own.size > 1 and ops.site is not None:
             ready = np.zeros(ops.size, np.int8)
             ready[ops.list_joiners() if self._can_serve() else []] = 1
+            # A request may reach this worker's ranks at different steps, so they agree first.
             ops.allow_joiners(np.flatnonzero(workers.own.allreduce(ready, "min")).tolist())
         return self._can_serve() and ops.has_requests()
 
@@ -296,20 +272,22 @@ class Recovery:
             return flag
         return bool(self._workers.own.allreduce(int(flag), "max"))
 
-    def _prepare_answer(self, place: dict[str, Any]) -> Message:
+    def _prepare_answer(self, progress: RunState) -> Message:
         is_real = self._checkpoint is not None
         try:
-            state = self._capture_state(place, whole=self._ops.needs_state())
+            state = self._capture_state(progress, whole=self._ops.needs_state())
+            # A simulated message shares memory with its sender, which trains on.
             return _snapshot.encode(state, copy=not is_real)
         except Exception as error:
             if not is_real or isinstance(error, BackendError):
                 raise
             # A joiner that gets only the description starts again, and this rank trains on.
             logger.error("rank %d cannot hand over its state: %r", self._ops.me, error)
-            return _snapshot.encode(self._capture_state(place, whole=False), copy=False)
+            return _snapshot.encode(self._capture_state(progress, whole=False), copy=False)
 
     def _can_serve(self) -> bool:
-        """Tell whether a dry step would leave another rank as this one is."""
+        """Return whether this rank's state is safe to send."""
+        # A dry step cannot reproduce an average that awaits its step, or a place inside join().
         busy = (one.sync.done or one.r.passes.joining for one in self._steppers.values())
         return self._is_donor and not any(busy)
 
@@ -317,15 +295,15 @@ class Recovery:
     def _leads_site(self) -> bool:
         return self._ops.site is not None and self._is_lowest_alive(self._ops.site.ranks)
 
-    def _is_lowest_alive(self, ranks: Any) -> bool:
+    def _is_lowest_alive(self, ranks: Iterable[int]) -> bool:
         gone = {*map(self._ops.world, self._ops.gone)}
         return all(rank in gone for rank in ranks if rank < self._ops.me)
 
     # -- the state -------------------------------------------------------------------------------
 
-    def _describe_progress(self, number: int) -> dict[str, Any]:
+    def _describe_progress(self, number: int) -> RunState:
         """Return where the program is, at the end of a step."""
-        # A wrapper meets an optimizer at its first step, so several need a whole dry iteration.
+        # A wrapper registers an optimizer at its first step, so several need a whole dry iteration.
         several = sum(len(one.model.list_optimizers()) for one in self._steppers.values()) > 1
         return {
             "rank": self._ops.me,
@@ -336,12 +314,12 @@ class Recovery:
             "mark": marks[0 if several else -1] if (marks := self._iterations.marks) else None,
         }
 
-    def _capture_state(self, place: dict[str, Any], *, whole: bool) -> dict[str, Any]:
-        """Return the state at a place; unless ``whole``, only what a rank needs for dry steps."""
-        steppers, mark = dict(self._steppers), place["mark"]
+    def _capture_state(self, progress: RunState, *, whole: bool) -> RunState:
+        """Add the state to a position; unless ``whole``, only what a rank needs for dry steps."""
+        steppers, mark = dict(self._steppers), progress["mark"]
         setups = {n: _snapshot.describe(one) for n, one in steppers.items()}
         mark = mark and mark.to_plain()
-        state = {**place, "mark": mark, "setups": setups, "objects": None}
+        state: RunState = {**progress, "mark": mark, "setups": setups, "objects": None}
         if not whole:  # neighbors read a window from the moment it is opened, with the model
             shown = {n: one for n, one in steppers.items() if one.r.windows}
             models = {n: {"tensors": _snapshot.capture_model(one)} for n, one in shown.items()}
@@ -358,7 +336,7 @@ class Recovery:
         self._registry.find_model_copies([one.r.trained for one in steppers], own)
 
     def _request_state(self) -> None:
-        self._received = None  # which frees an earlier state before the next arrives
+        self._received = None  # frees an earlier state before the next arrives
         ticket, message = self._ops.request_state(not self.is_behind)
         self._ops.survivors.apply_ticket(ticket)
         if message is None:
@@ -368,21 +346,21 @@ class Recovery:
             if not self.is_behind and self._received["objects"] is None:
                 self._ops.leave()  # the peer could not read its state
 
-    def _end_dry_step(self, number: int, received: dict[str, Any]) -> None:
-        """End a dry step."""
+    def _end_dry_step(self, number: int, received: RunState) -> None:
+        """Ask to join once the loop is close, and apply the state at the step that it is of."""
         ops, is_restoring = self._ops, self._ops.survivors.is_restoring
         if self._notice is not None and self._notice.is_given:
             self._notice.end()
-        if not self._has_skipped_ahead:
+        if not self._has_skipped_ahead:  # a script may have resumed its own step counter
             self._positions[number] += measure_lead(received["counters"], self._total_position())
-        if self.is_behind and is_restoring:
-            self.is_behind = self._total_position() < sum(received["positions"].values()) - 2
+        if self.is_behind and is_restoring:  # it has the whole state already, and asks nobody
+            self.is_behind = self._is_far_from(received)
         elif self.is_behind:
             if ops.is_behind(self._total_position()):
                 return
             self._check_setups(received)
             self.is_behind = False
-            del received
+            del received  # may hold a model, which must be freed before the state arrives
             self._request_state()
         if (state := self._received) is not None:
             target, position = state["after"]
@@ -394,19 +372,19 @@ class Recovery:
     def _total_position(self) -> int:
         return sum(self._positions.values())
 
-    def _check_setups(self, received: dict[str, Any]) -> None:
+    def _check_setups(self, received: RunState) -> None:
         for number, stepper in self._steppers.items():
             if number in received["setups"]:
                 _snapshot.check_setup(stepper, received["setups"][number], complete=True)
 
-    def _apply_state(self, received: dict[str, Any]) -> None:
+    def _apply_state(self, received: RunState) -> None:
         self._check_setups(received)
         with torch.no_grad():
             for number, stepper in list(self._steppers.items()):
                 if number in received["steppers"]:
                     _snapshot.restore(stepper, received["steppers"][number])
             self._find_model_copies()
-            lost = [*self._registry.restore(received["objects"]), *self._registry.lost]
+            lost = [*self._registry.restore(received["objects"] or {}), *self._registry.lost]
         if lost:
             warnings.warn(
                 f"rank {self._ops.me} continues without the run's value of "
@@ -427,29 +405,32 @@ class Recovery:
     # -- the run's checkpoint --------------------------------------------------------------------
 
     def _record_step_end(self, number: int) -> None:
-        """Keep what the rest of the iteration changes, for a save before the next step ends."""
+        """Record position and schedules, which change before a save between two steps."""
         if not self._can_serve() or not all(map(_can_resume, self._steppers.values())):
             self._last_step_end = None
             return
         schedules = {n: _snapshot.capture_schedules(one) for n, one in self._steppers.items()}
-        self._last_step_end = {**self._describe_progress(number), "schedules": schedules}
-        if self._total_position().bit_count() == 1:  # at an exit, the program's variables are gone
+        self._last_step_end = self._describe_progress(number), schedules
+        # At an exit the program's variables are gone, so search them at steps 1, 2, 4, 8, ...
+        if self._total_position().bit_count() == 1:
             self._find_model_copies()
 
     def _save_checkpoint(self, *, last: bool) -> None:
         if self._checkpoint is None or (end := self._last_step_end) is None or not self._steppers:
             return
+        progress, schedules = end
 
-        def capture() -> dict[str, Any]:
-            state = self._capture_state(end, whole=True)
-            for number, schedules in state.pop("schedules").items():
-                state["steppers"][number] |= schedules
+        def capture() -> RunState:
+            state = self._capture_state(progress, whole=True)
+            for number, schedule in schedules.items():
+                state["steppers"][number] |= schedule
             return state
 
         self._last_step_end = None if last else end
-        self._checkpoint.write(sum(end["positions"].values()), capture, last=last)
+        self._checkpoint.write(sum(progress["positions"].values()), capture, last=last)
 
     def _save_between_steps(self) -> bool:
+        """Save unless a step has changed a part of the state; return whether it did."""
         if not self._is_in_step:
             self._save_checkpoint(last=True)
         return not self._is_in_step
@@ -482,10 +463,8 @@ class Recovery:
             self._checkpoint.discard()
         # The wrapper hands a plain optimizer's loaded state to its stepper only at the first step.
         waiting = [one.get("position", one["step"]) for one in _plain_optimizers.loaded.values()]
-        own, (saved, path) = (
-            self._total_position() or sum(waiting),
-            self._checkpoint.find() or (0, None),
-        )
+        own = self._total_position() or sum(waiting)
+        saved, path = self._checkpoint.find() or (0, None)
         newest = _founding.find_newest(self._comm, own, saved)
         if newest.is_loaded and newest.is_everywhere:
             return
@@ -497,7 +476,9 @@ class Recovery:
             self._newest_position, self._skips_step = newest.step + 1, True
             ops.survivors.is_restoring = True
             return
-        state = self._checkpoint.read(path) if path and saved == newest.step else None
+        state = (
+            cast(RunState, self._checkpoint.read(path)) if path and saved == newest.step else None
+        )
         if state is not None and self._leads_site:
             text = "the run resumes from %s; to start anew, delete it or set resume=false"
             logger.warning(text, path)
@@ -514,7 +495,7 @@ class Recovery:
         self._ops.survivors.is_restoring = False
         self._restore_from(_founding.share_state(self._comm, state))
 
-    def _restore_from(self, state: dict[str, Any] | None) -> None:
+    def _restore_from(self, state: RunState | None) -> None:
         if state is None:
             self._ops.leave()  # the ranks that had it were lost; all try again when they are back
         if self._leads_site:
@@ -524,7 +505,7 @@ class Recovery:
 
     # -- frameworks ------------------------------------------------------------------------------
 
-    def follow_framework(self, progress: Callable[[], Any]) -> Any:
+    def follow_framework(self, progress: Callable[[], object]) -> Any:
         """Let a framework's own resume logic skip the dry steps; call it just before its loop.
 
         Args:

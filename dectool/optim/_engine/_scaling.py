@@ -1,4 +1,8 @@
-"""Agreement between ranks on overflows and on the loss scale in mixed-precision training."""
+"""Agreement between ranks on overflows and on the loss scale in mixed-precision training.
+
+Invariant: ranks that apply the same update skip a step together, and never step with a mean of
+gradients that had different scales.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +56,7 @@ class LossScale:
                 equal scales; otherwise the step is skipped and all ranks take the lowest.
         """
         self.voters, scaler = voters, None if overflow is None else self.scaler
+        # One all-reduce of maxima gives the flag, the highest scale and the lowest.
         scales = [-math.inf] * 2 if scaler is None else [scaler.get_scale(), -scaler.get_scale()]
         skip, highest, negated = allreduce_survivors(
             voters, np.array([bool(overflow), *scales]), "max"

@@ -1,4 +1,8 @@
-"""Strategies and their state as values that ``torch.load(weights_only=True)`` accepts."""
+"""Strategies and their state as values that ``torch.load(weights_only=True)`` accepts.
+
+Invariant: the keys here are a stored format. A change that older versions cannot read must increase
+``FORMAT``.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ FORMAT = 1
 _PLAIN = (bool, int, float, str, type(None))
 
 
-def identity(strategy: Any) -> dict[str, Any]:
+def identity(strategy: object) -> dict[str, Any]:
     """Return the name and the fields of a strategy, as JSON values.
 
     Dataclass fields with ``repr=False`` are left out: they may change when a run is resumed.
@@ -47,7 +51,7 @@ def identity(strategy: Any) -> dict[str, Any]:
     return {"name": name, "fields": values}
 
 
-def _field(value: Any) -> Any:
+def _field(value: object) -> object:
     if isinstance(value, (np.generic, np.ndarray, torch.Tensor)):
         return value.tolist()
     if isinstance(value, _PLAIN):
@@ -61,7 +65,7 @@ def _field(value: Any) -> Any:
     return identity(value)
 
 
-def mismatch(saved: Mapping[str, Any], strategy: Any) -> str | None:
+def mismatch(saved: Mapping[str, Any], strategy: object) -> str | None:
     """Describe how a saved :func:`identity` differs from a strategy; ``None`` if it does not.
 
     A field that only one of them has is no difference, so strategies can gain options.
@@ -72,13 +76,13 @@ def mismatch(saved: Mapping[str, Any], strategy: Any) -> str | None:
     return f"saved with {describe(saved)}, but the optimizer has {describe(current)}"
 
 
-def _matches(a: Any, b: Any) -> bool:
+def _matches(a: object, b: object) -> bool:
     if isinstance(a, Mapping) and isinstance(b, Mapping):
         return all(_matches(a[key], b[key]) for key in a.keys() & b.keys())
     return bool(a == b)
 
 
-def describe(value: Any) -> str:
+def describe(value: object) -> str:
     """Return an :func:`identity` in the form of a constructor call."""
     if not isinstance(value, Mapping) or value.keys() != {"name", "fields"}:
         return repr(value)
@@ -87,7 +91,7 @@ def describe(value: Any) -> str:
 
 
 def from_format_1(
-    strategy: Any, step: int, rank: int, world_size: int, state: Any, windows: Any
+    strategy: object, step: int, rank: int, world_size: int, state: object, windows: object
 ) -> dict[str, Any]:
     """Return the :data:`KEY` entry for the contents of a format 1 checkpoint."""
     return {
@@ -101,7 +105,7 @@ def from_format_1(
     }
 
 
-def encode(value: Any, path: str, *, copy: bool = True) -> Any:
+def encode(value: object, path: str, *, copy: bool = True) -> Any:
     """Return a copy made of tensors, numbers, strings, lists, tuples and dicts.
 
     Without ``copy`` it shares the tensors, and :func:`decode` moves those of a device back there.
@@ -151,7 +155,7 @@ def decode(value: Any, r: Replica) -> Any:
     return r.in_state_dtype(_flat.as_buckets([flat.to(r.trained[0].device) for flat in flats]))
 
 
-def decode_window(saved: Any, like: Any, r: Replica) -> dict[str, Any]:
+def decode_window(saved: object, like: object, r: Replica) -> dict[str, Any]:
     """Return the state of a window whose value is ``like``; format 1 has no padding or float32."""
     state: dict[str, Any] = decode(saved, r)
     for cell in state["cells"].values():

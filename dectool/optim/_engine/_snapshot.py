@@ -1,5 +1,8 @@
 """The state that a rank hands to one that rejoins: model, optimizers, schedulers and strategy.
 
+Invariant: a capture describes the end of a step, with the results of the averages in flight. Its
+keys are also those of the run's checkpoint, so they are a stored format.
+
 It travels in the encoding of checkpoints, JSON and the bytes of each tensor, so that nothing is
 unpickled. A capture shares the live tensors, and those of a GPU pass through host memory, since
 training may leave no room for a second copy there.
@@ -11,10 +14,11 @@ import copy
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import numpy as np
 import torch
+from torch.optim.lr_scheduler import LRScheduler
 
 from dectool._io._atomic import written_whole
 from dectool.communicator import Message
@@ -25,12 +29,35 @@ from dectool.optim._engine import _plain_optimizers, _serialization
 from dectool.optim._engine._fsdp import localize, shard_like, unwrap
 from dectool.optim._engine._module_optimizer import ModuleOptimizer
 from dectool.optim._params._parameters import parameters_of
+from dectool.optim._replica import Replica
 
 if TYPE_CHECKING:
     from dectool.optim._engine._step import Stepper
 
 
-def encode(state: dict[str, Any], *, copy: bool) -> Message:
+class Setup(TypedDict):
+    """What must be equal on ranks that train together, as text for error messages."""
+
+    strategy: str
+    parameters: dict[str, str]
+    optimizers: list[str]
+
+
+class RunState(TypedDict, total=False):
+    """Where a program is at the end of a step, and its state there; dicts go by stepper number."""
+
+    rank: int
+    after: tuple[int, int]  # the stepper that has ended this step, and its position
+    positions: dict[int, int]
+    progress: tuple[int, object] | None  # the number of a framework's loop, and its counters
+    counters: dict[str, int]  # StepCounters.offsets
+    mark: Any  # an IterationStart, or in a message its plain form; None outside of comm.steps
+    setups: dict[int, Setup]
+    steppers: dict[int, dict[str, Any]]  # results of capture()
+    objects: dict[str, object] | None  # the registry's; None in a mere description of the run
+
+
+def encode(state: RunState, *, copy: bool) -> Message:
     """Return a state as a message; meta tensors count with the size that they stand for."""
     flat, buffers, described = flatten(state, lenient=True), list[Any](), {}
     for name, x in flat.tensors.items():
@@ -49,7 +76,7 @@ def _view_bytes(x: torch.Tensor) -> Any:
     return np.from_dlpack(flat.view(torch.uint8)) if flat.numel() else np.empty(0, np.uint8)
 
 
-def decode(message: Message, *, copy: bool) -> dict[str, Any]:
+def decode(message: Message, *, copy: bool) -> RunState:
     """Invert :func:`encode`."""
     (structure, described), tensors = json.loads(np.asarray(message.buffers[0]).tobytes()), {}
     for (name, (kind, shape, order)), data in zip(
@@ -59,11 +86,12 @@ def decode(message: Message, *, copy: bool) -> dict[str, Any]:
         if isinstance(data, Phantom) or not data.size:
             x = torch.empty(shape, dtype=dtype, device="meta" if data.size else "cpu")
         else:
+            # from_numpy warns of read-only memory, and a view in a wider dtype must be aligned.
             is_usable = data.flags.writeable and not data.ctypes.data % dtype.itemsize
             x = torch.from_numpy(data if is_usable and not copy else data.copy())
             x = x.view(dtype).view(shape)
         tensors[name] = x.permute(np.argsort(order).tolist())
-    state: dict[str, Any] = unflatten(structure, tensors)
+    state: RunState = unflatten(structure, tensors)
     return state
 
 
@@ -73,9 +101,8 @@ def save(stepper: Stepper, path: Path) -> None:
     stepper.read_shards()
     module, local = stepper.model.module, stepper.r.optimizer
     states = [one.state_dict() for one in stepper.model.list_optimizers()]
-    if not isinstance(
-        unwrap(local), ModuleOptimizer
-    ):  # those of a wrapped module have the entry already
+    # The optimizers of a wrapped module add the entry themselves.
+    if not isinstance(unwrap(local), ModuleOptimizer):
         states[0][_serialization.KEY] = stepper.state_dict()
     checkpoint = {
         "model": module.state_dict()
@@ -89,7 +116,7 @@ def save(stepper: Stepper, path: Path) -> None:
         torch.serialization.save(checkpoint, draft)  # a script's torch.save is watched
 
 
-def describe(stepper: Stepper) -> dict[str, Any]:
+def describe(stepper: Stepper) -> Setup:
     """Return what must be equal on ranks that train together."""
     parameters = {
         n: x for n, x in list_tensors(stepper).items() if isinstance(x, torch.nn.Parameter)
@@ -101,7 +128,7 @@ def describe(stepper: Stepper) -> dict[str, Any]:
     }
 
 
-def check_setup(stepper: Stepper, theirs: Mapping[str, Any], *, complete: bool) -> None:
+def check_setup(stepper: Stepper, theirs: Setup, *, complete: bool) -> None:
     """Raise a ``ContractError`` if a peer's :func:`describe` differs.
 
     Until the rank has taken a step, its set-up is not ``complete``: it may yet cast its model, or
@@ -172,7 +199,7 @@ def capture(stepper: Stepper) -> dict[str, Any]:
 
 
 def _capture_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    with _plain_optimizers.without_strategies():  # whose entry would be a copy of their state
+    with _plain_optimizers.without_strategies():  # the capture has that state already
         state = {k: v for k, v in optimizer.state_dict().items() if k != _serialization.KEY}
     return {**state, "state": localize(state["state"])} if "state" in state else state
 
@@ -222,7 +249,7 @@ def _restore(stepper: Stepper, saved: Mapping[str, Any]) -> None:
         options = merge(_capture_optimizer(optimizer)["param_groups"], options)
         optimizer.load_state_dict({**merge({}, state), "param_groups": options})
         _match_layouts(optimizer, is_sharded=stepper.model.shards is not None)
-    # From the newest, since a replaced one may or may not have been collected.
+    # Pair the newest first: a scheduler that was replaced may or may not have been collected.
     for scheduler, (name, state) in zip(
         _find_schedulers(r)[::-1], saved["schedulers"][::-1], strict=False
     ):
@@ -256,7 +283,7 @@ def list_tensors(stepper: Stepper) -> dict[str, torch.Tensor]:
     return {**{name: p for p, name in (own | model.names).items()}, **buffers}
 
 
-def _find_schedulers(r: Any) -> list[Any]:
+def _find_schedulers(r: Replica) -> list[LRScheduler]:
     own = set(parameters_of(unwrap(r.optimizer)))
     schedulers = list(_plain_optimizers.schedulers)
     return [one for one in schedulers if not own.isdisjoint(parameters_of(one.optimizer))]

@@ -1,5 +1,8 @@
 """The events of a training step, in the same order for every strategy.
 
+Invariant: all ranks issue the collectives of a step in the order below. Inside ``join()`` each is
+announced first, so that idle ranks can take part.
+
 backward pass -> synchronize -> unscale and vote on overflows -> step or skip -> share buffers
 
 A gradient takes this way to the wire: ``BackwardPasses.record`` (its hook),
@@ -113,7 +116,7 @@ class Stepper:
         if self.differs_between_ranks:
             # A checkpoint has the shapes of whole parameters, not of their shards.
             _dcp.save_from_lowest_rank([*model.names, *parameters_of(unwrap(optimizer))])
-        # Without the other ranks, a state that only one has loaded is of no use.
+        # A state that only some ranks have loaded is dropped: resuming from it is collective.
         if loaded is not None and all_loaded and self.lifecycle.accepts(loaded):
             self.load_state_dict(loaded)
         if shards is not None:
@@ -204,7 +207,7 @@ class Stepper:
             self.r.watch_gradients()
 
     def prepare(self) -> None:
-        """Catch up with what user code has done to the model and the optimizer."""
+        """Apply what user code has changed in the model and the optimizer; collective if any."""
         r = self.r
         if self.lifecycle.overlap.paused:
             raise UnsupportedOperation(
@@ -270,6 +273,7 @@ class Stepper:
     def unscale(self, scaler: torch.amp.GradScaler, unscale: Callable[[], FoundInf]) -> FoundInf:
         """Let a scaler unscale or check the gradients; return the overflow that ranks agree on."""
         self.loss_scale.scaler = scaler
+        # These gradients are sent while scaled, so the average must end before unscaling.
         if (self._after_backward or self.r.has_buckets) and not self._only_in_backward:
             self.synchronize()
         self.sync.check_edits()
@@ -278,6 +282,7 @@ class Stepper:
         if not found:  # this rank has no gradients
             device = self.r.trained[0].device
             found[device] = torch.zeros((), dtype=torch.float32, device=device)
+        # Only dectool's GradScaler has a communicator, on which all ranks vote.
         everyone: Communicator | None = getattr(scaler, "_comm", None)
         self.loss_scale.voters = voters = everyone or self.replicas
         if voters is not None:
@@ -291,6 +296,7 @@ class Stepper:
         """Step with gradients that are multiplied by ``scale``; return whether a step was taken."""
         r, voters = self.r, self.loss_scale.voters
         if overflow:
+            # If all ranks have voted, they all skip, and nobody waits for a message.
             if r.comm.size == 1 or (voters is not None and voters.size >= r.comm.size):
                 self.sync.discard()
                 r.compute()
@@ -363,7 +369,7 @@ class Stepper:
     def averaged(self) -> Iterator[None]:
         """Replace the parameters and buffers by their mean within the block; collective."""
         with torch.no_grad():
-            self.lifecycle.finish_average()  # which is part of training, unlike the rest
+            self.lifecycle.finish_average()  # counts as a cost of training, unlike the rest
         with self.r.timing.costs.paused(), self._average_temporarily():
             yield
 

@@ -1,9 +1,13 @@
-"""Decides when gradients are averaged, and commits the resulting state only with a step."""
+"""Decides when gradients are averaged, and commits the resulting state only with a step.
+
+Invariant: an average changes only ``pending``. The strategy's state changes in ``commit``, so a
+step that is skipped or whose gradients are dropped leaves no trace in error feedback.
+"""
 
 from __future__ import annotations
 
 import warnings
-from typing import Any, final
+from typing import final
 
 import numpy as np
 import torch
@@ -23,7 +27,7 @@ _CHECKSUMMED_AVERAGES = 2
 
 @final
 class GradientSync:
-    """Calls a strategy's ``synchronize`` and holds its result, such as error feedback, on trial.
+    """Calls a strategy's ``synchronize`` and holds the new state until a step commits it.
 
     Args:
         r: The replica.
@@ -45,7 +49,7 @@ class GradientSync:
         self._lifecycle = lifecycle
         self.done = False
         self.pending: State | None = None
-        self._baselines: dict[torch.Tensor, Any] = {}
+        self._baselines: dict[torch.Tensor, object] = {}
         self._versions: dict[int, int] = {}
         self._averages = 0
         # With buckets, they check for edits themselves.
@@ -93,7 +97,9 @@ class GradientSync:
         self._versions.clear()
         self._r.pipeline.discard()
 
-    def scale(self, factor: Any, optimizer: torch.optim.Optimizer | None = None) -> None:
+    def scale(
+        self, factor: float | torch.Tensor, optimizer: torch.optim.Optimizer | None = None
+    ) -> None:
         """Multiply the gradients of an optimizer by a number; default: the replica's."""
         for parameter in parameters_of(optimizer or self._r.optimizer):
             if parameter.grad is not None:
@@ -103,6 +109,7 @@ class GradientSync:
         """Start a backward pass, whose first gradient is that of ``first``."""
         self.done = False
         r, buckets = self._r, self._r.pipeline.buckets
+        # model.zero_grad() bypasses the optimizer, so dropped gradients show only here.
         matters = self.pending is not None and (self.pending or r.passes.joining)
         if (matters or (buckets is not None and buckets.begun)) and self._was_cleared(first):
             self.discard()
@@ -135,21 +142,21 @@ class GradientSync:
             # Views of one buffer share a version, which each of their accumulations increments.
             self._versions[gradient.untyped_storage().data_ptr()] = version(gradient)
 
-    def _was_edited(self, gradient: torch.Tensor, mark: Any) -> bool:
+    def _was_edited(self, gradient: torch.Tensor, mark: object) -> bool:
         if self._fingerprint(gradient) != mark:
             return True
         return mark is not None and (
             self._versions.get(gradient.untyped_storage().data_ptr()) != version(gradient)
         )
 
-    def _fingerprint(self, gradient: torch.Tensor | None) -> Any:
+    def _fingerprint(self, gradient: torch.Tensor | None) -> object:
         if gradient is None or gradient.is_meta or gradient.layout != torch.strided:
             return None
         summed = self._averages < _CHECKSUMMED_AVERAGES and not self._r.on_device
         return gradient.data_ptr(), summed and sum_of_bits(gradient.detach())
 
     def accept_edits(self) -> None:
-        """Take the gradients as they are for unedited."""
+        """Record the current gradients as the baseline of :meth:`check_edits`."""
         for parameter in self._baselines:
             self._record_baseline(parameter)
 

@@ -1,9 +1,13 @@
-"""The workers of a model that FSDP shards: each holds one replica, on several ranks."""
+"""The workers of a model that FSDP shards: each holds one replica, on several ranks.
+
+Invariant: a rank derives its groups from rank numbers, without communication, so a restarted rank
+arrives at the same groups.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
@@ -57,7 +61,7 @@ def divide(
 
 
 def find_workers(
-    world: Communicator, parameters: Sequence[Any], topology: Topology | Schedule | None
+    world: Communicator, parameters: Sequence[torch.Tensor], topology: Topology | Schedule | None
 ) -> Workers:
     """Return the workers of parameters that are sharded over the mesh of one worker."""
     meshes = {getattr(p, "device_mesh", None) for p in parameters}

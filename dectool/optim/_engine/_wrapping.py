@@ -1,4 +1,8 @@
-"""Optimizers that wrap others, such as Lookahead, SAM and those of training frameworks."""
+"""Optimizers that wrap others, such as Lookahead, SAM and those of training frameworks.
+
+Invariant: an optimizer counts as a wrapper only if the optimizers among its attributes train all
+its parameters. PyTorch has no interface for this.
+"""
 
 from __future__ import annotations
 

@@ -199,7 +199,7 @@ def start_average(
 def average(
     r: FlatModel, x: Buckets, compressor: Compressor | None = None, s: _S | None = None
 ) -> _S:
-    """Replace an array like the model by its mean over all ranks, in place.
+    """Average a model-shaped buffer over all ranks, in place.
 
     Args:
         r: The replica.
