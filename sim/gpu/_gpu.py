@@ -26,7 +26,7 @@ _CODECS = {
     "topk": (5.0, 1.0, 8),
 }
 """Compressors with a GPU kernel: memory traffic of compression and of decompression, per
-uncompressed byte, and kernels per compression. See "Compression" in docs/gpus.md."""
+uncompressed byte, and kernels per compression. See "GPU arrays" in docs/architecture.md."""
 
 HOST_CODEC, HOST_COPY = 1e9, 12e9
 """Assumed rates of other compressors, which run on the host, and of the copy to it [byte/s]."""

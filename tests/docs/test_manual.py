@@ -13,6 +13,10 @@ def read(path):
     return (ROOT / path).read_text(encoding="utf-8")
 
 
+def sources():
+    return [file for top in ("dectool", "sim", "backends") for file in (ROOT / top).rglob("*.py")]
+
+
 def test_every_claim_is_listed_once():
     listed = re.findall(r"^\| `(\w+)` \|", read("docs/theory.md"), re.MULTILINE)
     assert sorted(listed) == sorted(claims.__all__)
@@ -20,8 +24,7 @@ def test_every_claim_is_listed_once():
 
 def test_every_environment_variable_is_listed():
     name = r"((?:DECTOOL|BLUEFOG|BAGUA)_[A-Z_]*[A-Z])"
-    files = [file for top in ("dectool", "sim", "backends") for file in (ROOT / top).rglob("*.py")]
-    used = {found for file in files for found in re.findall(f'"{name}"', read(file))}
+    used = {found for file in sources() for found in re.findall(f'"{name}"', read(file))}
     listed = set(re.findall(f"`{name}`", read("docs/environment.md")))
     assert listed == used, "add or remove a row in docs/environment.md"
 
@@ -31,6 +34,15 @@ def test_the_sidebar_has_every_page_once():
     listed = [page for group in groups for page in group.split() if "/" not in page]
     pages = {page.stem for page in (ROOT / "docs").glob("*.md")} - {"index"}
     assert sorted(listed) == sorted(pages), "add or remove a page in docs/index.md"
+
+
+def test_troubleshooting_quotes_messages_of_the_source():
+    # Join the literals of a message that spans lines.
+    source = re.sub(r'"\n\s*f?"', "", "\n".join(map(read, sources())))
+    prose = re.sub(r"```.*?```|`.*?`", "", read("docs/troubleshooting.md"), flags=re.DOTALL)
+    parts = [part for quote in re.findall(r'"(.+?)"', prose) for part in quote.split("…")]
+    assert len(parts) > 20
+    assert [part for part in parts if part not in source] == []
 
 
 def test_the_citation_and_the_changelog_have_the_version():
