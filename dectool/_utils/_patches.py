@@ -159,6 +159,12 @@ CHILD_PICKLER = Patch(
     'a rank of `dectool.run` on `"mpi"`; a script',
     may_be_absent=True,
 )
+NETWORKX = Patch(
+    ("networkx.from_numpy_matrix", "networkx.to_numpy_matrix"),
+    "Restores two functions that NetworkX 3 has removed, and that BlueFog's scripts call.",
+    '`dectool.compat.install("bluefog")`',
+    may_be_absent=True,
+)
 BAGUA = Patch(
     ("torch.Tensor.*bagua*", "torch.nn.Module.with_bagua"),
     "Adds the methods that BAGUA adds.",

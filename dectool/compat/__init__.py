@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._patches import NETWORKX
 from dectool.errors import ArgumentError
 
 __all__ = ["LIBRARIES", "install"]
@@ -47,11 +48,12 @@ def install(name: str) -> None:
     if name == "bluefog":
         import networkx as nx
 
-        vars(nx).setdefault("from_numpy_matrix", nx.from_numpy_array)
-        vars(nx).setdefault(
-            "to_numpy_matrix",
-            lambda *args, **named: nx.to_numpy_array(*args, **named).view(np.matrix),
-        )
+        removed = {
+            "from_numpy_matrix": nx.from_numpy_array,
+            "to_numpy_matrix": lambda *a, **k: nx.to_numpy_array(*a, **k).view(np.matrix),
+        }
+        for old in removed.keys() - vars(nx).keys():
+            NETWORKX.set(nx, old, removed[old])
 
 
 class _Aliases(importlib.abc.MetaPathFinder, importlib.abc.Loader):

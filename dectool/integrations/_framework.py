@@ -1,4 +1,8 @@
-"""What the Hugging Face and Lightning integrations share."""
+"""What the Hugging Face and Lightning integrations share.
+
+The functions that a framework may call in inference mode leave it, since a buffer that is created
+there could not be updated in training.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,7 @@ from typing import Any
 import torch
 
 from dectool import optim
+from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator, _ambient
 from dectool.errors import ArgumentError, MissingDependencyError
 from dectool.optim import checkpoint
@@ -21,7 +26,7 @@ from dectool.optim._params._pieces import in_parts
 from dectool.optim.strategies._from_algorithm import as_strategy
 
 
-def choose_strategy(strategy: Any) -> optim.Strategy:
+def choose_strategy(strategy: optim.Strategy | Algorithm | None) -> optim.Strategy:
     """Return the strategy of ``dectool run --strategy``, else the given one, else ``AllReduce``."""
     flag = _ambient.script and _ambient.script.strategy
     return as_strategy(flag or strategy or optim.AllReduce())
@@ -52,35 +57,35 @@ def check_ranks(comm: Communicator, seen: int, advice: str) -> None:
         )
 
 
-def _apart(model: Any) -> list[Stepper]:
+def _list_diverging(model: object) -> list[Stepper]:
     """Return the parts of a wrapped model that differ between ranks; none for any other object."""
     steppers = model._steppers if isinstance(model, optim.DistributedDataParallel) else []
     return [one for one in steppers if one.differs_between_ranks]
 
 
 @contextmanager
-def averaged(model: Any) -> Iterator[None]:
+def averaged(model: object) -> Iterator[None]:
     """Hold the mean model within the block, which may be nested; collective."""
     with ExitStack() as stack:
-        with torch.inference_mode(False):  # buffers created here are reused in training
-            for stepper in _apart(model):
+        with torch.inference_mode(False):
+            for stepper in _list_diverging(model):
                 if not stepper.lifecycle.overlap.paused:
                     stack.enter_context(stepper.averaged())
         yield
 
 
-def keep_average(model: Any) -> None:
+def keep_average(model: object) -> None:
     """Replace each rank's model by the mean; collective."""
-    for stepper in _apart(model):
+    for stepper in _list_diverging(model):
         stepper.keep_average()
 
 
-def average_copies(model: Any, copies: Sequence[torch.nn.Module]) -> None:
+def average_copies(model: object, copies: Sequence[torch.nn.Module]) -> None:
     """Replace each rank's moving averages of the weights by their mean; collective.
 
     They are linear in the weights, so the result is the moving average of the mean model.
     """
-    if steppers := _apart(model):
+    if steppers := _list_diverging(model):
         tensors = [x for copy in copies for x in (*copy.parameters(), *copy.buffers())]
         with torch.inference_mode(False), torch.no_grad():
             for part in in_parts([x for x in tensors if x.is_floating_point()]):
@@ -92,24 +97,25 @@ def average_copies(model: Any, copies: Sequence[torch.nn.Module]) -> None:
                     x.copy_(mean)
 
 
-def consensus_distance(model: Any) -> float:
+def consensus_distance(model: object) -> float:
     """Return the consensus distance of all parameters; collective."""
     with torch.inference_mode(False):
         squares = (
-            allreduce_survivors(one.r.comm, one.sum_squared_deviation()) for one in _apart(model)
+            allreduce_survivors(one.r.comm, one.sum_squared_deviation())
+            for one in _list_diverging(model)
         )
         return float(sum(squares) ** 0.5)
 
 
-def can_save_ranks(path: Any, optimizers: Sequence[Any]) -> bool:
+def can_save_ranks(path: str | Path, optimizers: Sequence[torch.optim.Optimizer]) -> bool:
     """Return whether each rank's state can be stored beside a framework's checkpoint."""
     inner = (one for optimizer in optimizers for one in find_innermost(optimizer))
     return "://" not in str(path) and not any(map(is_sharded_optimizer, inner))
 
 
-def _arguments(
-    model: optim.DistributedDataParallel, optimizers: Sequence[Any]
-) -> tuple[optim.DistributedOptimizer, dict[str, Any]]:
+def _find_handles(
+    model: optim.DistributedDataParallel, optimizers: Sequence[torch.optim.Optimizer]
+) -> tuple[optim.DistributedOptimizer, dict[str, optim.DistributedOptimizer]]:
     first, *others = (
         handle for optimizer in optimizers for handle in model._register_optimizer(optimizer)
     )
@@ -117,16 +123,25 @@ def _arguments(
 
 
 def save_ranks(
-    path: Path, model: Any, optimizers: Sequence[Any], owner: str | None = None, **more: Any
+    path: Path,
+    model: optim.DistributedDataParallel,
+    optimizers: Sequence[torch.optim.Optimizer],
+    owner: str | None = None,
+    **more: Any,
 ) -> None:
     """Save each rank's state, without the frozen weights that the framework restores."""
     with torch.inference_mode(False):
-        first, others = _arguments(model, optimizers)
+        first, others = _find_handles(model, optimizers)
         checkpoint._save(path, first, {**others, **more}, base_model=False, owner=owner)
 
 
-def load_ranks(path: Path, model: Any, optimizers: Sequence[Any], **more: Any) -> None:
+def load_ranks(
+    path: Path,
+    model: optim.DistributedDataParallel,
+    optimizers: Sequence[torch.optim.Optimizer],
+    **more: Any,
+) -> None:
     """Load what :func:`save_ranks` has saved."""
     with torch.inference_mode(False):
-        first, others = _arguments(model, optimizers)
+        first, others = _find_handles(model, optimizers)
         optim.load(path, first, **others, **more)

@@ -14,16 +14,20 @@ require("lightning", extra="lightning", purpose="dectool.integrations.lightning"
 
 # ruff: noqa: E402 (the check comes first)
 import torch
+from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import DDPStrategy
 
 from dectool import optim
 from dectool._runtime._init import init
+from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.integrations import _framework, _resuming
 from dectool.optim._checkpoint._storage import digest
 from dectool.optim._engine._serialization import KEY
 
 __all__ = ["DecentralizedStrategy"]
+
+_Checkpoint = dict[str, Any]
 
 _OVERRIDDEN = (
     "_configure_launcher",
@@ -71,7 +75,10 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
     model: Any
 
     def __init__(
-        self, strategy: Any = None, comm: Communicator | None = None, **kwargs: Any
+        self,
+        strategy: optim.Strategy | Algorithm | None = None,
+        comm: Communicator | None = None,
+        **kwargs: object,
     ) -> None:
         self.comm = comm or init()
         self.strategy = _framework.choose_strategy(strategy)
@@ -89,11 +96,11 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
         _framework.check_ranks(self.comm, self.num_nodes * self.num_processes, advice)
         super()._configure_launcher()
 
-    def _setup_model(self, model: Any) -> Any:
+    def _setup_model(self, model: torch.nn.Module) -> optim.DistributedDataParallel:
         options = {"device_ids": self.determine_ddp_device_ids(), **self._ddp_kwargs}
         return optim.DistributedDataParallel(model, self.strategy, self.comm, **options)
 
-    def setup(self, trainer: Any) -> None:
+    def setup(self, trainer: Trainer) -> None:
         """Wrap the model; a rank that rejoins after a failure starts at the step of the others."""
         super().setup(trainer)
         self._loop.enter_context(_resuming.follow_lightning(trainer, self.comm))
@@ -139,7 +146,9 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
         self._log()
         _framework.keep_average(self.model)
 
-    def save_checkpoint(self, checkpoint: Any, filepath: Any, storage_options: Any = None) -> None:
+    def save_checkpoint(
+        self, checkpoint: _Checkpoint, filepath: str | Path, storage_options: object = None
+    ) -> None:
         """Save Lightning's file with the mean model, then each rank's state."""
         if not self._validating:
             self._average_weight_averages()
@@ -151,47 +160,48 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
         self._mean.close()
         if resumable:
             _framework.save_ranks(
-                _ranks(filepath), self.model, self.optimizers, self.broadcast(owner)
+                _locate_ranks(filepath), self.model, self.optimizers, self.broadcast(owner)
             )
         if self._validating:
             self._mean.enter_context(_framework.averaged(self.model))
 
-    def load_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
+    def load_checkpoint(self, *args: object, **kwargs: object) -> _Checkpoint:
         """Read Lightning's file."""
-        checkpoint = super().load_checkpoint(*args, **kwargs)
+        checkpoint: _Checkpoint = super().load_checkpoint(*args, **kwargs)
         self._resumed = _identify(checkpoint)  # before callbacks change it
         return checkpoint
 
-    def load_optimizer_state_dict(self, checkpoint: Any) -> None:
+    def load_optimizer_state_dict(self, checkpoint: _Checkpoint) -> None:
         """Restore each rank's state; without it, all ranks continue from the mean model."""
         super().load_optimizer_state_dict(checkpoint)
         filepath = self.lightning_module.trainer.ckpt_path
         if not _framework.can_save_ranks(filepath, self.optimizers):
             return
-        path = _ranks(filepath)
+        path = _locate_ranks(filepath)
         if optim.has_checkpoint(path, self.comm) and self._belongs(path, checkpoint):
             _framework.load_ranks(path, self.model, self.optimizers)
 
-    def _belongs(self, path: Path, checkpoint: Any) -> bool:
+    def _belongs(self, path: Path, checkpoint: _Checkpoint) -> bool:
         """Return whether the ranks' files were saved together with Lightning's."""
         manifest = optim.checkpoint._read_manifest(path, self.comm)
+        # Earlier formats record no owner, only the step.
         if manifest.format >= 3:
             return manifest.owner == self._resumed
         steps = [one.get(KEY, {}).get("step") for one in checkpoint["optimizer_states"]]
         return manifest.step in steps
 
-    def remove_checkpoint(self, filepath: Any) -> None:
+    def remove_checkpoint(self, filepath: str | Path) -> None:
         """Remove a checkpoint with the state of its ranks."""
         if self.local_rank == 0 and not Path(filepath).is_symlink():
-            shutil.rmtree(_ranks(filepath), ignore_errors=True)
+            shutil.rmtree(_locate_ranks(filepath), ignore_errors=True)
         super().remove_checkpoint(filepath)
 
 
-def _ranks(filepath: Any) -> Path:
+def _locate_ranks(filepath: str | Path) -> Path:
     return Path(f"{Path(filepath).expanduser().resolve()}.ranks")
 
 
-def _identify(checkpoint: Any) -> str:
+def _identify(checkpoint: _Checkpoint) -> str:
     """Return a hash of a checkpoint's step and weights."""
     result = hashlib.sha256(str(checkpoint.get("global_step")).encode())
     for name, value in checkpoint["state_dict"].items():

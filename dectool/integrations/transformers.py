@@ -14,6 +14,7 @@ import transformers
 
 from dectool import optim
 from dectool._runtime._init import init
+from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import UnsupportedOperation
 from dectool.integrations import _framework, _resuming
@@ -65,7 +66,11 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     """
 
     def __init__(
-        self, *args: Any, strategy: Any = None, comm: Communicator | None = None, **kwargs: Any
+        self,
+        *args: object,
+        strategy: optim.Strategy | Algorithm | None = None,
+        comm: Communicator | None = None,
+        **kwargs: object,
     ) -> None:
         self.comm = comm or init()
         self.strategy = _framework.choose_strategy(strategy)
@@ -84,12 +89,14 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         wrapped = isinstance(self.model_wrapped, optim.DistributedDataParallel)
         return self.model_wrapped if wrapped and self.is_in_train else None
 
-    def train(self, *args: Any, **kwargs: Any) -> Any:
+    def train(self, *args: object, **kwargs: object) -> Any:
         """Train; a rank that rejoins after a failure starts at the step of the others."""
         with _resuming.follow_trainer(self, self.comm):
             return super().train(*args, **kwargs)
 
-    def _wrap_model(self, model: Any, training: bool = True, *args: Any, **kwargs: Any) -> Any:
+    def _wrap_model(
+        self, model: Any, training: bool = True, *args: object, **kwargs: object
+    ) -> Any:
         model = super()._wrap_model(model, training, *args, **kwargs)
         if not training or isinstance(model, optim.DistributedDataParallel):
             return model
@@ -99,11 +106,11 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             model, self.strategy, self.comm, broadcast_buffers=shared
         )
 
-    def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
+    def _finalize_training(self, *args: object, **kwargs: object) -> Any:
         _framework.keep_average(self._in_training)
         return super()._finalize_training(*args, **kwargs)
 
-    def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
+    def evaluation_loop(self, *args: object, **kwargs: object) -> Any:
         """Evaluate the mean model, or predict with it."""
         distance = _framework.consensus_distance(self._in_training)
         with _framework.averaged(self._in_training):
@@ -112,12 +119,12 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             output.metrics["consensus_distance"] = distance
         return output
 
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
+    def save_model(self, *args: object, **kwargs: object) -> None:
         """Save the mean model."""
         with _framework.averaged(self._in_training):
             super().save_model(*args, **kwargs)
 
-    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+    def log(self, logs: dict[str, float], *args: object, **kwargs: object) -> None:
         """Log values, with this rank's time and traffic."""
         logs = {**logs, "time": float(self.comm.now()), "bytes_sent": int(self.comm.bytes_sent)}
         super().log(logs, *args, **kwargs)

@@ -78,7 +78,7 @@ def test_lightning_fetcher_skips_the_start_of_one_pass_only(make):
     from lightning.pytorch.loops.fetchers import _PrefetchDataFetcher
     from lightning.pytorch.utilities import CombinedLoader
 
-    from dectool.integrations._resuming import _restart_fetcher
+    from dectool.integrations._resuming._lightning import _restart_fetcher
 
     def read_rest():
         return [str(batch) for batch, _, _ in iter(fetcher.__next__, None)]

@@ -13,9 +13,11 @@ import sys
 from collections.abc import Callable
 from multiprocessing.context import get_spawning_popen
 from pathlib import Path
-from typing import Any, final
+from types import FunctionType
+from typing import final
 
 from dectool._utils._processes import start_method
+from dectool._utils._script_patches import CHILD_PROCESSES
 from dectool.backends._jobs._definitions import send_definitions_to_children
 from dectool.integrations.script import _source
 
@@ -24,10 +26,10 @@ from dectool.integrations.script import _source
 class CallOnLoad:
     """Becomes the result of a call in the process that unpickles it."""
 
-    def __init__(self, function: Callable[..., Any], *args: Any) -> None:
+    def __init__(self, function: Callable[..., object], *args: object) -> None:
         self._call = function, args
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         return self._call
 
 
@@ -37,19 +39,19 @@ def install(preparation: Callable[[], CallOnLoad]) -> None:
     Args:
         preparation: Returns the call with which a new interpreter begins.
     """
-    default: Any = vars(multiprocessing.context)["_default_context"]
-    default._default_context = multiprocessing.get_context(start_method())
+    default = vars(multiprocessing.context)["_default_context"]
+    CHILD_PROCESSES.set(default, "_default_context", multiprocessing.get_context(start_method()))
     default.set_start_method(None, force=True)  # the script can still choose one
     describe = multiprocessing.spawn.get_preparation_data
 
-    def get_preparation_data(name: str) -> dict[str, Any]:
+    def get_preparation_data(name: str) -> dict[str, object]:
         data = describe(name)
         file = getattr(sys.modules["__main__"], "__file__", None)
         imports = file is not None and _source.is_safe_to_import(Path(file))
-        if not imports:
+        if not imports:  # these keys make the child import the main module
             data = {key: one for key, one in data.items() if not key.startswith("init_main_")}
 
-        def goes_by_value(value: Any) -> bool:
+        def goes_by_value(value: type | FunctionType) -> bool:
             is_local = "<" in value.__qualname__ and get_spawning_popen() is not None
             return is_local or (not imports and value.__module__ == "__main__")
 
@@ -58,5 +60,5 @@ def install(preparation: Callable[[], CallOnLoad]) -> None:
         find = CallOnLoad(multiprocessing.spawn.prepare, {"sys_path": data["sys_path"]})
         return {**data, "dectool": (find, preparation())}
 
-    multiprocessing.spawn.get_preparation_data = get_preparation_data
+    CHILD_PROCESSES.set(multiprocessing.spawn, "get_preparation_data", get_preparation_data)
     multiprocessing.set_forkserver_preload([])  # the server would import the script, unpatched

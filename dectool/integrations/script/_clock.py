@@ -1,4 +1,8 @@
-"""Makes every clock of Python show a simulated rank's time, and ``time.sleep`` advance it."""
+"""Makes every clock of Python show a simulated rank's time, and ``time.sleep`` advance it.
+
+The time that a script sees never decreases. Only the program's thread moves it; other threads read
+it, and a child process continues from it at the speed of real time.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +17,16 @@ import time
 import timeit
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from types import FrameType, SimpleNamespace
-from typing import Any, final
+from types import CodeType, FrameType, SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast, final
 
+from dectool._utils._script_patches import CLOCKS
 from dectool.errors import ArgumentError
 from dectool.integrations.script._lines import package
 from dectool.sim.processes._stopwatch import Stopwatch
+
+if TYPE_CHECKING:
+    from dectool.sim.processes._rank import RemoteClock
 
 _REAL_TIME = frozenset(
     {
@@ -54,29 +62,29 @@ class ScriptClock:
         slept: Time slept in this process, if it is a child of the rank [s].
     """
 
-    def __init__(self, clock: Any) -> None:
+    def __init__(self, clock: RemoteClock) -> None:
         self.clock, self.stopwatch = clock, clock.stopwatch
         self.slept = 0.0
         self._thread: int | None = threading.get_ident()
         self._shown = self._extra = 0.0
         self._ticks, self._ticked_at = 0, 0.0
-        self._sleep: tuple[Any, int, float] | None = None
-        self._forked_at: float | None = None
+        self._sleep: tuple[CodeType | None, int, float] | None = None
+        self._detached_at: float | None = None
 
-    def forked(self) -> None:
-        """Continue at the speed of real time, in a child process."""
-        self._shown, self._thread = self.look(), None
-        self._forked_at = _real["perf_counter"]()
+    def detach(self) -> None:
+        """Continue at the speed of real time, in a child process or after the script."""
+        self._shown, self._thread = self.peek(), None
+        self._detached_at = _real["perf_counter"]()
 
     def is_programs_thread(self) -> bool:
         """Return whether the calling thread is the one that moves the clock."""
         return threading.get_ident() == self._thread
 
-    def look(self) -> float:
+    def peek(self) -> float:
         """Return the time since the start [s], without moving the clock."""
-        if self._forked_at is not None:
-            return float(self._shown + _real["perf_counter"]() - self._forked_at)
-        return max(self._shown, float(self.clock.peek()) + self._extra)
+        if self._detached_at is not None:
+            return float(self._shown + _real["perf_counter"]() - self._detached_at)
+        return max(self._shown, self.clock.peek() + self._extra)
 
     def settle(self) -> None:
         """Charge the backward passes that an optimizer has yet to let elapse."""
@@ -86,7 +94,7 @@ class ScriptClock:
     def read(self) -> float:
         """Return the time since the start [s]."""
         if not self.is_programs_thread():
-            return self.look()
+            return self.peek()
         self.settle()
         now = self.clock.peek()
         self._ticks = self._ticks + 1 if now == self._ticked_at else 1
@@ -95,14 +103,15 @@ class ScriptClock:
         if self._ticks == _TICKS_PER_LOOP:  # other ranks must see a busy wait
             self._extra -= _TICKS_PER_LOOP * _TICK
             self.stopwatch.owed += _TICKS_PER_LOOP * _TICK
-        self._shown = self.look()
+        self._shown = self.peek()
         return self._shown
 
     def sleep(self, seconds: float, caller: FrameType | None = None) -> None:
         """Advance the clock, and let the other ranks run meanwhile."""
         if not self.is_programs_thread() or not 0 <= seconds < 1e10:
             _real["sleep"](seconds)  # which also refuses invalid values
-            self.slept += seconds * (threading.current_thread() is threading.main_thread())
+            if threading.current_thread() is threading.main_thread():
+                self.slept += seconds
             return
         self.settle()
         place = (caller.f_code, caller.f_lasti) if caller else (None, 0)
@@ -134,7 +143,7 @@ _zeros: dict[str, float] = {}
 """What each clock showed when the simulation began [s]."""
 
 
-def wait_until(done: Callable[[], Any], timeout: float) -> bool:
+def wait_until(done: Callable[[], object], timeout: float) -> bool:
     """Poll on the script's clock; return whether ``done()`` became true within a time [s]."""
     waited = 0.0
     while not done():
@@ -150,14 +159,14 @@ def wait_until(done: Callable[[], Any], timeout: float) -> bool:
 
 
 @final
-class _Function:
+class _ClockFunction:
     """Replaces a built-in function; like it, this does not become a method of a class."""
 
-    def __init__(self, real: Any, virtual: Callable[..., Any]) -> None:
+    def __init__(self, real: Callable[..., object], virtual: Callable[..., object]) -> None:
         functools.update_wrapper(self, real)
         self._real, self._virtual = real, virtual
 
-    def __call__(self, *args: Any) -> Any:
+    def __call__(self, *args: object) -> object:
         if active is None:
             return self._real(*args)
         try:
@@ -172,10 +181,10 @@ class _Function:
         return str(self._real.__name__)
 
 
-def _reading(name: str) -> Callable[..., Any]:
+def _create_reader(name: str) -> Callable[..., object]:
     base = name.removesuffix("_ns")
 
-    def read(clock: ScriptClock, caller: FrameType, *args: Any) -> Any:
+    def read(clock: ScriptClock, caller: FrameType, *args: object) -> object:
         zero = _zeros.get(f"{base}{args}" if args else base)
         if zero is None:  # a clock of CPU time
             return _real[name](*args)
@@ -184,8 +193,8 @@ def _reading(name: str) -> Callable[..., Any]:
     return read
 
 
-def _calendar(name: str, position: int) -> Callable[..., Any]:
-    def convert(clock: ScriptClock, caller: FrameType, *args: Any) -> Any:
+def _create_converter(name: str, position: int) -> Callable[..., object]:
+    def convert(clock: ScriptClock, caller: FrameType, *args: object) -> object:
         if len(args) < position or args[position:] not in ((), (None,)):
             return _real[name](*args)
         now = _zeros["time"] + clock.read()
@@ -202,19 +211,21 @@ def _timestamp() -> float:
 def _patch_datetime() -> None:
     """Change the classes themselves: a subclass would break pickle and C extensions."""
 
-    def now(cls: Any, tz: Any = None) -> Any:
+    def now(cls: type[datetime.datetime], tz: datetime.tzinfo | None = None) -> datetime.datetime:
         return cls.fromtimestamp(_timestamp(), tz)
 
-    def utcnow(cls: Any) -> Any:
+    def utcnow(cls: type[datetime.datetime]) -> datetime.datetime:
         return now(cls, datetime.UTC).replace(tzinfo=None)
 
-    def today(cls: Any) -> Any:
+    def today(cls: type[datetime.date]) -> datetime.date:
         return now(cls) if issubclass(cls, datetime.datetime) else cls.fromtimestamp(_timestamp())
 
     for kind, methods in ((datetime.datetime, (now, utcnow)), (datetime.date, (today,))):
+        CLOCKS.check(*(method.__name__ for method in methods))
+        # A built-in class refuses setattr. This is the dict behind its read-only proxy.
         (attributes,) = gc.get_referents(vars(kind))
         attributes.update({method.__name__: classmethod(method) for method in methods})
-        ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))  # clears the method cache
 
 
 def read_zeros() -> dict[str, float]:
@@ -234,33 +245,36 @@ def install(zeros: Mapping[str, float]) -> None:
         zeros: The simulator's :func:`read_zeros`, so that the clocks of all ranks agree.
     """
     _zeros.update(zeros)
-    virtual: dict[str, Any] = {name: _calendar(name, at) for name, at in _CALENDAR.items()}
+    virtual = {name: _create_converter(name, at) for name, at in _CALENDAR.items()}
     virtual["sleep"] = lambda clock, caller, seconds: clock.sleep(seconds, caller)
     for name in ("time", "monotonic", "perf_counter", "clock_gettime"):
-        virtual |= {name: _reading(name), f"{name}_ns": _reading(f"{name}_ns")}
-    replaced = {id(_real[name]): _Function(_real[name], one) for name, one in virtual.items()}
+        virtual |= {name: _create_reader(name), f"{name}_ns": _create_reader(f"{name}_ns")}
+    CLOCKS.check(*virtual)
+    replaced = {id(_real[name]): _ClockFunction(_real[name], one) for name, one in virtual.items()}
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] not in _REAL_TIME and type(module) is type(time):
             names = vars(module)
             names.update({k: replaced[id(v)] for k, v in names.items() if id(v) in replaced})
+    # Their default timer was bound when they were defined.
     for function in (timeit.timeit, timeit.repeat, timeit.Timer.__init__):
         function.__defaults__ = tuple(replaced.get(id(v), v) for v in function.__defaults__ or ())
     _patch_datetime()
 
 
-def start(clock: Any, *, measured: bool) -> None:
+def start(clock: RemoteClock, *, measured: bool) -> None:
     """Make the clocks follow that of a rank, and begin to charge its work."""
     global active
     active = ScriptClock(clock)
-    os.register_at_fork(after_in_child=active.forked)
+    os.register_at_fork(after_in_child=active.detach)
     clock.stopwatch.start(measured=measured)
 
 
 def start_in_child(now: float) -> None:
     """Continue from a rank's time [s] as a fork of it would, in a new interpreter."""
-    start(SimpleNamespace(stopwatch=Stopwatch(), peek=lambda: now), measured=False)
+    fixed = SimpleNamespace(stopwatch=Stopwatch(), peek=lambda: now)
+    start(cast("RemoteClock", fixed), measured=False)
     assert active is not None
-    active.forked()
+    active.detach()
 
 
 def stop() -> None:
@@ -269,4 +283,4 @@ def stop() -> None:
         active.settle()
         active.clock.now()
         active.stopwatch.measured = False
-        active.forked()
+        active.detach()

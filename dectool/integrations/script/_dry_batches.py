@@ -43,7 +43,7 @@ def _is_behind() -> bool:
 
 
 @final
-class _Pass:
+class _LoaderPass:
     """One pass over a loader, whose batches may be repeated once they are seen to feed training.
 
     That is so if backward passes come between them, the script reads at most one step ahead, and it
@@ -54,8 +54,8 @@ class _Pass:
         self._requests: _torch_compat.LoaderRequests | None = None
         self._seen = _passes
         self._taken = [0]  # batches before the first backward pass, the second, and since the last
-        self._first: list[weakref.ref[Any]] | None = None
-        self._kept: tuple[int, Any] | None = None
+        self._first: list[weakref.ref[object]] | None = None
+        self._kept: tuple[int, object] | None = None
         self._is_cached = False
 
     def _feeds_training(self) -> bool:
@@ -65,7 +65,7 @@ class _Pass:
         is_freed = bool(self._first) and all(one() is None for one in self._first or ())
         return is_freed and first <= 2 * usual and latest <= usual
 
-    def fetch(self, iterator: Any, run: Callable[[], Any]) -> Any:
+    def fetch(self, iterator: object, run: Callable[[], object]) -> object:
         """Return the next batch, which ``run`` loads."""
         if self._seen != _passes and self._taken[-1]:
             self._taken = [*self._taken[:2], 0]
@@ -96,22 +96,22 @@ class _Pass:
     def _size(self, indices: Any) -> int:
         return len(indices) if isinstance(indices, (list, tuple)) else int(np.size(indices))
 
-    def _repeat(self, indices: Any) -> tuple[Any] | None:
+    def _repeat(self, indices: object) -> tuple[object] | None:
         """Return a batch of as many samples, which the script may count and change."""
         if self._kept is None or self._kept[0] != self._size(indices):
             return None
         return (copy.deepcopy(self._kept[1]),)
 
 
-def _fetch(iterator: Any, run: Callable[[], Any]) -> Any:
+def _fetch(iterator: object, run: Callable[[], object]) -> object:
     if not _torch_compat.reads_by_index(iterator):
         return run()
     if "dectool_pass" not in vars(iterator):  # a rank may fall behind in the middle of a pass
-        iterator.dectool_pass = _Pass()
-    return iterator.dectool_pass.fetch(iterator, run)
+        vars(iterator)["dectool_pass"] = _LoaderPass()
+    return vars(iterator)["dectool_pass"].fetch(iterator, run)
 
 
-def _restart(iterator: Any, run: Callable[[], Any]) -> Any:
+def _restart(iterator: object, run: Callable[[], object]) -> object:
     if vars(iterator).pop("dectool_pass", None) is not None:  # persistent workers start anew
         _torch_compat.LoaderRequests.detach(iterator)
     return run()

@@ -28,9 +28,10 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, final
+from types import FrameType
+from typing import IO, Any, final
 
-from dectool.integrations.script._overlay import Overlay
+from dectool.integrations.script._overlay import Entry, Overlay, PathArg
 from dectool.integrations.script._torn import is_torn
 
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -74,7 +75,7 @@ class _Handle:
     status: os.stat_result
     is_diverted: bool
     is_log: bool
-    file: Callable[[], Any] | None = None
+    file: weakref.ref[IO[Any]] | None = None
 
 
 def _find_caches() -> tuple[str, ...]:
@@ -92,7 +93,7 @@ def _find_caches() -> tuple[str, ...]:
 
 def _is_own_call() -> bool:
     """Return whether dectool uses a file for itself, as for its keys and checkpoints."""
-    frame: Any = sys._getframe(1)
+    frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         name = str(frame.f_globals.get("__name__"))
         package, _, rest = name.partition(".")
@@ -143,7 +144,7 @@ class DryFiles:
         if os.getpid() != self._program[0]:  # a loader's worker, which outlives the dry steps
             if self.view is not None and not os.path.isdir(self.view.scratch):
                 self.view, self.phase = None, Phase.REAL
-        elif threading.get_ident() != self._program[1]:
+        elif threading.get_ident() != self._program[1]:  # it must not call is_rejoining
             return
         elif not self._is_rejoining():
             if self.view is not None:
@@ -198,7 +199,7 @@ class DryFiles:
     def _flush(self) -> list[tuple[int, _Handle]]:
         """Empty the buffers of the files that are still open, and return those."""
         for number, handle in [*self._handles.items()]:
-            file = handle.file and handle.file()
+            file = None if handle.file is None else handle.file()
             with suppress(OSError, ValueError):
                 is_open = handle.file is None or (file is not None and not file.closed)
                 if is_open and os.path.samestat(os.fstat(number), handle.status):
@@ -230,7 +231,9 @@ class DryFiles:
                 os.makedirs(os.path.dirname(handle.path), exist_ok=True)
                 self._move(number, handle, handle.path)
 
-    def open(self, file: Any, flags: int, mode: int, *, buffered: bool, text: bool = False) -> int:
+    def open(
+        self, file: PathArg, flags: int, mode: int, *, buffered: bool, text: bool = False
+    ) -> int:
         """Do ``os.open``, for itself or for a ``buffered`` file object."""
         if not flags & _WRITES:
             return os.open(self.find(file), flags, mode)
@@ -240,7 +243,8 @@ class DryFiles:
         if is_trace or _is_own_call():
             self._handles.pop(number := os.open(file, flags, mode), None)
             return number
-        where, is_diverted = file, False
+        where: PathArg | None = file
+        is_diverted = False
         if (path := self.claim(file, follow=not flags & os.O_NOFOLLOW)) is not None:
             assert self.view is not None
             exists, is_exclusive = self.view.exists(path), bool(flags & os.O_EXCL)
@@ -251,7 +255,7 @@ class DryFiles:
                 where, is_diverted = self.view.before_write(path, keep=keep), True
                 flags |= os.O_CREAT if exists else 0
         elif appends and self.phase is Phase.REJOINED and not self._is_exempt(self._resolve(file)):
-            where, is_diverted = None, True
+            where, is_diverted = None, True  # what is logged now describes the last dry step
         if where is None:
             with tempfile.TemporaryFile(dir=self._make_directory()) as scratch:
                 number = os.dup(scratch.fileno())
@@ -264,14 +268,14 @@ class DryFiles:
             self._handles[number] = _Handle(path, flags, status, is_diverted, is_log)
         return number
 
-    def attach(self, file: Any) -> None:
+    def attach(self, file: IO[Any]) -> None:
         """Note the object that buffers a descriptor."""
         if (handle := self._handles.get(file.fileno())) is not None and handle.file is None:
             handle.file = weakref.ref(file)
 
     # -- paths -----------------------------------------------------------------------------------
 
-    def _resolve(self, file: Any) -> str:
+    def _resolve(self, file: PathArg) -> str:
         return os.path.realpath(os.fsdecode(file))
 
     def _is_exempt(self, path: str) -> bool:
@@ -279,16 +283,19 @@ class DryFiles:
             return True
         return _is_below(path, self.temporary)
 
-    def find(self, file: Any, *, follow: bool = True) -> Any:
+    def find(self, file: PathArg, *, follow: bool = True) -> PathArg:
         """Return where a path is read."""
-        if self.view is None or (path := self._see(self.view, file, follow=follow)) is None:
+        if (
+            self.view is None
+            or (path := self._resolve_in_view(self.view, file, follow=follow)) is None
+        ):
             return file
         found = self.view.locate(path)
         if found == path and os.path.lexists(file) and (not follow or self._resolve(file) == path):
             return file
         return found
 
-    def _see(self, view: Overlay, file: Any, *, follow: bool = True) -> str | None:
+    def _resolve_in_view(self, view: Overlay, file: PathArg, *, follow: bool = True) -> str | None:
         """Return the path in the view, or ``None`` if the caller gets the real file."""
         if not os.fspath(file) or _is_own_call():
             return None
@@ -311,17 +318,17 @@ class DryFiles:
                 stacklevel=1,
             )
 
-    def scan(self, folder: Any) -> list[Any] | None:
+    def scan(self, folder: PathArg) -> list[Entry] | None:
         """Return the entries of a directory, or ``None`` if they are the real ones."""
         view = self.view
-        if view is None or (path := self._see(view, folder)) is None:
+        if view is None or (path := self._resolve_in_view(view, folder)) is None:
             return None
         if self.phase is Phase.SETUP and len(entries := view.scan(path, folder)) <= _LISTED:
             for entry in entries:
                 self._hide_if_torn(view, os.path.join(path, os.fsdecode(entry.name)))
         return view.scan(path, folder)
 
-    def claim(self, file: Any, *, follow: bool = False, creates: bool = True) -> str | None:
+    def claim(self, file: PathArg, *, follow: bool = False, creates: bool = True) -> str | None:
         """Return the path in the view that a change goes to, or ``None`` if the change is real."""
         if not os.fspath(file) or _is_own_call():
             return None
@@ -344,7 +351,7 @@ class DryFiles:
                 return None
         return path
 
-    def has_vanished(self, file: Any, *, to: Any = None) -> bool:
+    def has_vanished(self, file: PathArg, *, to: PathArg | None = None) -> bool:
         """Return whether a path has existed only in dry steps; the script may still move it."""
         if self.view is not None or not self._vanished or os.path.lexists(file):
             return False

@@ -1,5 +1,6 @@
 """Routes a script's calls on files through :class:`DryFiles`, in a run whose ranks can restart.
 
+Each call is routed once: while a route runs, its thread sees the original functions.
 ``pathlib``, ``shutil``, ``glob``, ``pickle`` and NumPy are built on the functions that are replaced
 here. An audit hook, as in ``_workspace``, sees a path but cannot change it.
 """
@@ -17,16 +18,18 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, final
+from types import ModuleType
+from typing import IO, Any, final
 
+from dectool._utils._script_patches import FILES
 from dectool.communicator import _ambient, when_imported
 from dectool.communicator.operations._survivors import RETURNS
 from dectool.integrations.script import _state, _workspace
 from dectool.integrations.script._dry_files import DryFiles, Phase
-from dectool.integrations.script._overlay import Scan
+from dectool.integrations.script._overlay import PathArg, Scan
 
 _PATHS = (str, bytes, os.PathLike)
-_Call = Callable[..., Any]
+_Call = Callable[..., object]
 
 active: DryFiles | None = None
 _thread = threading.local()
@@ -42,7 +45,7 @@ def _real_files() -> Iterator[None]:
         _thread.is_inside = before
 
 
-def _look_up(module: str, name: str) -> Any:
+def _look_up(module: str, name: str) -> object:
     return getattr(importlib.import_module(module), name)
 
 
@@ -57,15 +60,17 @@ class _Routed:
         keywords: The names of the leading arguments, which ``route`` gets by position.
     """
 
-    def __init__(self, module: Any, name: str, route: _Call, keywords: tuple[str, ...]) -> None:
+    def __init__(
+        self, module: ModuleType, name: str, route: _Call, keywords: tuple[str, ...]
+    ) -> None:
         self._function, self._route, self._keywords = getattr(module, name), route, keywords
         self._place = module.__name__, name
         functools.update_wrapper(self, self._function)
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         return _look_up, self._place
 
-    def __call__(self, /, *args: Any, **named: Any) -> Any:
+    def __call__(self, /, *args: object, **named: object) -> object:
         files = active
         if files is None or getattr(_thread, "is_inside", False):
             return self._function(*args, **named)
@@ -77,6 +82,7 @@ class _Routed:
             args = (*args, named.pop(keyword))
         if len(args) < len(self._keywords) and self._route not in (_open, _listdir, _scandir):
             return self._function(*args, **named)
+        # A path that is relative to a descriptor cannot be resolved in the view.
         if any(named.get(key) is not None for key in ("dir_fd", "src_dir_fd", "dst_dir_fd")):
             return self._function(*args, **named)
         if self._route in _RUN_SCRIPTS_CODE:
@@ -90,26 +96,32 @@ class _Routed:
 # -- reading -------------------------------------------------------------------------------------
 
 
-def _read(files: DryFiles, call: _Call, path: Any, *args: Any, **named: Any) -> Any:
-    return call(files.find(path, follow=named.get("follow_symlinks", True)), *args, **named)
+def _follows(named: dict[str, object]) -> bool:
+    return bool(named.get("follow_symlinks", True))
 
 
-def _read_link(files: DryFiles, call: _Call, path: Any, *args: Any, **named: Any) -> Any:
+def _read(files: DryFiles, call: _Call, path: PathArg, *args: object, **named: object) -> object:
+    return call(files.find(path, follow=_follows(named)), *args, **named)
+
+
+def _read_link(
+    files: DryFiles, call: _Call, path: PathArg, *args: object, **named: object
+) -> object:
     return call(files.find(path, follow=False), *args, **named)
 
 
-def _load(files: DryFiles, call: _Call, path: Any, *args: Any, **named: Any) -> Any:
+def _load(files: DryFiles, call: _Call, path: object, *args: object, **named: object) -> object:
     if isinstance(path, _PATHS):
         with _real_files():
             path = files.find(path)
     return call(path, *args, **named)
 
 
-def _listdir(files: DryFiles, call: _Call, path: Any = ".") -> Any:
+def _listdir(files: DryFiles, call: _Call, path: PathArg = ".") -> object:
     return call(path) if (entries := files.scan(path)) is None else [one.name for one in entries]
 
 
-def _scandir(files: DryFiles, call: _Call, path: Any = ".") -> Any:
+def _scandir(files: DryFiles, call: _Call, path: PathArg = ".") -> object:
     return call(path) if (entries := files.scan(path)) is None else Scan(entries)
 
 
@@ -117,15 +129,21 @@ def _scandir(files: DryFiles, call: _Call, path: Any = ".") -> Any:
 
 
 def _open(
-    files: DryFiles, call: _Call, file: Any, mode: str = "r", *args: Any, **named: Any
-) -> Any:
-    def opener(path: Any, flags: int) -> int:
+    files: DryFiles,
+    call: Callable[..., IO[Any]],
+    file: PathArg | int,
+    mode: str = "r",
+    *args: object,
+    **named: object,
+) -> object:
+    def opener(path: PathArg, flags: int) -> int:
         with _real_files():
             return files.open(path, flags, 0o666, buffered=True, text="b" not in mode)
 
     reads = str(mode).strip("rbt") == ""
     if reads and files.view is None:
         return call(file, mode, *args, **named)
+    # With an opener, the file object keeps the script's name for it. args[5] is the script's own.
     if isinstance(file, _PATHS) and len(args) < 6 and named.get("opener") is None:
         named["opener"] = opener
     opened = call(file, mode, *args, **named)
@@ -134,7 +152,7 @@ def _open(
     return opened
 
 
-def _note_temporary(files: DryFiles, file: Any) -> None:
+def _note_temporary(files: DryFiles, file: PathArg) -> None:
     """Leave alone what ``tempfile`` creates in its own directory, which other programs may use."""
     if files.view is not None and sys._getframe(3).f_globals.get("__name__") == "tempfile":
         folder, name = os.path.split(os.path.abspath(os.fsdecode(file)))
@@ -143,8 +161,9 @@ def _note_temporary(files: DryFiles, file: Any) -> None:
 
 
 def _os_open(
-    files: DryFiles, call: _Call, path: Any, flags: int, mode: int = 0o777, **_: Any
-) -> Any:
+    files: DryFiles, call: _Call, path: PathArg, flags: int, mode: int = 0o777, **_: object
+) -> object:
+    # This opens a directory, to create a file without a name in it.
     if (nameless := getattr(os, "O_TMPFILE", 0)) and flags & nameless == nameless:
         return call(files.find(path), flags, mode)
     _note_temporary(files, path)
@@ -153,16 +172,17 @@ def _os_open(
     return files.open(path, flags, mode, buffered=False)
 
 
-def _mkdir(files: DryFiles, call: _Call, file: Any, *args: Any, **named: Any) -> Any:
+def _mkdir(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object) -> object:
     _note_temporary(files, file)
     if (path := files.claim(file)) is None or files.view is None:
         return call(file, *args, **named)
     if files.phase is Phase.SETUP and files.view.exists(path):  # it may look for a free name
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), file)
-    return files.view.mkdir(path)
+    files.view.mkdir(path)
+    return None
 
 
-def _delete(files: DryFiles, call: _Call, file: Any, *args: Any, **named: Any) -> Any:
+def _delete(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object) -> object:
     path, view = files.claim(file, creates=False), files.view
     if path is None or view is None:
         return None if files.has_vanished(file) else call(file, *args, **named)
@@ -172,10 +192,11 @@ def _delete(files: DryFiles, call: _Call, file: Any, *args: Any, **named: Any) -
         return call(found, *args, **named)  # which fails as it should
     if call.__name__ == "rmdir" and view.scan(path, path):
         raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), file)
-    return view.remove(path)
+    view.remove(path)
+    return None
 
 
-def _rename(files: DryFiles, call: _Call, src: Any, dst: Any, **named: Any) -> Any:
+def _rename(files: DryFiles, call: _Call, src: PathArg, dst: PathArg, **named: object) -> object:
     source = files.claim(src, creates=False)
     if files.has_vanished(src, to=dst):
         return None
@@ -186,7 +207,7 @@ def _rename(files: DryFiles, call: _Call, src: Any, dst: Any, **named: Any) -> A
         os.lstat(src)
         if view.exists(target):
             view.remove(target)
-        shutil.move(src, view.place(target))
+        shutil.move(os.fsdecode(src), view.place(target))
     elif source is not None and target is None:
         view.copy(source, os.fsdecode(dst))
         view.remove(source)
@@ -195,24 +216,29 @@ def _rename(files: DryFiles, call: _Call, src: Any, dst: Any, **named: Any) -> A
     return None
 
 
-def _link(files: DryFiles, call: _Call, src: Any, dst: Any, *args: Any, **named: Any) -> Any:
+def _link(
+    files: DryFiles, call: _Call, src: PathArg, dst: PathArg, *args: object, **named: object
+) -> object:
     if (path := files.claim(dst)) is None or (view := files.view) is None:
         return call(files.find(src) if call.__name__ == "link" else src, dst, *args, **named)
     if files.phase is Phase.SETUP and view.exists(path):
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), dst)
     if call.__name__ == "link":  # a write to a second name would reach the real file
-        return view.copy(view.resolve(src), view.place(path))
+        view.copy(view.resolve(src), view.place(path))
+        return None
     return call(src, view.place(path), *args, **named)
 
 
-def _edit(files: DryFiles, call: _Call, file: Any, *args: Any, **named: Any) -> Any:
+def _edit(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object) -> object:
     if (path := files.claim(file, follow=True)) is not None and files.view is not None:
         file = files.view.before_write(path, keep=True)
     return call(file, *args, **named)
 
 
-def _set_attribute(files: DryFiles, call: _Call, file: Any, *args: Any, **named: Any) -> Any:
-    path = files.claim(file, follow=named.get("follow_symlinks", True), creates=False)
+def _set_attribute(
+    files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object
+) -> object:
+    path = files.claim(file, follow=_follows(named), creates=False)
     if path is None or files.view is None:
         return call(file, *args, **named)
     if (found := files.view.locate(path)) == path and os.path.lexists(path):
@@ -220,7 +246,8 @@ def _set_attribute(files: DryFiles, call: _Call, file: Any, *args: Any, **named:
     return call(found, *args, **named)
 
 
-def _chdir(files: DryFiles, call: _Call, path: Any) -> Any:
+def _chdir(files: DryFiles, call: _Call, path: PathArg) -> object:
+    # The working directory must be a real one, even if only the view has it.
     if os.path.isdir(files.find(path)):
         os.makedirs(path, exist_ok=True)
     return call(path)
@@ -229,13 +256,15 @@ def _chdir(files: DryFiles, call: _Call, path: Any) -> Any:
 # -- writers in native code ----------------------------------------------------------------------
 
 
-def _write(files: DryFiles, call: _Call, file: Any, *args: Any, **named: Any) -> Any:
+def _write(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object) -> object:
     if (path := files.claim(file, follow=True)) is not None and files.view is not None:
         file = files.view.before_write(path, keep=False)
     return call(file, *args, **named)
 
 
-def _save(files: DryFiles, call: _Call, value: Any, file: Any, *args: Any, **named: Any) -> Any:
+def _save(
+    files: DryFiles, call: _Call, value: object, file: object, *args: object, **named: object
+) -> object:
     """Save a model; the last one stays if the rank is killed meanwhile."""
     if not isinstance(file, _PATHS):
         return call(value, file, *args, **named)
@@ -302,8 +331,9 @@ _ROUTES: dict[str, list[tuple[str, _Call, tuple[str, ...]]]] = {
 """By module, its functions with their routes and the names of their leading arguments."""
 
 
-def _replace(routes: list[tuple[str, _Call, tuple[str, ...]]], module: Any) -> None:
+def _replace(routes: list[tuple[str, _Call, tuple[str, ...]]], module: ModuleType) -> None:
     """Replace functions, also in the modules that have imported them by name."""
+    FILES.check(*(name for name, _, _ in routes))
     new = {
         id(getattr(module, name)): _Routed(module, name, route, keywords)
         for name, route, keywords in routes
@@ -318,6 +348,7 @@ def _replace(routes: list[tuple[str, _Call, tuple[str, ...]]], module: Any) -> N
     for name in ("lstat", "scandir"):
         if id(one := getattr(globber, name, None)) in new:
             setattr(globber, name, new[id(one)])
+    # shutil chooses its implementations by looking for the functions in these sets.
     for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
         functions.update([new[id(one)] for one in functions if id(one) in new])
 

@@ -1,4 +1,7 @@
-"""What makes the times or the model of a finished run misleading."""
+"""What makes the times or the model of a finished run misleading.
+
+These warnings are derived from what the ranks return, so finding them adds no message to a run.
+"""
 
 from __future__ import annotations
 
@@ -60,11 +63,11 @@ def findings(ranks: Sequence[Observed | None]) -> Iterator[str]:
     """Yield the warnings about a run; ``None`` stands for a rank that has crashed."""
     alive = [one for one in ranks if one is not None]
     if len(alive) > 1:
-        yield from _collectives_in_every_step(alive)
-        yield from _saved_replicas(ranks)
+        yield from _find_frequent_collectives(alive)
+        yield from _find_saved_replicas(ranks)
 
 
-def _collectives_in_every_step(ranks: Sequence[Observed]) -> Iterator[str]:
+def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
     first = ranks[0].report
     steps = first.steps or 0
     if ranks[0].waits or steps < 2:
@@ -82,7 +85,9 @@ def _collectives_in_every_step(ranks: Sequence[Observed]) -> Iterator[str]:
                 f"step, {share:.0%} of the run)"
             )
     if costs:
-        fix = "call them rarely" + ", and turn SyncBatchNorm off" * ranks[0].sync_batch_norm
+        fix = "call them rarely"
+        if ranks[0].sync_batch_norm:
+            fix += ", and turn SyncBatchNorm off"
         if any(THROUGH in cost for cost in costs[:_MOST_LINES]):
             fix += ", by the framework's options or by overriding the function that is named"
         yield (
@@ -91,7 +96,7 @@ def _collectives_in_every_step(ranks: Sequence[Observed]) -> Iterator[str]:
         )
 
 
-def _saved_replicas(ranks: Sequence[Observed | None]) -> Iterator[str]:
+def _find_saved_replicas(ranks: Sequence[Observed | None]) -> Iterator[str]:
     saves = {k: one.replicas.saves for k, one in enumerate(ranks) if one and one.replicas.saves}
     for rank, own in saves.items():
         for step, (line, checksum) in sorted(own.items(), reverse=True):

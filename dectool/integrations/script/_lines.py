@@ -1,4 +1,8 @@
-"""The script's line behind a call or an error."""
+"""Tells the script's code from that of libraries, and finds its line behind a call or an error.
+
+A frame belongs to the script if its file is outside the installed packages. Without such a frame,
+as for an installed module, calls are attributed to the innermost framework.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +12,14 @@ import re
 import sys
 import traceback
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from types import FrameType
+from types import CodeType, FrameType, ModuleType
 from typing import Any
 
 from dectool._display._tracebacks import LIBRARIES as _INSTALLED
+from dectool._utils._patches import Patch
+from dectool._utils._script_patches import MODULE_ATTRIBUTES, WARNINGS
 from dectool.backends.devices import has_device
 from dectool.compat import LIBRARIES
 from dectool.errors import DectoolError
@@ -45,6 +51,25 @@ def is_scripts(frame: FrameType) -> bool:
     )
 
 
+def serve_by_caller(
+    patch: Patch, module: ModuleType, choices: Mapping[str, Callable[[FrameType, Any], object]]
+) -> None:
+    """Make attributes of a module ``choices[name](frame, value)`` for the frame that reads them."""
+    patch.check(*choices)
+    # Python calls a module's __getattr__ only for names that its dict lacks.
+    values = {name: vars(module).pop(name) for name in choices}
+    fallback = vars(module).get("__getattr__")
+
+    def find(wanted: str) -> object:
+        if wanted in values:
+            return choices[wanted](sys._getframe(1), values[wanted])
+        if fallback is None:
+            raise AttributeError(f"module {module.__name__!r} has no attribute {wanted!r}")
+        return fallback(wanted)
+
+    MODULE_ATTRIBUTES.set(module, "__getattr__", find)
+
+
 def is_in_source(pattern: str) -> bool:
     """Return whether a file of the script that is on the stack matches a regular expression."""
     files = {f.f_code.co_filename for f, _ in traceback.walk_stack(None) if is_scripts(f)}
@@ -61,7 +86,7 @@ def _named(frame: FrameType, line: int) -> str:
     return f"{file}, line {line}"
 
 
-_names: dict[tuple[Any, ...], str] = {}
+_names: dict[tuple[CodeType, int, CodeType | None], str] = {}
 
 THROUGH = ", through "
 """Separates the script's line from the function of a framework that has made a call."""
@@ -88,7 +113,7 @@ def calling_line() -> str:
         frame = frame.f_back
     if through is not None and not is_scripts(frame):  # the script is an installed module
         frame, through = through, None
-    key = frame.f_code, frame.f_lineno, through and through.f_code
+    key = frame.f_code, frame.f_lineno, through.f_code if through else None
     if key not in _names:
         _names[key] = _named(frame, frame.f_lineno)
         if through is not None:
@@ -101,16 +126,18 @@ def locate_warnings() -> Iterator[None]:
     """Show each warning once, and dectool's own at the script's line that has led to them."""
     show, seen = warnings.showwarning, set[tuple[str, str, int]]()
 
-    def locate(message: Any, category: Any, file: str, line: int, *args: Any, **named: Any) -> None:
+    def locate(
+        message: Warning | str, category: type[Warning], file: str, line: int, *a: Any, **k: Any
+    ) -> None:
         stack = [*traceback.walk_stack(None)]
         if any(f.f_code.co_filename == file and package(f) in _MACHINERY for f, _ in stack):
             own = ((f.f_code.co_filename, number) for f, number in stack if is_scripts(f))
             file, line = next(own, (file, line))
         if (str(message), file, line) not in seen:
             seen.add((str(message), file, line))
-            show(message, category, file, line, *args, **named)
+            show(message, category, file, line, *a, **k)
 
-    warnings.showwarning = locate  # type: ignore[assignment]
+    WARNINGS.set(warnings, "showwarning", locate)
     try:
         yield
     finally:

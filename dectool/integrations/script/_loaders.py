@@ -21,7 +21,7 @@ _durations: dict[tuple[int, int], tuple[float, float]] = {}
 """By worker process and batch, the time that it took and the part of it spent asleep [s]."""
 
 
-def _arrived(data: Any, key: tuple[int, int], durations: tuple[float, float]) -> Any:
+def _note_duration(data: object, key: tuple[int, int], durations: tuple[float, float]) -> object:
     _durations[key] = durations
     return data
 
@@ -30,31 +30,33 @@ def _arrived(data: Any, key: tuple[int, int], durations: tuple[float, float]) ->
 class _Timed:
     """A batch that notes its duration where it is unpickled, and becomes the plain batch."""
 
-    def __init__(self, *content: Any) -> None:
+    def __init__(self, *content: object) -> None:
         self._content = content
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _arrived, self._content
+    def __reduce__(self) -> tuple[object, ...]:
+        return _note_duration, self._content
 
 
-def _readings() -> tuple[float, float]:
+def _read_times() -> tuple[float, float]:
     return own_time(), _clock.active.slept if _clock.active else 0.0
 
 
-def _work(kind: Any, dataset: Any, requests: Any, batches: Any, *args: Any, **named: Any) -> None:
+def _run_worker(
+    kind: int, dataset: object, requests: Any, batches: Any, *args: object, **named: object
+) -> None:
     """Run a worker, with the time from each request to its batch."""
-    get, put, began = requests.get, batches.put, _readings()
+    get, put, began = requests.get, batches.put, _read_times()
 
-    def timed_get(*args: Any, **named: Any) -> Any:
+    def timed_get(*args: object, **named: object) -> object:
         nonlocal began
         request = get(*args, **named)
-        began = _readings()
+        began = _read_times()
         return request
 
-    def timed_put(item: tuple[Any, Any]) -> None:
+    def timed_put(item: tuple[object, object]) -> None:
         number, data = item
-        if isinstance(number, int):
-            durations = tuple(now - then for now, then in zip(_readings(), began, strict=True))
+        if isinstance(number, int):  # a persistent worker also acknowledges each new pass
+            durations = tuple(now - then for now, then in zip(_read_times(), began, strict=True))
             data = _Timed(data, (os.getpid(), number), durations)
         put((number, data))
 
@@ -91,12 +93,12 @@ class _Schedule:
         return ready
 
 
-def _fetch(iterator: Any, fetch: Callable[[], Any], *, restart: bool) -> Any:
+def _fetch(iterator: object, fetch: Callable[[], object], *, restart: bool) -> object:
     clock = _clock.active
     if clock is None or not clock.is_programs_thread():
         return fetch()
     if restart:
-        iterator.dectool_schedule = _Schedule()
+        vars(iterator)["dectool_schedule"] = _Schedule()
     schedule = vars(iterator).setdefault("dectool_schedule", _Schedule())
     stopwatch, began = clock.stopwatch, time.thread_time()
     clock.settle()
@@ -105,7 +107,8 @@ def _fetch(iterator: Any, fetch: Callable[[], Any], *, restart: bool) -> Any:
     outstanding = _torch_compat.outstanding_batches(iterator)
     ready = schedule.ready_at(outstanding, measured=stopwatch.times_host)
     stopwatch.owed += max(0.0, ready - clock.clock.peek())
-    stopwatch.owed += stopwatch.times_host * (time.thread_time() - began)  # to unpickle the batch
+    if stopwatch.times_host:
+        stopwatch.owed += time.thread_time() - began  # to unpickle the batch
     schedule.note_requests(outstanding, clock.clock.peek())
     return data
 
@@ -113,4 +116,4 @@ def _fetch(iterator: Any, fetch: Callable[[], Any], *, restart: bool) -> Any:
 def install() -> None:
     """Time the workers of every loader."""
     reset, fetch = (functools.partial(_fetch, restart=first) for first in (True, False))
-    _torch_compat.wrap_loader_workers(_work, reset, fetch)
+    _torch_compat.wrap_loader_workers(_run_worker, reset, fetch)

@@ -1,13 +1,21 @@
-"""Keeps a script that asks mpi4py for its rank from taking every rank for rank 0 of 1."""
+"""Keeps a script that asks mpi4py for its rank from taking every rank for rank 0 of 1.
+
+The script reads the rank and size of its job, or gets an error. Libraries always see the real
+``COMM_WORLD``.
+"""
 
 from __future__ import annotations
 
-import sys
-from typing import Any, final
+from types import FrameType, ModuleType
+from typing import TYPE_CHECKING, NoReturn, final
 
+from dectool._utils._script_patches import MPI_WORLD
 from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import is_scripts
+from dectool.integrations.script._lines import is_scripts, serve_by_caller
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
 
 
 @final
@@ -18,8 +26,8 @@ class _World:
         self.rank, self.size = rank, size
         self.Get_rank, self.Get_size = lambda: rank, lambda: size
 
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):  # copy, pickle and debuggers probe for such names
             raise AttributeError(name)
         raise UnsupportedOperation(
             f"the script uses mpi4py's COMM_WORLD.{name}, but these {self.size} ranks are no MPI "
@@ -28,20 +36,15 @@ class _World:
         )
 
 
-def guard_world(module: Any) -> None:
-    """Change ``mpi4py.MPI.COMM_WORLD`` for the script's own code; libraries see the real one."""
-    real, fallback = vars(module).pop("COMM_WORLD"), vars(module).get("__getattr__")
+def guard_world(module: ModuleType) -> None:
+    """Change ``mpi4py.MPI.COMM_WORLD`` for the script's own code."""
 
-    def find(name: str) -> Any:
-        if name != "COMM_WORLD":
-            if fallback is None:
-                raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
-            return fallback(name)
-        frame, rank = sys._getframe(1), _state.rank
+    def choose(frame: FrameType, real: Intracomm) -> Intracomm | _World:
+        rank = _state.rank
         if rank is None or rank.comm.size == 1 or not is_scripts(frame):
             return real
         place = rank.comm.rank, rank.comm.size
         is_true = module.Is_initialized() and (real.rank, real.size) == place
         return real if is_true else _World(*place)
 
-    module.__getattr__ = find
+    serve_by_caller(MPI_WORLD, module, {"COMM_WORLD": choose})

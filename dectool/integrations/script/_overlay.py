@@ -12,7 +12,10 @@ import shutil
 import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, Self, final
+from typing import Any, Self, TypeAlias, cast, final
+
+PathArg: TypeAlias = "str | bytes | os.PathLike[str] | os.PathLike[bytes]"
+Entry: TypeAlias = "os.DirEntry[Any] | _Entry"
 
 _LINKS = 40
 """Most symbolic links in a path, as on Linux."""
@@ -45,7 +48,7 @@ class Overlay:
         self.hidden: set[str] = set()
         self._made: set[str] = set()
 
-    def resolve(self, file: Any, *, follow: bool = True) -> str:
+    def resolve(self, file: PathArg, *, follow: bool = True) -> str:
         """Return the absolute path without links; ``follow`` applies to its last part."""
         given = os.fsdecode(file)
         parts = (given if os.path.isabs(given) else f"{os.getcwd()}/{given}").split("/")[::-1]
@@ -105,12 +108,12 @@ class Overlay:
             shutil.copyfile(found, upper)
         return upper
 
-    def scan(self, path: str, given: Any) -> list[Any]:
+    def scan(self, path: str, given: PathArg) -> list[Entry]:
         """Return the entries of a directory, as ``os.scandir(given)`` does."""
-        entries: dict[str, Any] = {}
+        entries: dict[str, Entry] = {}
         found, upper = self.locate(path), self.scratch + path
         if found == path:
-            with os.scandir(given) as real:
+            with os.scandir(cast(str, given)) as real:
                 entries = {os.fsdecode(one.name): one for one in real}
             for hidden in [*self.hidden]:
                 if os.path.dirname(hidden) == path:
@@ -211,13 +214,13 @@ class _Entry:
 class Scan:
     """Entries of a directory, in the form that ``os.scandir`` returns."""
 
-    def __init__(self, entries: list[Any]) -> None:
+    def __init__(self, entries: list[Entry]) -> None:
         self._entries = iter(entries)
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Any:
+    def __next__(self) -> Entry:
         return next(self._entries)
 
     def __enter__(self) -> Self:

@@ -1,4 +1,9 @@
-"""Runs a script as one rank."""
+"""Runs a script as one rank.
+
+Every process that runs the script's code is patched exactly once, before the script's first line:
+a rank itself, the process that forks it, or a new interpreter that the script starts. PyTorch is
+patched when it is imported, so a script that does not use it never loads it.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, final
+from typing import TYPE_CHECKING, cast, final
 
 from dectool._runtime._init import torchrun_variables
 from dectool._runtime._nodes import Nodes
@@ -25,7 +30,10 @@ from dectool.integrations.script._lines import explain, locate_warnings
 from dectool.integrations.script._report import CallSite, RankReport
 from dectool.integrations.script._state import Options, Rank
 
-_SAMENESS = (
+if TYPE_CHECKING:
+    from dectool.sim.processes._rank import RemoteClock
+
+_REPLICAS_DIFFER = (
     r"(?i)(differ|mismatch|inconsisten|diverg|not equal|out of sync).*(rank|replica|process)"
 )
 
@@ -46,7 +54,7 @@ def prepare(options: Options, *, own_group: bool = False) -> None:
 def prepare_simulated(options: Options, file: Path) -> Callable[..., Observed]:
     """Patch and preload a simulated rank, or the process that forks all; return their program."""
     prepare(options)
-    _source.preload(file, root(options), options.compat)
+    _source.preload(file, _find_root(options), options.compat)
     if _patched and options.cuda_is_cpu:
         from dectool.integrations.script.gpu._runtime import memory
 
@@ -67,12 +75,12 @@ class PreparingProgram:
     def __call__(self, comm: Communicator, options: Options, directory: str | None) -> Observed:
         return prepare_simulated(*self._arguments)(comm, options, directory)
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         return prepare_simulated, self._arguments
 
 
 def _describe_child(options: Options, own_group: bool) -> _children.CallOnLoad:
-    now = _clock.active.look() if _clock.active else None
+    now = _clock.active.peek() if _clock.active else None
     plain = options._replace(strategy=None, counted=None)
     return _children.CallOnLoad(_prepare_child, plain, own_group, _patched, now)
 
@@ -120,7 +128,7 @@ def _patch_torch(options: Options, own_group: bool) -> None:
         _curve.install(options.isolation.seed if options.isolation else 0)
 
 
-def root(options: Options) -> str:
+def _find_root(options: Options) -> str:
     """Return the directory that Python puts first on the path of the script."""
     return os.getcwd() if options.module else os.path.dirname(os.path.realpath(options.target))
 
@@ -141,14 +149,15 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     # A process group of NCCL could neither lose a rank nor take one back.
     if not options.simulated and comm.backend != "elastic":
         rank.own_group = not options.cuda_is_cpu and _has_gpus(comm)
+    # A launcher's variables describe a real rank; a simulated one has inherited its parent's.
     if "RANK" not in os.environ or options.simulated:
         os.environ.update(torchrun_variables(comm, reachable=rank.own_group, nodes=rank.nodes))
     _source.rebind_ranks(comm.rank)
     sys.argv = [options.target, *options.args]
-    sys.path.insert(0, root(options))
+    sys.path.insert(0, _find_root(options))
     meter = None
     if options.simulated:
-        _clock.start(comm._clock, measured=options.measured)
+        _clock.start(cast("RemoteClock", comm._clock), measured=options.measured)
         if options.gpus:
             from dectool.integrations.script.gpu._runtime import properties
 
@@ -163,7 +172,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     try:
         with ExitStack() as stack:
             if options.curve:
-                _follow(rank, stack)
+                _start_recording(rank, stack)
             stack.enter_context(locate_warnings())
             stack.enter_context(_file_calls.protect_files(rank))
             _run(options)
@@ -180,7 +189,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
 
 def _explain_difference(error: Exception, rank: Rank) -> None:
     """Add a note to an error that may come from a check that all ranks have the same model."""
-    is_check = isinstance(error, AssertionError) or re.search(_SAMENESS, str(error))
+    is_check = isinstance(error, AssertionError) or re.search(_REPLICAS_DIFFER, str(error))
     if is_check and not isinstance(error, DectoolError):
         for stepper in (one._stepper for one in rank.optimizers[-1:]):
             if stepper.differs_between_ranks and stepper.r.k:
@@ -192,7 +201,7 @@ def _explain_difference(error: Exception, rank: Rank) -> None:
                 )
 
 
-def _follow(rank: Rank, stack: ExitStack) -> None:
+def _start_recording(rank: Rank, stack: ExitStack) -> None:
     """Log the rank's training; in a study, also its output and its files."""
     from dectool.integrations.script import _curve, _workspace
 
@@ -229,7 +238,7 @@ def _run(options: Options) -> None:
             after = f" after {type(handled).__name__}: {handled}" if handled else ""
             failure = BackendError(f"the script called sys.exit({error.code!r}){after}")
             raise failure.with_traceback((handled or error).__traceback__) from handled
-    except _state.Dismissed:
+    except _state.Dismissed:  # a worker of spawn, whose parent has finished
         return
     if _patched:
         from dectool.integrations.script import _spawn, distributed
@@ -267,7 +276,7 @@ def _observe(rank: Rank) -> Observed:
     waits = all(averages_gradients(one._strategy) for one in rank.optimizers)
     observed = Observed(_training.with_steps(report, rank), _saving.replicas, waits)
     observed = observed._replace(sync_batch_norm=_training.has_sync_batch_norm(rank))
-    observed = observed._replace(shard=rank.workers and rank.workers.own.rank)
+    observed = observed._replace(shard=rank.workers.own.rank if rank.workers else None)
     if comm.backend == "elastic":
         return _elastic.conclude(rank, observed)
     return observed._replace(report=_training.with_consensus(observed.report, rank))

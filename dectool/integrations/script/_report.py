@@ -1,15 +1,16 @@
-"""What a script's run returns."""
+"""What a script's run returns. Its totals and means cover the ranks that have finished."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import mean
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from dectool._runtime._run import Result
 
 if TYPE_CHECKING:
+    from dectool.integrations.script._findings import Observed
     from dectool.optim import Curves
 
 
@@ -76,7 +77,7 @@ class ScriptReport:
 
     result: Result
     warnings: tuple[str, ...] = ()
-    _observed: Sequence[Any] = ()
+    _observed: Sequence[Observed | None] = ()
     is_complete: bool = True
 
     def __repr__(self) -> str:

@@ -11,12 +11,14 @@ import inspect
 import sys
 import warnings
 import weakref
-from typing import Any, NoReturn, final
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, NoReturn, final
 
 import torch
 import torch.distributed as dist
 
 from dectool._utils import _torch_compat
+from dectool._utils._script_patches import DEEPSPEED, FSDP, FSDP_DIVIDE_FACTOR
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.integrations.script import _state
@@ -24,6 +26,10 @@ from dectool.optim import Strategy
 from dectool.optim._ddp._sharded import ShardedTraining
 from dectool.optim._engine._workers import divide
 from dectool.topology import Schedule, Topology
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
+    from torch.distributed.device_mesh import DeviceMesh
 
 _WITHIN = {"HYBRID_SHARD": "FULL_SHARD", "_HYBRID_SHARD_ZERO2": "SHARD_GRAD_OP"}
 """What FSDP1's hybrid strategies do within a worker."""
@@ -37,8 +43,8 @@ class _Sharding:
         self._strategy = strategy
         self._training: ShardedTraining | None = None
         self._peers: list[int] = []
-        self._meshes: dict[Any, Any] = {}
-        self._groups: list[Any] = []
+        self._meshes: dict[DeviceMesh, DeviceMesh] = {}
+        self._groups: list[ProcessGroup] = []
         self._unsharded = weakref.WeakSet[torch.nn.Module]()
 
     @property
@@ -66,7 +72,7 @@ class _Sharding:
             )
         return count
 
-    def _agree(self, peers: list[int]) -> None:
+    def _set_peers(self, peers: list[int]) -> None:
         if self._training is None:
             rank, self._peers = _state.current(), peers
             workers = divide(rank.comm, peers, _find_topology(rank, len(peers)))
@@ -77,7 +83,7 @@ class _Sharding:
                 "shard; with --strategy, give all meshes the same replicate dimension"
             )
 
-    def select_mesh(self, mesh: Any) -> Any:
+    def select_mesh(self, mesh: DeviceMesh) -> DeviceMesh:
         """Return this worker's part of a data-parallel mesh; collective for a new one."""
         if mesh not in self._meshes:
             grid, each = mesh, _state.current().options.ranks_per_worker
@@ -85,17 +91,19 @@ class _Sharding:
                 count = self._count_workers(mesh.mesh.flatten().tolist())
                 if mesh.ndim == 1 or mesh.size(0) != count:
                     grid = _torch_compat.divide_mesh(mesh, count)
-            across, within = grid.mesh_dim_names
-            self._agree(grid[across].mesh.tolist())
+            across, within = grid.mesh_dim_names or ()
+            self._set_peers(grid[across].mesh.tolist())
             self._meshes[mesh] = self._meshes[grid[within]] = grid[within]
         return self._meshes[mesh]
 
-    def select_group(self, group: Any) -> Any:
+    def select_group(
+        self, group: ProcessGroup | tuple[ProcessGroup, ProcessGroup] | None
+    ) -> ProcessGroup:
         """Return this worker's part of FSDP1's ``process_group``; collective for the first."""
         if group is not None and group in self._groups:  # FSDP1 wraps the inner modules
             return group
         if isinstance(group, tuple):  # those that shard and that replicate
-            self._agree(dist.get_process_group_ranks(group[1]))
+            self._set_peers(dist.get_process_group_ranks(group[1]))
             self._groups.append(group[0])
             return group[0]
         size = dist.get_world_size()
@@ -106,10 +114,10 @@ class _Sharding:
         if not self._groups:
             each = size // self._count_workers([*range(size)])
             self._groups.append(dist.new_subgroups(each)[0])  # type: ignore[no-untyped-call]
-            self._agree([*range(dist.get_rank() % each, size, each)])
+            self._set_peers([*range(dist.get_rank() % each, size, each)])
         return self._groups[0]
 
-    def patch_fsdp2(self, fsdp: Any) -> None:
+    def patch_fsdp2(self, fsdp: ModuleType) -> None:
         """Replace ``fully_shard`` wherever PyTorch has it."""
         shard, kind = fsdp.fully_shard, fsdp.FSDPModule
         # The second is its name before PyTorch 2.8.
@@ -118,7 +126,12 @@ class _Sharding:
         set_factor = getattr(kind, setter)
 
         @functools.wraps(shard)
-        def fully_shard(module: Any, *, mesh: Any = None, **named: Any) -> Any:
+        def fully_shard(
+            module: torch.nn.Module | list[torch.nn.Module],
+            *,
+            mesh: DeviceMesh | None = None,
+            **named: object,
+        ) -> object:
             if named.get("dp_mesh_dims") is not None:
                 raise UnsupportedOperation(
                     "--strategy cannot divide a mesh with dp_mesh_dims into workers; give "
@@ -126,15 +139,17 @@ class _Sharding:
                 )
             own = self.select_mesh(_torch_compat.create_default_mesh() if mesh is None else mesh)
             kept = named.get("reshard_after_forward")
+            # FSDP2 needs a number of ranks that divides the mesh, which is smaller now.
             if type(kept) is int and (kept >= own.size() or own.size() % kept):
                 named["reshard_after_forward"] = True
             result = shard(module, mesh=own, **named)
             for one in module if isinstance(module, list) else [module]:
                 self.training.watch(one)
-                self._unsharded.update([one] * (own.size() == 1))
+                if own.size() == 1:
+                    self._unsharded.add(one)
             return result
 
-        @functools.wraps(set_factor)
+        @FSDP_DIVIDE_FACTOR.replace(kind, setter)
         def set_gradient_divide_factor(module: Any, factor: float) -> None:
             # The script's factor divides the sum over all ranks, and workers take their mean.
             factor /= len(self._peers)
@@ -146,16 +161,15 @@ class _Sharding:
 
         for name, module in [*sys.modules.items()]:
             if name.startswith("torch.distributed") and vars(module).get("fully_shard") is shard:
-                vars(module)["fully_shard"] = fully_shard
-        setattr(kind, setter, set_gradient_divide_factor)
+                FSDP.set(module, "fully_shard", fully_shard)
 
-    def patch_fsdp1(self, fsdp: Any) -> None:
+    def patch_fsdp1(self, fsdp: ModuleType) -> None:
         """Replace the constructor of ``FullyShardedDataParallel``."""
         construct = fsdp.FullyShardedDataParallel.__init__
         signature = inspect.signature(inspect.unwrap(construct))
 
-        @functools.wraps(construct)
-        def create(wrapper: Any, /, *args: Any, **named: Any) -> None:
+        @FSDP.replace(fsdp.FullyShardedDataParallel, "__init__")
+        def create(wrapper: torch.nn.Module, /, *args: object, **named: object) -> None:
             given = signature.bind(wrapper, *args, **named).arguments
             if given.get("device_mesh") is not None:
                 given["device_mesh"] = self.select_mesh(given["device_mesh"])
@@ -166,10 +180,8 @@ class _Sharding:
             construct(given.pop("self"), **given)
             self.training.watch(wrapper)
 
-        fsdp.FullyShardedDataParallel.__init__ = create
 
-
-def _find_topology(rank: _state.Rank, count: int) -> Any:
+def _find_topology(rank: _state.Rank, count: int) -> Topology | Schedule | None:
     """Return the topology of the workers, or ``None`` for a ring."""
     given = rank.options.worker_topology
     if given is not None and not isinstance(given, (Topology, Schedule)):
@@ -187,7 +199,7 @@ def _refuse_pipeline(stage: torch.nn.Module) -> None:
         )
 
 
-def _refuse_deepspeed(*args: Any, **named: Any) -> NoReturn:
+def _refuse_deepspeed(*args: object, **named: object) -> NoReturn:
     raise UnsupportedOperation(
         "--strategy does not support DeepSpeed, whose engine reduces the gradients and steps the "
         "optimizer itself; use DDP or FSDP, or omit --strategy"
@@ -203,4 +215,6 @@ def install(strategy: Strategy) -> None:
         "torch.distributed.pipelining.stage",
         lambda stages: _torch_compat.when_pipeline_stage_is_created(stages, _refuse_pipeline),
     )
-    when_imported("deepspeed", lambda module: setattr(module, "initialize", _refuse_deepspeed))
+    when_imported(
+        "deepspeed", lambda module: DEEPSPEED.set(module, "initialize", _refuse_deepspeed)
+    )

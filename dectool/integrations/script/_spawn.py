@@ -20,6 +20,7 @@ from typing import Any
 import torch.distributed as dist
 import torch.multiprocessing
 
+from dectool._utils._script_patches import FABRIC_LAUNCH, SPAWN
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _clock, _state
@@ -31,8 +32,13 @@ _workers: Sequence[int] = ()
 
 
 def _spawn(
-    fn: Callable[..., Any], args: Any = (), nprocs: int = 1, join: bool = True, *_: Any, **__: Any
-) -> Any:
+    fn: Callable[..., object],
+    args: Sequence[object] = (),
+    nprocs: int = 1,
+    join: bool = True,
+    *_: object,
+    **__: object,
+) -> types.SimpleNamespace | None:
     global _workers
     rank = _state.current()
     comm = rank.comm
@@ -43,24 +49,24 @@ def _spawn(
             f"{rank.local_size} on this node; pass -n {nprocs}, or change the script's number"
         )
     store, index = _store.shared(), members.index(comm.rank)
-    while index:
+    while index:  # a worker serves until it gets the empty job of dismiss()
         key = f"spawn/{next(_numbers)}/{comm.rank}"
         _clock.wait_until(functools.partial(store.check, [key]), math.inf)
         if not (job := store.get(key)):
             raise _state.Dismissed
-        _work(index, *(pickle.loads(job) or (fn, args)))
+        _run_worker(index, *(pickle.loads(job) or (fn, args)))
         store.set(f"{key}/done", "")
     _workers, number = members[1:], next(_numbers)
     for worker in _workers:
         store.set(f"spawn/{number}/{worker}", _pickle(fn, args, worker == _workers[0]))
-    _work(0, fn, args)
+    _run_worker(0, fn, args)
     done = [f"spawn/{number}/{worker}/done" for worker in _workers]
     _clock.wait_until(functools.partial(store.check, done), math.inf)
     finished = types.SimpleNamespace(join=lambda *a, **k: True, pids=list, processes=[])
     return None if join else finished
 
 
-def _pickle(fn: Callable[..., Any], args: Any, warn: bool) -> bytes:
+def _pickle(fn: Callable[..., object], args: Sequence[object], warn: bool) -> bytes:
     """Return the parent's arguments, such as a random port or a temporary directory."""
     try:
         return bytes(ForkingPickler.dumps((fn, args)))
@@ -75,7 +81,7 @@ def _pickle(fn: Callable[..., Any], args: Any, warn: bool) -> bytes:
         return pickle.dumps(None)
 
 
-def _work(index: int, fn: Callable[..., Any], args: Any) -> None:
+def _run_worker(index: int, fn: Callable[..., object], args: Sequence[object]) -> None:
     try:
         fn(index, *args)
     except SystemExit as error:
@@ -92,21 +98,23 @@ def dismiss() -> None:
         _store.shared().set(f"spawn/{number}/{worker}", "")
 
 
-def _launch_on_demand(module: Any) -> None:
+def _launch_on_demand(module: types.ModuleType) -> None:
     """Stand in for ``fabric run``, without which a script must call ``Fabric.launch`` itself."""
     validate = module.Fabric._validate_launched
 
-    def launched(fabric: Any) -> None:
+    def validate_launched(fabric: Any) -> None:
         if not fabric._launched:
             fabric.launch()
         validate(fabric)
 
-    module.Fabric._validate_launched = launched
+    FABRIC_LAUNCH.set(module.Fabric, "_validate_launched", validate_launched)
 
 
 def install() -> None:
     """Replace the functions that start workers."""
     for name in ("lightning.fabric.fabric", "lightning_fabric.fabric"):
         when_imported(name, _launch_on_demand)
+    # The function spawn hides the submodule of that name.
     for module in (torch.multiprocessing, sys.modules["torch.multiprocessing.spawn"]):
-        vars(module).update(spawn=_spawn, start_processes=_spawn)
+        SPAWN.set(module, "spawn", _spawn)
+        SPAWN.set(module, "start_processes", _spawn)

@@ -9,9 +9,9 @@ from __future__ import annotations
 import copyreg
 import os
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, SupportsIndex, cast
 
 from dectool._runtime._nodes import Nodes
 from dectool.communicator import Communicator
@@ -20,6 +20,11 @@ from dectool.errors import UnsupportedOperation
 if TYPE_CHECKING:
     from dectool.backends.elastic._operations import ElasticOperations
     from dectool.backends.elastic._worker import Worker
+    from dectool.communicator.operations._group import GroupMember
+    from dectool.optim import DistributedOptimizer
+    from dectool.optim._engine._workers import Workers
+    from dectool.sim import GPU, ComputeModel
+    from dectool.topology import Schedule, Topology
 
 GRADIENTS = "gradient allreduce"
 """Name under which the non-blocking all-reduces of a backward pass are counted."""
@@ -73,16 +78,16 @@ class Options(NamedTuple):
     compat: str | None = None
     simulated: bool = True
     measured: bool = False
-    counted: Any = None
+    counted: ComputeModel | None = None
     nodes: Nodes | None = None
     curve: bool = False
     isolation: RunIsolation | None = None
     zeros: Mapping[str, float] = {}
     ranks_per_worker: int | None = None
-    worker_topology: Any = None
-    gpus: tuple[Any, ...] = ()
+    worker_topology: Topology | Schedule | Callable[[int], Topology | Schedule] | None = None
+    gpus: tuple[GPU, ...] = ()
 
-    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
         """Omit unused later fields, since the keys of a study's stored runs are made from this."""
         values, first = [*self], self._fields.index("zeros")
         while len(values) > first and values[-1] in (None, {}, ()):
@@ -112,11 +117,11 @@ class Rank:
     nodes: Nodes
     directory: str | None = None
     own_group: bool = False
-    optimizers: list[Any] = field(default_factory=list)
+    optimizers: list[DistributedOptimizer] = field(default_factory=list)
     calls: Counter[tuple[str, str]] = field(default_factory=Counter)
     waited: dict[tuple[str, str], float] = field(default_factory=dict)
     steps: dict[tuple[str, str], tuple[int, int]] = field(default_factory=dict)
-    sent_in_pass: Any = None
+    sent_in_pass: Callable[[int], None] | None = None
     pid: int = field(default_factory=os.getpid)
 
     def count_call(self, site: tuple[str, str], group: Communicator) -> None:
@@ -129,10 +134,10 @@ class Rank:
         self.steps[site] = count, last
 
     @property
-    def workers(self) -> Any:
+    def workers(self) -> Workers | None:
         """The workers, if a strategy runs between those of a sharded model."""
         shards = self.optimizers[-1]._tensors.shards if self.optimizers else None
-        return shards and shards.workers
+        return None if shards is None else shards.workers
 
     @property
     def elastic_worker(self) -> Worker:
@@ -151,8 +156,7 @@ class Rank:
 
 
 def _list_ranks(group: Communicator) -> set[int]:
-    operations: Any = group._operations
-    return {*map(operations.world, range(group.size))}
+    return {*map(cast("GroupMember", group._operations).world, range(group.size))}
 
 
 rank: Rank | None = None

@@ -1,4 +1,8 @@
-"""Recognizes a checkpoint whose writer was killed."""
+"""Recognizes a checkpoint whose writer was killed.
+
+A file is torn only if its own format proves that; one of an unknown format is taken as whole.
+Nothing is unpickled.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ def _is_short(file: BinaryIO, path: str, size: int) -> bool:
             return False
         ends = [one["data_offsets"][1] for one in tensors if "data_offsets" in one]
         return bool(header + max(ends, default=0) > size)
-    if start.startswith(b"PK\x03\x04"):
+    if start.startswith(b"PK\x03\x04"):  # a zip file, whose directory comes last
         return not zipfile.is_zipfile(file)
     # Only these protocols have frames; PyTorch's old format, which ends in raw data, has none.
     if start[:3] in (b"\x80\x04\x95", b"\x80\x05\x95"):

@@ -33,7 +33,7 @@ def mirror_directory(origin: Path, tree: Path) -> Iterator[Path]:
     work = tree / (origin.name or "root")
     work.mkdir(parents=True)
     try:
-        for entry in _entries(origin.parent) or ():  # for paths such as ../data
+        for entry in _list_entries(origin.parent) or ():  # for paths such as ../data
             if entry.name != work.name:
                 (tree / entry.name).symlink_to(entry.path)
         _mirror(origin, work)
@@ -47,7 +47,7 @@ def mirror_directory(origin: Path, tree: Path) -> Iterator[Path]:
                 os.rmdir(folder)
 
 
-def _entries(folder: Path, most: float = _ENTRIES) -> list[os.DirEntry[str]] | None:
+def _list_entries(folder: Path, most: float = _ENTRIES) -> list[os.DirEntry[str]] | None:
     """Return the entries of a directory; ``None`` if it has too many, or cannot be read."""
     found: list[os.DirEntry[str]] = []
     with suppress(OSError), os.scandir(folder) as entries:
@@ -60,11 +60,11 @@ def _entries(folder: Path, most: float = _ENTRIES) -> list[os.DirEntry[str]] | N
 
 
 def _mirror(origin: Path, work: Path) -> None:
-    pending, budget = deque([(work, _entries(origin, float("inf")) or [])]), _BUDGET
+    pending, budget = deque([(work, _list_entries(origin, float("inf")) or [])]), _BUDGET
     while pending:
         target, entries = pending.popleft()
         for entry in entries:
-            inner = _entries(Path(entry.path)) if entry.is_dir() and budget > 0 else None
+            inner = _list_entries(Path(entry.path)) if entry.is_dir() and budget > 0 else None
             names = {one.name for one in inner or ()}
             if entry.name == "__pycache__" or MARKER in names:
                 continue
@@ -96,12 +96,12 @@ class FileWatch:
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
         if event == "open" and args[2] & _WRITES:
             self.before_write(args[0], keep=not args[2] & os.O_TRUNC)
-        elif event == "open" and len(self._read) < _INPUTS and (path := _absolute(args[0])):
-            self._read.update(self._outside(path))
+        elif event == "open" and len(self._read) < _INPUTS and (path := _to_absolute(args[0])):
+            self._read.update(self._find_original(path))
         elif event in ("sqlite3.connect", "os.truncate"):
             self.before_write(args[0], keep=True)
 
-    def _outside(self, path: str) -> list[str]:
+    def _find_original(self, path: str) -> list[str]:
         """Return the user's file that a path stands for, if it is not one of the run's."""
         if "__pycache__" in path or "site-packages" in path:
             return []
@@ -110,19 +110,20 @@ class FileWatch:
         real = os.path.realpath(path)
         return [] if real.startswith(self._run + os.sep) else [real]
 
-    def before_write(self, file: Any, *, keep: bool) -> None:
+    def before_write(self, file: object, *, keep: bool) -> None:
         """Replace a link by a copy of its file, or remove it, so that the original stays."""
-        if (path := _absolute(file)) is None:
+        if (path := _to_absolute(file)) is None:
             return
         folder = os.path.realpath(os.path.dirname(path))
         if not folder.startswith(self._run + os.sep):
-            self._written.update(self._outside(path))
+            self._written.update(self._find_original(path))
         elif os.path.islink(path) and os.path.isfile(path):
+            # Ranks that write the same file race to replace its link.
             lock = os.open(self._run, os.O_RDONLY)
             try:
                 with suppress(OSError):  # some network file systems have no locks
                     fcntl.flock(lock, fcntl.LOCK_EX)
-                for original in self._outside(path):  # unless another rank was first
+                for original in self._find_original(path):  # unless another rank was first
                     if keep:
                         os.replace(shutil.copyfile(original, f"{path}.copy"), path)
                     else:
@@ -138,14 +139,14 @@ class FileWatch:
         return {one for one in read - self._written if not one.startswith(self._run)}, self._written
 
 
-def _is_users(name: str, module: Any) -> bool:
+def _is_users(name: str, module: object) -> bool:
     file = type(module) is type(sys) and vars(module).get("__file__")
     if not isinstance(file, str) or file.startswith(LIBRARIES):  # quickly, for thousands
         return False
     return os.path.isabs(file) and is_user_module(name)
 
 
-def _absolute(file: Any) -> str | None:
+def _to_absolute(file: object) -> str | None:
     return (
         os.path.abspath(os.fsdecode(file)) if isinstance(file, (str, bytes, os.PathLike)) else None
     )

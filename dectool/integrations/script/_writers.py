@@ -6,12 +6,12 @@ original from the target, and ``_saving`` notes whose weights are saved.
 
 from __future__ import annotations
 
-import functools
 from types import ModuleType
 from typing import TYPE_CHECKING
 
 import torch
 
+from dectool._utils._script_patches import MODEL_WRITERS
 from dectool.communicator import when_imported
 from dectool.integrations.script import _saving, _state, _workspace
 from dectool.optim._engine._dcp import PLANNERS
@@ -24,7 +24,7 @@ def _watch_planner(planners: ModuleType) -> None:
     """Watch the sharded checkpoints that have only worker 0's model."""
     create = planners.DefaultSavePlanner.create_local_plan
 
-    @functools.wraps(create)
+    @MODEL_WRITERS.replace(planners.DefaultSavePlanner, "create_local_plan")
     def create_local_plan(planner: DefaultSavePlanner) -> object:
         workers = _state.rank.workers if _state.rank else None
         is_whole = any(str(key).startswith("dectool.") for key in planner.state_dict)
@@ -32,21 +32,17 @@ def _watch_planner(planners: ModuleType) -> None:
             _saving.note_save(planner.state_dict)
         return create(planner)
 
-    planners.DefaultSavePlanner.create_local_plan = create_local_plan
-
 
 def _watch(module: ModuleType, name: str) -> None:
     save = getattr(module, name)
 
-    @functools.wraps(save)
+    @MODEL_WRITERS.replace(module, name)
     def watched(*args: object, **named: object) -> object:
         if _workspace.active is not None:  # its audit hook misses files that native code opens
             for argument in (*args[1:2], named.get("f"), named.get("filename")):
                 _workspace.active.before_write(argument, keep=False)
         _saving.note_save([args, named])
         return save(*args, **named)
-
-    setattr(module, name, watched)
 
 
 def install() -> None:

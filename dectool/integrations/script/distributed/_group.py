@@ -1,24 +1,28 @@
-"""A ``torch.distributed`` backend on a communicator, whose collectives are timed and counted."""
+"""A ``torch.distributed`` backend on a communicator, whose collectives are timed and counted.
+
+Every operation starts in the background, and writes its outputs only when it is waited for. One
+that uses the outputs of a collective waits for that first, as it would on a CUDA stream.
+"""
 
 from __future__ import annotations
 
 import functools
-from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from types import SimpleNamespace
-from typing import Any, cast, final
+from typing import Any, TypeVar, cast, final
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from dectool._runtime._init import TIMEOUT
 from dectool._utils._tensors import find_tensors
 from dectool._utils._torch_compat import at_end_of_backward, in_backward_node
-from dectool.communicator import Communicator, _surviving
-from dectool.errors import ArgumentError, DeadlockError, UnsupportedOperation
+from dectool.communicator import Communicator, Request, _surviving
+from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.integrations.script import _clock, _state
 from dectool.integrations.script._lines import calling_line
+from dectool.integrations.script.distributed._messages import AnySource, Receives
 from dectool.integrations.script.distributed._replay import Record
 from dectool.integrations.script.distributed._work import (
     ScriptWork,
@@ -31,7 +35,9 @@ from dectool.integrations.script.distributed._work import (
 NAME = "dectool"
 
 _OPERATORS = {"SUM": "sum", "AVG": "mean", "MAX": "max", "MIN": "min", "PRODUCT": "prod"}
-_Work = Callable[..., Any]
+_T = TypeVar("_T")
+_Tensors = Sequence[Tensor]
+_Lists = Sequence[_Tensors]
 _BITWISE = {"BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bitwise_xor}
 
 
@@ -54,11 +60,11 @@ def _operation(
     """
 
     @functools.wraps(method)
-    def call(group: ScriptProcessGroup, *args: Any, **named: Any) -> ScriptWork:
+    def call(group: ScriptProcessGroup, *args: object, **named: object) -> ScriptWork:
         rank, name, tensors = _state.current(), method.__name__, find_tensors(args)
+        # PyTorch passes the options last, or by keyword; without them, the caller waits itself.
         waits = collective and not getattr(named.get("opts", args[-1:] and args[-1]), "asyncOp", 1)
         overlaps = collective and not waits and in_backward_node()
-        # As on a stream, an operation sees the results of earlier ones.
         finish_collectives(lambda work: work.writes(tensors))
         if overlaps and name == "allreduce":
             name = _state.GRADIENTS
@@ -86,14 +92,15 @@ def _operation(
 _message = functools.partial(_operation, collective=False)
 
 
-def _operator(opts: Any) -> tuple[str, Any]:
+def _parse_reduction(opts: object) -> tuple[str, float | Tensor | None]:
     """Return the name of a reduction, and the factor on its inputs."""
-    op = getattr(opts, "reduceOp", dist.ReduceOp.SUM if opts is None else opts)
+    # ProcessGroup.allreduce also accepts a bare ReduceOp in place of the options.
+    op: Any = getattr(opts, "reduceOp", dist.ReduceOp.SUM if opts is None else opts)
     for name in (*_OPERATORS, *_BITWISE):
         if op == getattr(dist.ReduceOp, name):
             return _OPERATORS.get(name, name), None
     if op == dist.ReduceOp.RedOpType.PREMUL_SUM:  # type: ignore[attr-defined]
-        return "sum", cast(Any, op.__getstate__())[1]
+        return "sum", op.__getstate__()[1]
     raise UnsupportedOperation(f"the reduction {op} is not supported; scale first, and use SUM")
 
 
@@ -113,7 +120,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         requested: Name of the backend that the script has asked for.
     """
 
-    def __init__(self, about: Any, opts: Any = None) -> None:
+    def __init__(self, about: Any, opts: object = None) -> None:
         super().__init__(about.group_rank, about.group_size)  # type: ignore[call-arg]
         world = _state.current().comm
         ops, self._name, self._store = world._operations, str(about.group_id), about.store
@@ -121,8 +128,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
         # Names start over when the script initializes torch.distributed again.
         number = ops.count(f"torch {self._name}")
         self.comm = world._group(ops.subgroup(members, (*ops.context, "torch", self._name, number)))
-        self.requested: Any = NAME
-        self._posted: defaultdict[tuple[int, int], deque[Any]] = defaultdict(deque)
+        self.requested: str = NAME
+        self._receives = Receives(self.comm)
         self._coalesced_from: list[ScriptWork] = []
 
     @property
@@ -143,11 +150,11 @@ class ScriptProcessGroup(dist.ProcessGroup):
         """Return the group's key-value store."""
         return self._store
 
-    def _get_backend(self, device: Any) -> Any:
+    def _get_backend(self, device: torch.device) -> Any:
         """Describe the backend; from PyTorch 2.14 on, ``batch_isend_irecv`` asks every group."""
         return SimpleNamespace(supports_coalescing=False, supports_splitting=False)
 
-    def _start(self, work: _Work, *inputs: Tensor) -> Any:
+    def _start(self, work: Callable[..., _T], *inputs: Tensor) -> Request[_T]:
         """Start ``work(members, ranks, *inputs)`` among the survivors; a dry rank is alone."""
         kept = [x.detach().clone() for x in inputs]  # an attempt may be repeated
         return _surviving.start(
@@ -158,16 +165,18 @@ class ScriptProcessGroup(dist.ProcessGroup):
             blocking=any(x.is_cuda for x in kept),
         )
 
-    def run_among_survivors(self, name: str, work: _Work) -> Any:
+    def run_among_survivors(
+        self, name: str, work: Callable[[Communicator, Sequence[int]], _T]
+    ) -> _T:
         """Return ``work(members, ranks)``, which is counted as one call of an operation."""
         finish_collectives(lambda other: other.group is self)
         if _clock.active is not None:
             _clock.active.settle()
         _state.current().count_call(site := (name, calling_line()), self.comm)
         with count_time(site):
-            return self.comm._among_survivors(name, work)
+            return cast(_T, self.comm._among_survivors(name, work))
 
-    def _start_reduction(self, x: Tensor, op: str, *, scatter: bool) -> Any:
+    def _start_reduction(self, x: Tensor, op: str, *, scatter: bool) -> Request[Tensor]:
         """Start to reduce the survivors' tensors; for a bitwise operator, only to collect them."""
         comm, is_bitwise = self.comm, op in _BITWISE
         if not (scatter or is_bitwise):
@@ -185,9 +194,11 @@ class ScriptProcessGroup(dist.ProcessGroup):
 
         return self._start(work, x)
 
-    def _reduce(self, outputs: Any, inputs: Any, opts: Any, *, scatter: bool = False) -> Started:
-        op, factor = _operator(opts)
-        comm, requests, finishes = self.comm, [], list[Callable[[Any], Any]]()
+    def _reduce(
+        self, outputs: _Tensors, inputs: _Tensors, opts: object, *, scatter: bool = False
+    ) -> Started:
+        op, factor = _parse_reduction(opts)
+        comm, requests, finishes = self.comm, [], list[Callable[[Any], Tensor]]()
 
         def divide(total: Tensor) -> Tensor:
             return torch.div(total, len(comm.members), rounding_mode="trunc")
@@ -200,12 +211,13 @@ class ScriptProcessGroup(dist.ProcessGroup):
                 requests.append(self._start_reduction(x, op, scatter=scatter))
                 finishes.append(functools.partial(functools.reduce, _BITWISE[op]))
                 continue
-            whole = op == "mean" and not (x.is_floating_point() or x.is_complex())
-            name = "sum" if whole else op
-            if x.dtype == torch.bool:
-                name, whole = {"sum": "max", "prod": "min"}.get(name, name), False
+            # As in NCCL, the mean of integers is truncated.
+            truncates = op == "mean" and not (x.is_floating_point() or x.is_complex())
+            name = "sum" if truncates else op
+            if x.dtype == torch.bool:  # PyTorch defines their sum as OR, and their product as AND
+                name, truncates = {"sum": "max", "prod": "min"}.get(name, name), False
             requests.append(self._start_reduction(x, name, scatter=scatter))
-            finishes.append(divide if whole else lambda y: y)
+            finishes.append(divide if truncates else lambda y: y)
         return Started(
             outputs,
             requests,
@@ -213,27 +225,27 @@ class ScriptProcessGroup(dist.ProcessGroup):
         )
 
     @_operation
-    def allreduce(self, tensors: Any, opts: Any = None) -> Started:
+    def allreduce(self, tensors: Tensor | _Tensors, opts: object = None) -> Started:
         """Reduce each tensor over all ranks."""
         tensors = find_tensors(tensors)
         return self._reduce(tensors, tensors, opts)
 
     @_operation
-    def allreduce_coalesced(self, tensors: list[Tensor], opts: Any = None) -> Started:
+    def allreduce_coalesced(self, tensors: _Tensors, opts: object = None) -> Started:
         """Reduce several tensors in one message."""
         if len({x.dtype for x in tensors}) != 1:
             return self._reduce(tensors, tensors, opts)
         flat, sizes = torch.cat([x.flatten() for x in tensors]), [x.numel() for x in tensors]
         _, requests, finish = self._reduce([flat], [flat], opts)
-        return Started(tensors, requests, lambda results: finish(results)[0].split(sizes))
+        return Started(tensors, requests, lambda results: torch.split(finish(results)[0], sizes))
 
     @_operation
-    def reduce(self, tensors: list[Tensor], opts: Any) -> Started:
+    def reduce(self, tensors: _Tensors, opts: dist.ReduceOptions) -> Started:
         """Reduce each tensor to the root."""
         return self._reduce(tensors if self.comm.rank == opts.rootRank else [], tensors, opts)
 
     @_operation
-    def broadcast(self, tensors: Any, opts: Any) -> Started:
+    def broadcast(self, tensors: Tensor | _Tensors, opts: Any) -> Started:
         """Copy the root's tensors, or those of the lowest survivor if the root is lost."""
         comm, tensors, root = self.comm, find_tensors(tensors), getattr(opts, "rootRank", opts)
         if not comm._operations.survives:
@@ -244,16 +256,16 @@ class ScriptProcessGroup(dist.ProcessGroup):
         if comm.rank == root:  # a rank that joins late may come here before the others are done
             record.write(tensors)
 
-        def work(members: Communicator, ranks: Sequence[int], *values: Tensor) -> Any:
+        def work(members: Communicator, ranks: Sequence[int], *values: Tensor) -> _Tensors:
             return [members.broadcast(x, ranks.index(root) if root in ranks else 0) for x in values]
 
-        def finish(results: list[Any]) -> Any:
+        def finish(results: _Lists) -> _Tensors:
             record.write(results[0])
             return results[0]
 
         return Started(tensors, [self._start(work, *tensors)], finish)
 
-    def _gather(self, x: Tensor) -> Any:
+    def _gather(self, x: Tensor) -> Request[Tensor]:
         """Start an all-gather, in which the first survivor's row stands in for a lost rank's."""
         comm = self.comm
         if not comm._operations.survives:
@@ -268,16 +280,18 @@ class ScriptProcessGroup(dist.ProcessGroup):
         return self._start(gather, x)
 
     @_operation
-    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Started:
+    def allgather(self, outputs: _Lists | _Tensors, inputs: object, opts: object = None) -> Started:
         """Gather a tensor into a list; as with NCCL, the sizes may differ."""
         outputs, x = find_tensors(outputs), find_tensors(inputs)[0]
         self._check_list("all_gather", outputs)
         if len({y.numel() for y in outputs}) > 1:
-            return self._trade(outputs, dict.fromkeys(range(self.comm.size), x))
+            return self._exchange(outputs, dict.fromkeys(range(self.comm.size), x))
         return Started(outputs, [self._gather(x.detach().flatten())], lambda ys: ys[0])
 
     @_operation
-    def allgather_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Started:
+    def allgather_coalesced(
+        self, outputs: _Lists, inputs: _Tensors, opts: object = None
+    ) -> Started:
         """Gather several tensors into a list for each rank."""
         requests = [self._gather(x.detach()) for x in inputs]
         ranks = range(self.comm.size)
@@ -286,17 +300,19 @@ class ScriptProcessGroup(dist.ProcessGroup):
         )
 
     @_operation
-    def all_gather_single(self, output: Tensor, x: Tensor, opts: Any = None) -> Started:
+    def all_gather_single(self, output: Tensor, x: Tensor, opts: object = None) -> Started:
         """Gather a tensor into a larger one."""
         return Started([output], [self._gather(x.detach())])
 
     @_operation
-    def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Started:
+    def all_gather_single_coalesced(
+        self, outputs: _Tensors, inputs: _Tensors, opts: object = None
+    ) -> Started:
         """Gather several tensors, each into a larger one."""
         return Started(outputs, [self._gather(x.detach()) for x in inputs])
 
     @_operation
-    def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> Started:
+    def reduce_scatter(self, outputs: _Tensors, inputs: _Lists, opts: object = None) -> Started:
         """Reduce the k-th tensor of a list to rank k; as with NCCL, the sizes may differ."""
         self._check_list("reduce_scatter", inputs[0])
         rows = torch.nn.utils.rnn.pad_sequence([x.flatten() for x in inputs[0]], batch_first=True)
@@ -304,12 +320,14 @@ class ScriptProcessGroup(dist.ProcessGroup):
         return Started(outputs, requests, lambda ys: [finish(ys)[0][: outputs[0].numel()]])
 
     @_operation
-    def reduce_scatter_single(self, output: Tensor, x: Tensor, opts: Any = None) -> Started:
+    def reduce_scatter_single(self, output: Tensor, x: Tensor, opts: object = None) -> Started:
         """Reduce the k-th part of a tensor to rank k."""
         return self._reduce([output], [x], opts, scatter=True)
 
     @_operation
-    def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+    def reduce_scatter_single_coalesced(
+        self, outputs: _Tensors, inputs: _Tensors, opts: object = None
+    ) -> Started:
         """Reduce the k-th part of several tensors to rank k."""
         return self._reduce(outputs, inputs, opts, scatter=True)
 
@@ -320,13 +338,13 @@ class ScriptProcessGroup(dist.ProcessGroup):
                 f"group's {self.comm.size} ranks"
             )
 
-    def _trade(
+    def _exchange(
         self,
         outputs: Sequence[Tensor],
         sends: dict[int, Tensor],
         sources: Sequence[int] | None = None,
         *,
-        stand_in: bool = False,
+        substitute: bool = False,
     ) -> Started:
         """Send tensors of any sizes to some ranks, and receive those of others.
 
@@ -334,22 +352,22 @@ class ScriptProcessGroup(dist.ProcessGroup):
             outputs: A tensor for each source.
             sends: The tensors by destination.
             sources: Default: all ranks.
-            stand_in: Whether a lost source gives the first survivor's tensor, instead of zeros.
+            substitute: Whether a lost source gives the first survivor's tensor, instead of zeros.
         """
         me, senders = self.comm.rank, range(self.comm.size) if sources is None else sources
         others = {dest: x.detach() for dest, x in sends.items() if dest != me}
         own = {me: sends[me].clone()} if me in senders else {}
 
-        def work(members: Communicator, ranks: Sequence[int], *values: Tensor) -> Any:
+        def work(members: Communicator, ranks: Sequence[int], *values: Tensor) -> dict[int, Tensor]:
             places = {rank: k for k, rank in enumerate(ranks) if rank != me}
             live = {places[k]: x for k, x in zip(others, values, strict=True) if k in places}
             got = members.exchange(live, [places[k] for k in senders if k in places])
             return {ranks[k]: x for k, x in got.items()}
 
-        def finish(results: list[Any]) -> list[Tensor]:
+        def finish(results: list[dict[int, Tensor]]) -> list[Tensor]:
             got = own | results[0]
             return [
-                got[k] if k in got else got[min(got)] if stand_in else torch.zeros_like(output)
+                got[k] if k in got else got[min(got)] if substitute else torch.zeros_like(output)
                 for k, output in zip(senders, outputs, strict=True)
             ]
 
@@ -363,26 +381,28 @@ class ScriptProcessGroup(dist.ProcessGroup):
         return self.comm._dup("direct")
 
     @_operation
-    def gather(self, outputs: Any, inputs: list[Tensor], opts: Any) -> Started:
+    def gather(self, outputs: _Lists, inputs: _Tensors, opts: dist.GatherOptions) -> Started:
         """Gather a tensor into a list of the root."""
         into = outputs[0] if self.comm.rank == opts.rootRank else []
-        return self._trade(into, {opts.rootRank: inputs[0]}, range(len(into)), stand_in=True)
+        return self._exchange(into, {opts.rootRank: inputs[0]}, range(len(into)), substitute=True)
 
     @_operation
-    def gather_single(self, output: Tensor, x: Tensor, opts: Any) -> Started:
+    def gather_single(self, output: Tensor, x: Tensor, opts: dist.GatherOptions) -> Started:
         """Gather a tensor into a larger one of the root."""
         if self.comm.rank != opts.rootRank:
-            return self._trade([], {opts.rootRank: x}, [])
+            return self._exchange([], {opts.rootRank: x}, [])
         if output.numel() != self.comm.size * x.numel():
             raise ArgumentError(
                 f"gather_single got a gather_tensor of {output.numel()} elements; pass one of "
                 f"{self.comm.size} x {x.numel()}, for each of the group's ranks"
             )
-        _, requests, finish = self._trade([x] * self.comm.size, {opts.rootRank: x}, stand_in=True)
+        _, requests, finish = self._exchange(
+            [x] * self.comm.size, {opts.rootRank: x}, substitute=True
+        )
         return Started([output], requests, lambda ys: [torch.cat([*map(torch.ravel, finish(ys))])])
 
     @_operation
-    def scatter(self, outputs: list[Tensor], inputs: Any, opts: Any) -> Started:
+    def scatter(self, outputs: _Tensors, inputs: _Lists, opts: dist.ScatterOptions) -> Started:
         """Send the k-th tensor of the root's list to rank k; a lost root gives zeros."""
         comm, record = self.comm, Record(self.comm, self._name, opts.rootRank)
         sends = dict(enumerate(inputs[0])) if comm.rank == opts.rootRank else {}
@@ -390,62 +410,65 @@ class ScriptProcessGroup(dist.ProcessGroup):
             return Started(outputs, [], lambda _: recorded)
         for dest, x in sends.items():
             record.write([x], dest)
-        return self._trade(outputs, sends, [opts.rootRank])
+        return self._exchange(outputs, sends, [opts.rootRank])
 
     @_operation
-    def alltoall(self, outputs: Any, inputs: list[Tensor], opts: Any = None) -> Started:
+    def alltoall(self, outputs: _Tensors, inputs: _Tensors, opts: object = None) -> Started:
         """Send the k-th tensor to rank k."""
         self._check_list("all_to_all", inputs)
-        return self._trade(outputs, dict(enumerate(inputs)))
+        return self._exchange(outputs, dict(enumerate(inputs)))
 
     @_operation
     def all_to_all_single(
-        self, output: Tensor, x: Tensor, output_sizes: Any, sizes: Any, opts: Any = None
+        self,
+        output: Tensor,
+        x: Tensor,
+        output_sizes: list[int],
+        sizes: list[int],
+        opts: object = None,
     ) -> Started:
         """Send the k-th part of a tensor to rank k."""
         parts = torch.split(x, sizes or [len(x) // self.comm.size] * self.comm.size)
         size = self.comm.size
         into = torch.split(output, output_sizes or [len(output) // size] * size)
-        _, requests, finish = self._trade(into, dict(enumerate(parts)))
+        _, requests, finish = self._exchange(into, dict(enumerate(parts)))
         return Started(
             [output], requests, lambda results: [torch.cat([*map(torch.ravel, finish(results))])]
         )
 
     @_operation
-    def barrier(self, opts: Any = None) -> Started:
+    def barrier(self, opts: object = None) -> Started:
         """Wait for all ranks."""
         return Started([], [self.comm.ibarrier()], lambda results: [])
 
-    def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
+    def monitored_barrier(
+        self, timeout: timedelta | None = None, wait_all_ranks: bool = False
+    ) -> None:
         """Wait for all ranks; one that never comes is named by the deadlock report."""
         self.barrier().wait()
 
     @_message
-    def send(self, tensors: list[Tensor], dest: int, tag: int = 0) -> Started:
+    def send(self, tensors: _Tensors, dest: int, tag: int = 0) -> Started:
         """Send a tensor, without waiting for the receiver."""
         return Started([], [self.comm.isend(tensors[0].detach(), dest, tag)], lambda results: [])
 
-    def _receive(self, source: int, tag: int) -> Any:
-        posted = self._posted[source, tag]
-        return posted.popleft() if posted else self.comm.irecv(source, tag)
-
     @_message
-    def recv(self, tensors: list[Tensor], source: int, tag: int = 0) -> Started:
+    def recv(self, tensors: _Tensors, source: int, tag: int = 0) -> Started:
         """Start to receive a tensor, so that two ranks can both receive before they send."""
-        return Started(tensors, [self._receive(source, tag)])
+        return Started(tensors, [self._receives.claim(source, tag)])
 
     @_message
-    def recv_anysource(self, tensors: list[Tensor], tag: int = 0) -> Started:
+    def recv_anysource(self, tensors: _Tensors, tag: int = 0) -> Started:
         """Start to receive a tensor from the rank whose message arrives first."""
-        return Started(tensors, [_FromAnyone(self, tag)])
+        return Started(tensors, [AnySource(self._receives, tag)])
 
-    def _start_coalescing(self, device: Any) -> None:
+    def _start_coalescing(self, device: torch.device) -> None:
         self._coalesced_from = list(in_flight)
 
-    def _end_coalescing(self, device: Any) -> ScriptWork:
+    def _end_coalescing(self, device: torch.device) -> ScriptWork:
         works = [work for work in in_flight if work not in self._coalesced_from]
         self._coalesced_from = []
-        return ScriptWork(Started([], [*map(_AsRequest, works)], lambda results: []), None, self)
+        return ScriptWork(Started([], works, lambda results: []), None, self)
 
     # PyTorch's other names for these, some of which only older versions use.
     gather_into_tensor = gather_single
@@ -454,39 +477,3 @@ class ScriptProcessGroup(dist.ProcessGroup):
     _reduce_scatter_base = reduce_scatter_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
-
-
-@final
-class _AsRequest:
-    def __init__(self, work: ScriptWork) -> None:
-        self.wait, self.test = work.wait, work.is_completed
-
-
-@final
-class _FromAnyone:
-    """A receive that is posted for every source; the unused ones serve later receives.
-
-    Attributes:
-        source: The sender, once a message has arrived.
-    """
-
-    def __init__(self, group: ScriptProcessGroup, tag: int) -> None:
-        self._group, self._tag = group, tag
-        self._request: Any = None
-        self.source: int | None = None
-
-    def test(self) -> bool:
-        comm = self._group.comm
-        for source in range(comm.size):
-            if self.source is None and source != comm.rank:
-                self._request = self._group._receive(source, self._tag)
-                if self._request.test():
-                    self.source = source
-                else:
-                    self._group._posted[source, self._tag].appendleft(self._request)
-        return self.source is not None
-
-    def wait(self) -> Any:
-        if not _clock.wait_until(self.test, TIMEOUT):
-            raise DeadlockError(f"no rank sent a message with tag {self._tag} within {TIMEOUT:g} s")
-        return self._request.wait()

@@ -24,7 +24,7 @@ Given = Mapping[str, Any]
 """The arguments of PyTorch's function, by name."""
 
 
-def _encode(value: Any) -> Tensor:
+def _encode(value: object) -> Tensor:
     return from_bytes(pickle.dumps(value))
 
 
@@ -38,7 +38,7 @@ def _find_root(group: ScriptProcessGroup, given: Given, name: str) -> int:
     return dist.get_group_rank(group, given.get(name) or 0)
 
 
-def _check_list(given: Given, name: str, size: int) -> list[Any]:
+def _check_list(given: Given, name: str, size: int) -> list[object]:
     values = given.get(name)
     if not isinstance(values, list) or len(values) < size:
         raise ArgumentError(f"{name} is {values!r}; pass a list of length {size}")
@@ -62,7 +62,7 @@ def _broadcast(group: ScriptProcessGroup, given: Given) -> None:
     else:
         if me == root:  # a rank that joins late may come here before the others are done
             record.write([encode()])
-        if group.comm.rejoining:
+        if group.comm.rejoining:  # a dry rank is alone, and keeps its own objects
             return
         source, data = group.run_among_survivors("broadcast", work)
         record.write([data])
@@ -80,7 +80,7 @@ def _scatter(group: ScriptProcessGroup, given: Given) -> None:
     record = Record(comm, group.group_name, root)
     encode = functools.cache(lambda: [*map(_encode, inputs)])
 
-    def work(members: Communicator, ranks: Sequence[int]) -> Any:
+    def work(members: Communicator, ranks: Sequence[int]) -> tuple[Tensor, bool]:
         source = ranks.index(root) if root in ranks else 0
         if source != members.rank:
             return members.exchange({}, [source])[source], False
@@ -98,7 +98,9 @@ def _scatter(group: ScriptProcessGroup, given: Given) -> None:
         output[0] = _decode(data)
 
 
-def _collect(group: ScriptProcessGroup, value: Any, into: list[Any], root: int | None) -> None:
+def _collect(
+    group: ScriptProcessGroup, value: object, into: list[object], root: int | None
+) -> None:
     """Gather at a root or at all ranks; the first survivor's object stands in for a lost rank's."""
     mine, me = _encode(value), group.comm.rank
 

@@ -13,15 +13,18 @@ import warnings
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, final
+from typing import TYPE_CHECKING, NamedTuple, cast, final
 
 import numpy as np
 import torch
 
 from dectool.communicator import Communicator
-from dectool.communicator.operations._survivors import RETURNS
+from dectool.communicator.operations._survivors import RETURNS, Fallible
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import calling_line, innermost_line
+
+if TYPE_CHECKING:
+    from dectool.backends.elastic._notes import Notes
 
 _LARGEST = 1 << 20
 """Largest value that is recorded [byte]. Larger ones are weights, which a peer sends anyway."""
@@ -51,15 +54,15 @@ class Record:
     """
 
     def __init__(self, comm: Communicator, group: str, root: int) -> None:
-        ops: Any = comm._operations
+        ops = cast(Fallible, comm._operations)
         self._comm, self._root = comm, root
-        self._notes: Any = None
+        self._notes: Notes | _Files | None = None
         if ops.survives and not ops.hazards.isdisjoint(RETURNS):
             self._line = calling_line()
             _counts[site := (group, ops.world(root), innermost_line())] += 1
             self._key = hashlib.sha256(repr((site, _counts[site])).encode()).hexdigest()
-            directory = _state.current().directory
-            self._notes = ops.worker.notes if directory is None else _Files(directory)
+            rank = _state.current()
+            self._notes = _Files(rank.directory) if rank.directory else rank.elastic_worker.notes
 
     def write(self, values: Sequence[torch.Tensor], part: int = 0) -> None:
         """Keep small values; the parts of a scatter are numbered by their receivers."""
@@ -70,7 +73,7 @@ class Record:
         """Return what the run has delivered, if this rank is dry and there is a record."""
         if self._notes is None or not self._comm.rejoining:
             return None
-        data: bytes | None = self._notes.read(f"{self._key}-{part}")
+        data = self._notes.read(f"{self._key}-{part}")
         if data is None and self._comm.rank != self._root and self._line not in _warned:
             _warned.add(self._line)
             warnings.warn(
@@ -89,6 +92,7 @@ class Record:
         if data is None or len(data) != sum(sizes):
             return None
         parts = zip(like, torch.split(from_bytes(data), sizes), strict=True)
+        # A view as a wider dtype needs an aligned offset, which the copy has.
         return [one.clone().view(x.dtype).view(x.shape) for x, one in parts]
 
 

@@ -1,4 +1,7 @@
-"""Makes every process group of a script one of its communicator."""
+"""Makes every process group of a script one of its communicator.
+
+PyTorch sees only dectool's backend, and the script only the name of the one that it asked for.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dectool._utils._patches import Patch
+from dectool._utils._script_patches import FUTURES, OBJECT_COLLECTIVES, PROCESS_GROUPS
 from dectool.backends.devices import has_device
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _state
@@ -19,23 +24,25 @@ from dectool.integrations.script.distributed import _objects, _store
 from dectool.integrations.script.distributed._group import NAME, ScriptProcessGroup
 from dectool.integrations.script.distributed._work import finish_collectives
 
-_c10d: Any = dist.distributed_c10d
+_Function = Callable[..., object]
 
 
-def _replace(function: Callable[..., Any]) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def _replace(
+    function: _Function, patch: Patch = PROCESS_GROUPS
+) -> Callable[[_Function], _Function]:
     """Return a decorator that puts its function wherever ``torch.distributed`` has this one."""
 
-    def decorate(replacement: Any) -> Any:
+    def decorate(replacement: _Function) -> _Function:
         functools.update_wrapper(replacement, function)
-        for module in (dist, _c10d, dist.device_mesh):
+        for module in (dist, dist.distributed_c10d, dist.device_mesh):
             if vars(module).get(function.__name__) is function:
-                setattr(module, function.__name__, replacement)
+                patch.set(module, function.__name__, replacement)
         return replacement
 
     return decorate
 
 
-def _check_ranks(given: dict[str, Any]) -> None:
+def _check_ranks(given: dict[str, object]) -> None:
     comm = _state.current().comm
     size, rank = given.get("world_size"), given.get("rank")
     if size not in (None, -1, comm.size) or rank not in (None, -1, comm.rank):
@@ -56,20 +63,21 @@ def install(options: _state.Options) -> None:
     generation = 0
 
     @_replace(init)
-    def _(*args: Any, **named: Any) -> None:
+    def _(*args: object, **named: object) -> None:
         nonlocal generation
         given = inspect.signature(init).bind(*args, **named).arguments
         _check_ranks(given)
         comm, generation = _state.current().comm, generation + 1
+        # A script that initializes again must not find the keys of its earlier group.
         store = _store.ScriptStore(f"world {generation}", given.get("timeout"))
         init(NAME, store=store, rank=comm.rank, world_size=comm.size)
         world: Any = dist.group.WORLD
         world.requested = given.get("backend") or ("nccl" if options.cuda_is_cpu else "gloo")
 
     @_replace(new_group)
-    def _(*args: Any, **named: Any) -> Any:
+    def _(*args: object, **named: object) -> object:
         given = inspect.signature(new_group).bind(*args, **named).arguments
-        requested = given.get("backend") or getattr(dist.group.WORLD, "requested", NAME)
+        requested: Any = given.get("backend") or getattr(dist.group.WORLD, "requested", NAME)
         given.pop("device_id", None)
         group = new_group(**{**given, "backend": NAME, "pg_options": None})
         if isinstance(group, ScriptProcessGroup):
@@ -77,44 +85,47 @@ def install(options: _state.Options) -> None:
         return group
 
     @_replace(get_backend)
-    def _(group: Any = None) -> Any:
+    def _(group: dist.ProcessGroup | None = None) -> str:
         name = get_backend(group)
         if package(sys._getframe(1)) == "torch":  # it would use that backend's own classes
             return name
         return str(getattr(group or dist.group.WORLD, "requested", name)).lower()
 
     @_replace(dist.monitored_barrier)
-    def _(group: Any = None, timeout: Any = None, wait_all_ranks: bool = False) -> None:
+    def _(
+        group: dist.ProcessGroup | None = None, timeout: object = None, wait_all_ranks: bool = False
+    ) -> None:
         dist.barrier(group)  # PyTorch's function accepts only Gloo
 
     @_replace(destroy)
-    def _(group: Any = None) -> None:
+    def _(group: dist.ProcessGroup | None = None) -> None:
         finish_collectives()
         destroy(group)
 
     for name, collective in _objects.COLLECTIVES.items():
         _replace_among_survivors(getattr(dist, name), collective)
     for name in ("collect_all", "wait_all"):
-        setattr(torch.futures, name, _after_collectives(getattr(torch.futures, name)))
+        FUTURES.set(torch.futures, name, _after_collectives(getattr(torch.futures, name)))
     if options.simulated:
         _store.replace_stores()
 
 
-def _replace_among_survivors(function: Callable[..., Any], collective: Callable[..., None]) -> None:
+def _replace_among_survivors(function: _Function, collective: Callable[..., None]) -> None:
     signature = inspect.signature(function)
 
-    @_replace(function)
-    def _(*args: Any, **named: Any) -> Any:
+    @_replace(function, OBJECT_COLLECTIVES)
+    def _(*args: object, **named: object) -> object:
         given = signature.bind(*args, **named).arguments
         group = given.get("group") or dist.group.WORLD
         if isinstance(group, ScriptProcessGroup) and group.comm._operations.survives:
-            return collective(group, given)
+            collective(group, given)
+            return None
         return function(*args, **named)
 
 
-def _after_collectives(function: Any) -> Any:
+def _after_collectives(function: _Function) -> _Function:
     @functools.wraps(function)
-    def call(futures: Any) -> Any:
+    def call(futures: object) -> object:
         finish_collectives()
         return function(futures)
 

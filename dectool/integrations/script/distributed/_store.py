@@ -1,4 +1,8 @@
-"""The key-value store that the ranks of a script share."""
+"""The key-value store that the ranks of a script share.
+
+Every store of a process group is a namespace of this one. No call blocks in it: waiting is polling
+on the script's clock, since a real wait would keep other simulated ranks from their turn.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +10,17 @@ import functools
 import os
 import socket
 from datetime import timedelta
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
 from dectool._runtime._init import TIMEOUT
+from dectool._utils._script_patches import STORES
 from dectool.compat._common import broadcast_object
 from dectool.integrations.script import _clock, _state
+
+if TYPE_CHECKING:
+    from torch.distributed import Store  # type: ignore[attr-defined]
 
 _dist: Any = dist
 _FileStore, _TCPStore = _dist.FileStore, _dist.TCPStore
@@ -25,7 +33,7 @@ def shared() -> Any:
     if rank.directory is not None:
         return _FileStore(os.path.join(rank.directory, "store"), -1)
     if rank.comm.backend == "elastic":
-        return cast(Any, rank.comm._operations).worker.open_store()
+        return rank.elastic_worker.open_store()
     host = "127.0.0.1" if rank.nodes.count == 1 else socket.gethostname()
     server = None
     if rank.comm.rank == 0:
@@ -41,7 +49,7 @@ class _Client:
     def __init__(self, host: str, port: int) -> None:
         self._connect = functools.cache(lambda: _TCPStore(host, port))
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(self._connect(), name)
 
 
@@ -59,7 +67,8 @@ class ScriptStore(_dist.Store):  # type: ignore[misc]
 
     def __init__(self, name: str, timeout: timedelta | None = None) -> None:
         super().__init__()
-        self._name, self._all = name, shared()
+        self._name = name
+        self._all: Store = shared()
         self.set_timeout(timeout or timedelta(seconds=TIMEOUT))
         _stores.append(self)
 
@@ -68,36 +77,36 @@ class ScriptStore(_dist.Store):  # type: ignore[misc]
             _clock.active.sleep(0.0)
         return f"{self._name}/{key}"
 
-    def set(self, key: str, value: Any) -> None:
+    def set(self, key: str, value: str) -> None:
         """Write a value."""
         self._all.set(self._key(key), value)
 
-    def get(self, key: str) -> Any:
+    def get(self, key: str) -> bytes:
         """Return a value, once it exists."""
         self.wait([key])
         return self._all.get(self._key(key))
 
-    def add(self, key: str, value: int) -> Any:
+    def add(self, key: str, value: int) -> int:
         """Add to a counter, and return it."""
         return self._all.add(self._key(key), value)
 
-    def compare_set(self, key: str, expected_value: Any, desired_value: Any) -> Any:
+    def compare_set(self, key: str, expected_value: str, desired_value: str) -> bytes:
         """Write a value if the current one is as expected; return the resulting one."""
         return self._all.compare_set(self._key(key), expected_value, desired_value)
 
-    def delete_key(self, key: str) -> Any:
+    def delete_key(self, key: str) -> bool:
         """Remove a key; return whether it existed."""
         name = self._key(key)
         return self._all.check([name]) and self._all.delete_key(name)
 
-    def check(self, keys: list[str]) -> Any:
+    def check(self, keys: list[str]) -> bool:
         """Return whether all keys exist."""
         return self._all.check([*map(self._key, keys)])
 
     def list_keys(self) -> list[str]:
         """Return all keys."""
         prefix = self._key("")
-        keys = (key.removeprefix("/") for key in self._all.list_keys())
+        keys = (key.removeprefix("/") for key in self._all.list_keys())  # FileStore's prefix
         return [key.removeprefix(prefix) for key in keys if key.startswith(prefix)]
 
     def num_keys(self) -> int:
@@ -122,7 +131,7 @@ class ScriptStore(_dist.Store):  # type: ignore[misc]
 
 
 def replace_stores() -> None:
-    """Put the script's own stores into the job's; a real wait would stop all simulated ranks."""
+    """Put the stores that a simulated script creates into the job's."""
 
     class TCPStore(ScriptStore):
         def __init__(self, *args: Any, **named: Any) -> None:
@@ -136,4 +145,5 @@ def replace_stores() -> None:
             super().__init__(f"file {os.path.abspath(file_name)}")
             self.path = file_name
 
-    vars(dist).update(TCPStore=TCPStore, FileStore=FileStore)
+    STORES.set(dist, "TCPStore", TCPStore)
+    STORES.set(dist, "FileStore", FileStore)

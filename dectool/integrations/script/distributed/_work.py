@@ -1,17 +1,36 @@
-"""Handles of the operations of a process group, which proceed while the script computes."""
+"""Handles of the operations of a process group, which proceed while the script computes.
+
+No thread completes them. An operation's outputs are written exactly once, by the first call that
+waits for it, and only then is its future set.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any, NamedTuple, final
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast, final
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.futures import Future
 
 from dectool._utils._torch_compat import in_backward_node
 from dectool.integrations.script import _clock, _state
+
+if TYPE_CHECKING:
+    from dectool.integrations.script.distributed._messages import AnySource
+
+
+class Pending(Protocol):
+    """What an operation waits for, such as a communicator's request."""
+
+    def test(self) -> bool:
+        """Return whether it is complete."""
+
+    def wait(self) -> object:
+        """Return its result."""
 
 
 class Started(NamedTuple):
@@ -19,13 +38,13 @@ class Started(NamedTuple):
 
     Attributes:
         outputs: The tensors that it writes.
-        requests: What it waits for; each has ``wait`` and ``test``.
+        requests: What it waits for.
         finish: Returns the values of the outputs, given the results of the requests.
     """
 
     outputs: Sequence[Tensor]
-    requests: Sequence[Any]
-    finish: Callable[[list[Any]], Any] = lambda results: results
+    requests: Sequence[Pending]
+    finish: Callable[[list[Any]], Sequence[Tensor]] = lambda results: results
 
 
 in_flight: list[ScriptWork] = []
@@ -65,7 +84,9 @@ class ScriptWork(dist.Work):
         group: Its process group.
     """
 
-    def __init__(self, started: Started, site: tuple[str, str] | None, group: Any) -> None:
+    def __init__(
+        self, started: Started, site: tuple[str, str] | None, group: dist.ProcessGroup
+    ) -> None:
         super().__init__()
         self.group = group
         self._started, self._site = started, site
@@ -81,22 +102,24 @@ class ScriptWork(dist.Work):
             for b in spans
         )
 
-    def wait(self, timeout: Any = None) -> bool:
+    def wait(self, timeout: timedelta | None = None) -> bool:
         """Block until the outputs are written."""
         if self._done:
             return True
         self._done = True
         in_flight[:] = [work for work in in_flight if work is not self]
         outputs, requests, finish = self._started
+        # A backward pass lets its own time elapse, in step with the gradients that it sends.
         if _clock.active is not None and not (self._site and _state.GRADIENTS in self._site):
             _clock.active.settle()
         with count_time(self._site) if self._site else nullcontext(), torch.no_grad():
             values = finish([request.wait() for request in requests])
             for output, value in zip(outputs, values, strict=True):
+                # An inference tensor can be written only in that mode.
                 with torch.inference_mode(output.is_inference()):
                     if output.is_sparse:
                         output.copy_(value.to_sparse(output.sparse_dim()))
-                    else:
+                    else:  # .data keeps autograd's version counter as it is
                         output.data.copy_(value.reshape(output.shape))
         if self._future is not None:
             self._future.set_result(list(outputs))
@@ -107,6 +130,8 @@ class ScriptWork(dist.Work):
     def is_completed(self) -> bool:
         """Return whether the outputs are written, without blocking."""
         return self._done or (all(one.test() for one in self._started.requests) and self.wait())
+
+    test = is_completed
 
     def is_success(self) -> bool:
         """Return true: a failure raises in :meth:`wait`."""
@@ -120,11 +145,11 @@ class ScriptWork(dist.Work):
     def source_rank(self) -> int:
         """Return the sender of a receive from any source."""
         self.wait()
-        return int(self._started.requests[0].source)
+        return cast(int, cast("AnySource", self._started.requests[0]).source)
 
     _source_rank = source_rank
 
-    def get_future(self) -> Any:
+    def get_future(self) -> _Future:
         """Return a future of the outputs.
 
         No thread completes it. Within a backward pass, whose end does, it is returned at once;
@@ -147,22 +172,23 @@ class _Future(torch.futures.Future):  # type: ignore[type-arg]
         super().__init__()
         self._work: ScriptWork | None = work
 
-    def set_result(self, result: Any) -> None:
+    def set_result(self, result: object) -> None:
         self._work = None
         super().set_result(result)
 
-    def wait(self) -> Any:
+    def wait(self) -> object:
         if self._work is not None:
             self._work.wait()
         return super().wait()
 
-    def then(self, callback: Callable[[Any], Any]) -> Any:
+    def then(self, callback: Callable[[Future[Any]], object]) -> Future[Any]:
         following = super().then(callback)
         if self._work is None:
             return following
+        # PyTorch's own future would block forever, as waiting for it starts nothing.
         chained = _Future(self._work)
 
-        def forward(done: Any) -> None:
+        def forward(done: Future[object]) -> None:
             try:
                 value = done.value()
             except Exception as error:

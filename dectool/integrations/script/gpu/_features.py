@@ -1,23 +1,24 @@
-"""PyTorch's features that check for a GPU: mixed precision, loaders, DDP, compilation."""
+"""PyTorch's features that check for a GPU: mixed precision, loaders, DDP, compilation.
+
+Each runs its CPU version, or raises ``UnsupportedOperation`` if it needs CUDA itself.
+"""
 
 from __future__ import annotations
 
 import inspect
-from typing import Any
+from collections.abc import Callable, Sequence
+from types import ModuleType
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
 
 from dectool._utils._batch_norm import sync_batch_norm
+from dectool._utils._script_patches import GPU_AMP, GPU_OPTIONS, GPU_PARALLEL, GPU_UNSUPPORTED
 from dectool._utils._torch_compat import keep_flat_parameters_in_place
 from dectool.communicator import when_imported
 from dectool.integrations.script import _state
-from dectool.integrations.script.gpu._patching import (
-    on_host,
-    redirect,
-    replace,
-    unavailable,
-)
+from dectool.integrations.script.gpu._patching import on_host, redirect, replace, unavailable
 
 _GRAPHS = {"CUDAGraph", "Graph", "graph", "graph_pool_handle", "make_graphed_callables"}
 
@@ -31,100 +32,124 @@ def install() -> None:
     torch.compiler.set_stance("force_eager")
     for module in (torch.cuda, torch.accelerator):
         for name in vars(module).keys() & _GRAPHS:
-            setattr(module, name, _refusing(getattr(module, name), "a CUDA graph"))
+            GPU_UNSUPPORTED.set(module, name, _refuse_graph(getattr(module, name)))
     when_imported("torch.utils.cpp_extension", _patch_extensions)
 
 
-def _refusing(original: Any, what: str) -> Any:
-    def refuse(*args: Any, **named: Any) -> Any:
-        raise unavailable(what)
+def _refuse_graph(original: object) -> Callable[..., object]:
+    def refuse(*args: object, **named: object) -> NoReturn:
+        raise unavailable("a CUDA graph")
 
-    if isinstance(original, type):
+    if isinstance(original, type):  # it must stay a class, for subclasses and isinstance
         return type(original.__name__, (), {"__init__": refuse})
     return refuse
 
 
-def _patch_extensions(module: Any) -> None:
+def _patch_extensions(module: ModuleType) -> None:
     load, load_inline = module.load, module.load_inline
 
-    def from_files(name: str, sources: Any, *args: Any, **named: Any) -> Any:
+    def from_files(
+        name: str, sources: str | Sequence[str], *args: object, **named: object
+    ) -> object:
         files = [sources] if isinstance(sources, str) else sources
         if named.get("with_cuda") or any(str(file).endswith((".cu", ".cuh")) for file in files):
             raise unavailable(f"the CUDA extension {name!r}")
         return load(name, sources, *args, **named)
 
-    def from_text(name: str, cpp_sources: Any, cuda_sources: Any = None, *a: Any, **k: Any) -> Any:
+    def from_text(
+        name: str, cpp_sources: object, cuda_sources: object = None, *a: object, **k: object
+    ) -> object:
         if cuda_sources or k.get("with_cuda"):
             raise unavailable(f"the CUDA extension {name!r}")
         return load_inline(name, cpp_sources, cuda_sources, *a, **k)
 
-    replace(module, "load", from_files)
-    replace(module, "load_inline", from_text)
+    replace(GPU_UNSUPPORTED, module, "load", from_files)
+    replace(GPU_UNSUPPORTED, module, "load_inline", from_text)
 
 
 def _patch_mixed_precision() -> None:
     enabled, default_dtype = torch.is_autocast_enabled, torch.get_autocast_dtype
     # A script that passes tensor.device.type means the GPU too, whose default is float16.
     torch.set_autocast_dtype("cpu", default_dtype("cuda"))
-    redirect(torch.autocast, "__init__", "device_type", 1)
-    replace(torch, "is_autocast_enabled", lambda device_type="cuda": enabled(on_host(device_type)))
-    replace(torch, "get_autocast_gpu_dtype", lambda: default_dtype("cpu"))
-    redirect(torch, "get_autocast_dtype", "device_type", 0)
+    redirect(GPU_AMP, torch.autocast, "__init__", "device_type", 1)
+    replace(
+        GPU_AMP,
+        torch,
+        "is_autocast_enabled",
+        lambda device_type="cuda": enabled(on_host(device_type)),
+    )
+    replace(GPU_AMP, torch, "get_autocast_gpu_dtype", lambda: default_dtype("cpu"))
+    redirect(GPU_AMP, torch, "get_autocast_dtype", "device_type", 0)
     create = torch.amp.GradScaler.__init__
 
-    def scaler(self: Any, device: Any = "cuda", *args: Any, **named: Any) -> None:
+    def scaler(
+        self: torch.amp.GradScaler, device: object = "cuda", *args: Any, **named: Any
+    ) -> None:
         create(self, str(on_host(device)), *args, **named)
 
-    replace(torch.amp.GradScaler, "__init__", scaler)
+    replace(GPU_AMP, torch.amp.GradScaler, "__init__", scaler)
     for name in ("custom_fwd", "custom_bwd"):
-        redirect(torch.amp, name, "device_type")
-        redirect(torch.amp.autocast_mode, name, "device_type")
+        redirect(GPU_AMP, torch.amp, name, "device_type")
+        redirect(GPU_AMP, torch.amp.autocast_mode, name, "device_type")
 
 
 def _patch_optimizers_and_loaders() -> None:
     add = torch.optim.Optimizer.add_param_group
 
-    def add_param_group(self: Any, param_group: dict[str, Any]) -> None:
+    def add_param_group(self: torch.optim.Optimizer, param_group: dict[str, object]) -> None:
         add(self, param_group)
         if self.param_groups[-1].get("capturable"):  # for CUDA graphs; the step is the same
             self.param_groups[-1]["capturable"] = False
 
-    replace(torch.optim.Optimizer, "add_param_group", add_param_group)
+    replace(GPU_OPTIONS, torch.optim.Optimizer, "add_param_group", add_param_group)
     loader: Any = torch.utils.data.DataLoader
     assign = loader.__setattr__
 
-    def unpinned(self: Any, name: str, value: Any) -> None:
+    def unpinned(self: object, name: str, value: object) -> None:
         assign(self, name, False if name == "pin_memory" else value)
 
-    loader.__setattr__ = unpinned
+    GPU_OPTIONS.set(loader, "__setattr__", unpinned)
 
 
 def _patch_parallelism() -> None:
     ddp = torch.nn.parallel.DistributedDataParallel
-    construct = ddp.__init__
+    construct: Callable[..., None] = ddp.__init__
 
-    def on_cpu(self: Any, module: Any, *args: Any, **named: Any) -> None:
+    def on_cpu(self: object, module: torch.nn.Module, *args: object, **named: object) -> None:
+        # DDP refuses device_ids and output_device for a module on the CPU.
         named = {k: v for k, v in named.items() if k not in ("device_ids", "output_device")}
         construct(self, module, *(None for _ in args[:2]), *args[2:], **named)
 
-    replace(ddp, "__init__", on_cpu)
-    replace(ddp, "_passing_sync_batchnorm_handle", lambda self, module: None)  # it refuses CPUs
-    replace(torch.nn.SyncBatchNorm, "forward", lambda self, input: sync_batch_norm(self, input))
-    redirect(dist.device_mesh.DeviceMesh, "__init__", "device_type", 1)
+    replace(GPU_PARALLEL, ddp, "__init__", on_cpu)
+    # Both refuse a SyncBatchNorm on the CPU.
+    replace(GPU_PARALLEL, ddp, "_passing_sync_batchnorm_handle", lambda self, module: None)
+    replace(
+        GPU_PARALLEL,
+        torch.nn.SyncBatchNorm,
+        "forward",
+        lambda self, input: sync_batch_norm(self, input),
+    )
+    redirect(GPU_PARALLEL, dist.device_mesh.DeviceMesh, "__init__", "device_type", 1)
     for module in (dist, dist.device_mesh):
-        redirect(module, "init_device_mesh", "device_type", 0)
+        redirect(GPU_PARALLEL, module, "init_device_mesh", "device_type", 0)
     when_imported("torch.distributed.fsdp", _patch_fsdp1)
 
 
-def _patch_fsdp1(fsdp: Any) -> None:
+def _patch_fsdp1(fsdp: ModuleType) -> None:
     kind = fsdp.FullyShardedDataParallel
     construct, signature = kind.__init__, inspect.signature(kind.__init__)
 
-    def on_cpu(*args: Any, **named: Any) -> None:
+    def on_cpu(*args: object, **named: object) -> None:
         given = signature.bind(*args, **named).arguments
+        # Without a device_id, FSDP1 looks for an accelerator to compute on.
         construct(given.pop("self"), **{**given, "device_id": torch.device("cpu")})
 
-    replace(kind, "__init__", on_cpu)
+    replace(GPU_PARALLEL, kind, "__init__", on_cpu)
     keep_flat_parameters_in_place()
     # Its hybrid strategies shard over the devices of a node.
-    replace(torch.cpu, "device_count", lambda: _state.rank.local_size if _state.rank else 1)
+    replace(
+        GPU_PARALLEL,
+        torch.cpu,
+        "device_count",
+        lambda: _state.rank.local_size if _state.rank else 1,
+    )

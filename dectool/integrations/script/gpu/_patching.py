@@ -1,4 +1,8 @@
-"""Ways to replace PyTorch's functions."""
+"""Ways to replace PyTorch's functions.
+
+A replacement keeps its original's name and signature, and what TorchScript compiles it to. A name
+that this version of PyTorch lacks is not added.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +14,14 @@ from typing import Any
 
 import torch
 
+from dectool._utils._patches import Patch
+from dectool._utils._script_patches import GPU_QUERIES
 from dectool._utils._torch_compat import alias_in_torchscript
 from dectool.errors import UnsupportedOperation
 from dectool.integrations.script._lines import package
 
 _INSIDE = frozenset({"torch", "dectool", "functorch", "triton"})
-_DEVICE = torch.device
+_DEVICE = torch.device  # the virtual GPU makes each later look-up of this name a Python call
 _CPU = _DEVICE("cpu")
 
 
@@ -34,18 +40,20 @@ def on_host(device: Any) -> Any:
     return "cpu" if isinstance(device, str) and device.startswith("cuda") else device
 
 
-def replace(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
+def replace(patch: Patch, owner: object, name: str, replacement: Callable[..., object]) -> None:
     """Replace a function, if this version of PyTorch has it."""
     if (original := getattr(owner, name, None)) is not None:
-        setattr(owner, name, functools.wraps(original, updated=())(replacement))
+        patch.set(owner, name, functools.wraps(original, updated=())(replacement))
         alias_in_torchscript(replacement, original)
 
 
-def redirect(owner: Any, name: str, keyword: str = "device", position: int | None = None) -> None:
+def redirect(
+    patch: Patch, owner: object, name: str, keyword: str = "device", position: int | None = None
+) -> None:
     """Make a function take the CPU where it is given a GPU, by keyword or at a position."""
     original: Any = getattr(owner, name, None)
 
-    def call(*args: Any, **named: Any) -> Any:
+    def call(*args: object, **named: object) -> object:
         if position is not None and position < len(args):
             args = (*args[:position], on_host(args[position]), *args[position + 1 :])
         if named:
@@ -55,27 +63,16 @@ def redirect(owner: Any, name: str, keyword: str = "device", position: int | Non
                 named["pin_memory"] = False
         return original(*args, **named)
 
-    replace(owner, name, call)
+    replace(patch, owner, name, call)
 
 
-def answer(owner: Any, name: str, outside: Callable[[], Any], inside: Any) -> None:
+def answer(owner: object, name: str, outside: Callable[[], object], inside: object) -> None:
     """Make a query return ``outside()`` to the script and its frameworks, and else ``inside``."""
-    replace(owner, name, lambda *a, **k: outside() if is_outside(sys._getframe(1)) else inside)
 
+    def query(*args: object, **named: object) -> object:
+        return outside() if is_outside(sys._getframe(1)) else inside
 
-def attribute_by_caller(module: Any, choices: dict[str, Callable[[FrameType, Any], Any]]) -> None:
-    """Make attributes of a module ``choices[name](frame, value)`` for the frame that reads them."""
-    values = {name: vars(module).pop(name) for name in choices}
-    fallback = vars(module).get("__getattr__")
-
-    def find(wanted: str) -> Any:
-        if wanted in values:
-            return choices[wanted](sys._getframe(1), values[wanted])
-        if fallback is None:
-            raise AttributeError(f"module {module.__name__!r} has no attribute {wanted!r}")
-        return fallback(wanted)
-
-    module.__getattr__ = find
+    replace(GPU_QUERIES, owner, name, query)
 
 
 def unavailable(what: str) -> UnsupportedOperation:

@@ -1,4 +1,8 @@
-"""The queries, streams, events and statistics of ``torch.cuda`` and ``torch.accelerator``."""
+"""The queries, streams, events and statistics of ``torch.cuda`` and ``torch.accelerator``.
+
+An operator has finished on the CPU when its call returns. So streams and events never wait, and
+only collectives can be in flight when the script synchronizes.
+"""
 
 from __future__ import annotations
 
@@ -8,20 +12,18 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any, Self
+from types import FrameType
+from typing import Self
 
 import torch
 
 from dectool._utils._memory import resident_bytes
+from dectool._utils._script_patches import GPU_QUERIES, GPU_RUNTIME
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _clock, _state
+from dectool.integrations.script._lines import serve_by_caller
 from dectool.integrations.script.distributed import finish_collectives
-from dectool.integrations.script.gpu._patching import (
-    answer,
-    attribute_by_caller,
-    is_outside,
-    replace,
-)
+from dectool.integrations.script.gpu._patching import answer, is_outside, replace
 from dectool.sim.gpu import GPU, _presets
 
 _NOTHING_TO_DO = (
@@ -71,13 +73,13 @@ def _count() -> int:
     return _state.rank.local_size if _state.rank else 1
 
 
-def _index(device: Any) -> int:
+def _index(device: object) -> int:
     """Return the index of a GPU, or that of the current one."""
     if isinstance(device, str):
         device = torch.device(device)
     index = device if isinstance(device, int) else getattr(device, "index", None)
     if index is None:
-        return _Selection.current
+        return _DeviceGuard.current
     if index >= _count():
         raise ArgumentError(
             f"the script selects GPU {index}, but this node has {_count()}, one for each of its "
@@ -86,28 +88,28 @@ def _index(device: Any) -> int:
     return int(index)
 
 
-class _Selection:
+class _DeviceGuard:
     """``torch.cuda.device``: a block in which another GPU is the current one."""
 
     current = 0
 
-    def __init__(self, device: Any) -> None:
+    def __init__(self, device: object) -> None:
         self.idx = self._previous = _index(getattr(device, "device", device))
 
     def __enter__(self) -> None:
-        self._previous = _Selection.current
+        self._previous = _DeviceGuard.current
         _set_device(self.idx)
 
     def __exit__(self, *error: object) -> None:
-        _Selection.current = self._previous
+        _DeviceGuard.current = self._previous
 
 
-def _set_device(device: Any) -> None:
-    if (index := _index(device)) >= 0:
-        _Selection.current = index
+def _set_device(device: object) -> None:
+    if (index := _index(device)) >= 0:  # PyTorch ignores a negative index
+        _DeviceGuard.current = index
 
 
-def _synchronize(*args: Any, **named: Any) -> None:
+def _synchronize(*args: object, **named: object) -> None:
     finish_collectives()
     for function in on_synchronize:
         function()
@@ -116,10 +118,10 @@ def _synchronize(*args: Any, **named: Any) -> None:
 class Event:
     """An event that records the time of the script's clock."""
 
-    def __init__(self, *args: Any, **named: Any) -> None:
+    def __init__(self, *args: object, **named: object) -> None:
         self._time: float | None = None
 
-    def record(self, stream: Any = None) -> None:
+    def record(self, stream: object = None) -> None:
         """Note the time; earlier work is done, as it runs on the CPU."""
         self._time = _clock.active.read() if _clock.active else time.perf_counter()
 
@@ -133,7 +135,7 @@ class Event:
         """Return true."""
         return True
 
-    def wait(self, stream: Any = None) -> None:
+    def wait(self, stream: object = None) -> None:
         """Do nothing."""
 
     synchronize = wait
@@ -144,7 +146,7 @@ class Stream:
 
     cuda_stream = stream_id = 0
 
-    def __init__(self, device: Any = None, priority: int = 0, **named: Any) -> None:
+    def __init__(self, device: object = None, priority: int = 0, **named: object) -> None:
         self.device_index, self.priority = _index(device), priority
         self.device = torch.device("cuda", self.device_index)
 
@@ -169,7 +171,7 @@ class Stream:
         """Return true."""
         return True
 
-    def wait_event(self, event: Any = None) -> None:
+    def wait_event(self, event: object = None) -> None:
         """Do nothing."""
 
     wait_stream = synchronize = wait_event
@@ -190,7 +192,7 @@ class _Memory:
         """Count from the memory that the process has now."""
         self._inherited, self._peak = resident_bytes(os.getpid()), 0
 
-    def current(self, device: Any = None) -> int:
+    def current(self, device: object = None) -> int:
         clock = _clock.active
         # Without /proc a reading takes milliseconds, which a GPU's does not.
         with clock.stopwatch.paused() if clock and clock.is_programs_thread() else nullcontext():
@@ -198,32 +200,32 @@ class _Memory:
         self._peak = max(self._peak, now)
         return now
 
-    def peak(self, device: Any = None) -> int:
+    def peak(self, device: object = None) -> int:
         self.current()
         return self._peak
 
-    def reset(self, device: Any = None) -> None:
+    def reset(self, device: object = None) -> None:
         self._peak = 0
 
-    def free_and_total(self, device: Any = None) -> tuple[int, int]:
+    def free_and_total(self, device: object = None) -> tuple[int, int]:
         return max(0, properties.total_memory - self.current()), properties.total_memory
 
-    def statistics(self, device: Any = None) -> dict[str, int]:
+    def statistics(self, device: object = None) -> dict[str, int]:
         values = {"current": self.current(), "peak": self.peak()}
         kinds = ("allocated", "reserved", "active", "requested")
         named = {f"{kind}_bytes.all.{k}": v for kind in kinds for k, v in values.items()}
         return defaultdict(int, named)
 
-    def summary(self, device: Any = None, abbreviated: bool = False) -> str:
+    def summary(self, device: object = None, abbreviated: bool = False) -> str:
         return f"{properties.name}: {self.current() >> 20} MiB, at most {self.peak() >> 20} MiB"
 
 
 memory = _Memory()
 
 
-def _functions() -> dict[str, Callable[..., Any]]:
+def _functions() -> dict[str, Callable[..., object]]:
     """Return the replacements of the functions that only a caller who sees a GPU calls."""
-    groups: dict[tuple[str, ...], Callable[..., Any]] = {
+    groups: dict[tuple[str, ...], Callable[..., object]] = {
         _NOTHING_TO_DO: lambda *args, **named: None,
         ("set_device", "set_device_index", "set_device_idx"): _set_device,
         ("current_device", "current_device_index", "current_device_idx"): lambda: _index(None),
@@ -259,19 +261,23 @@ def _functions() -> dict[str, Callable[..., Any]]:
     return {name: function for names, function in groups.items() for name in names}
 
 
-def _set_rng_state(new_state: torch.Tensor, device: Any = "cuda") -> None:
+def _set_rng_state(new_state: torch.Tensor, device: object = "cuda") -> None:
     if len(new_state) == len(torch.get_rng_state()):  # else it was saved on a real GPU
         torch.set_rng_state(new_state)
 
 
-def _forwarding(function: Callable[..., Any]) -> Callable[..., Any]:
+def _list_generators(frame: FrameType, real: object) -> object:
+    return (torch.default_generator,) * _count() if is_outside(frame) else real
+
+
+def _forward_to(function: Callable[..., object]) -> Callable[..., object]:
+    """Return a new function, since ``replace`` gives each the name of its own original."""
     return lambda *args, **named: function(*args, **named)
 
 
 def install() -> None:
     """Replace the functions and classes of both modules."""
-    cuda: Any = torch.cuda
-    accelerator: Any = torch.accelerator
+    cuda, accelerator = torch.cuda, torch.accelerator
     memory.rebase()
     os.register_at_fork(after_in_child=memory.rebase)
     functions = _functions()
@@ -280,7 +286,7 @@ def install() -> None:
     ]
     for module in (cuda, accelerator, *parts):
         for name, function in functions.items():
-            replace(module, name, _forwarding(function))
+            replace(GPU_RUNTIME, module, name, _forward_to(function))
     for module in (cuda, accelerator):
         answer(module, "is_available", lambda: True, False)
         answer(module, "device_count", _count, 0)
@@ -289,23 +295,20 @@ def install() -> None:
     answer(torch.backends.cuda, "is_built", lambda: True, False)
     answer(torch.distributed, "is_nccl_available", lambda: True, False)
     answer(torch.backends.mps, "is_available", lambda: False, False)
-    replace(cuda, "get_device_capability", lambda device=None: (properties.major, properties.minor))
-    replace(accelerator, "get_device_capability", lambda device=None: {"supported_dtypes": _DTYPES})
-    replace(cuda.nccl, "version", lambda: (2, 27, 3))
+    name = "get_device_capability"  # the only function whose result differs between the two
+    replace(GPU_RUNTIME, cuda, name, lambda device=None: (properties.major, properties.minor))
+    replace(GPU_RUNTIME, accelerator, name, lambda device=None: {"supported_dtypes": _DTYPES})
+    replace(GPU_RUNTIME, cuda.nccl, "version", lambda: (2, 27, 3))
     for name in ("range_push", "range_pop", "range_start", "range_end", "mark"):
-        replace(cuda.nvtx, name, lambda *args, **named: 0)
+        replace(GPU_RUNTIME, cuda.nvtx, name, lambda *args, **named: 0)
     for name in ("start", "stop"):
-        replace(cuda.profiler, name, lambda: None)
-    vars(cuda).update(Stream=Stream, Event=Event, device=_Selection, device_of=_Selection)
-    cuda.StreamContext = _StreamContext
-    accelerator.device_index = _Selection
+        replace(GPU_RUNTIME, cuda.profiler, name, lambda: None)
+    classes = {"Stream": Stream, "Event": Event, "StreamContext": _StreamContext}
+    for name, kind in {**classes, "device": _DeviceGuard, "device_of": _DeviceGuard}.items():
+        GPU_RUNTIME.set(cuda, name, kind)
+    GPU_RUNTIME.set(accelerator, "device_index", _DeviceGuard)
     if torch.version.cuda is None:  # torchvision compares a CUDA build's version with its own
-        attribute_by_caller(torch.version, {"cuda": lambda f, _: "12.8" if is_outside(f) else None})
-    attribute_by_caller(
-        cuda,
-        {
-            "default_generators": lambda frame, real: (
-                (torch.default_generator,) * _count() if is_outside(frame) else real
-            )
-        },
-    )
+        serve_by_caller(
+            GPU_QUERIES, torch.version, {"cuda": lambda f, _: "12.8" if is_outside(f) else None}
+        )
+    serve_by_caller(GPU_QUERIES, cuda, {"default_generators": _list_generators})

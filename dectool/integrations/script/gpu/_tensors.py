@@ -1,7 +1,8 @@
 """Keeps on the CPU what a script puts on a GPU.
 
-The functions to change are found in ATen's schemas. A ``TorchFunctionMode`` would need no such
-list, but it adds microseconds to every operator and attribute, and holds for one thread only.
+Every function with a device argument gets the CPU instead; they are found in ATen's schemas. A
+``TorchFunctionMode`` would need no such list, but it adds microseconds to every operator and
+attribute, and holds for one thread only.
 """
 
 from __future__ import annotations
@@ -9,20 +10,18 @@ from __future__ import annotations
 import functools
 import linecache
 import sys
-from types import FrameType
+from collections.abc import Callable
+from types import FrameType, ModuleType
 from typing import Any
 
 import torch
+from torch import Tensor
 
+from dectool._utils._script_patches import GPU_CONSTRUCTORS, GPU_DEVICES, GPU_LOADING, GPU_MOVES
 from dectool._utils._torch_compat import map_default_devices, operators_with_device
 from dectool.communicator import when_imported
-from dectool.integrations.script.gpu._patching import (
-    attribute_by_caller,
-    is_outside,
-    on_host,
-    redirect,
-    replace,
-)
+from dectool.integrations.script._lines import serve_by_caller
+from dectool.integrations.script.gpu._patching import is_outside, on_host, redirect, replace
 
 _WITHOUT_SCHEMA = ("asarray", "from_dlpack", "new", "new_tensor")
 _TYPES = ("BFloat16", "Bool", "Byte", "Char", "Double", "Float", "Half", "Int", "Long", "Short")
@@ -32,12 +31,12 @@ def install() -> None:
     """Change the functions that take a device."""
     map_default_devices(on_host)
     for name in {*operators_with_device(), *_WITHOUT_SCHEMA} - {"to", "Generator"}:
-        redirect(torch, name)
-        redirect(torch.Tensor, name)
+        redirect(GPU_DEVICES, torch, name)
+        redirect(GPU_DEVICES, torch.Tensor, name)
         if name.startswith("fft_"):
-            redirect(torch.fft, name.removeprefix("fft_"))
-    redirect(torch.nn.Module, "to", position=1)
-    redirect(torch.nn.utils.rnn.PackedSequence, "to", position=1)
+            redirect(GPU_DEVICES, torch.fft, name.removeprefix("fft_"))
+    redirect(GPU_DEVICES, torch.nn.Module, "to", position=1)
+    redirect(GPU_DEVICES, torch.nn.utils.rnn.PackedSequence, "to", position=1)
     _patch_moves()
     _patch_loading()
     _patch_constructors()
@@ -47,36 +46,40 @@ def _patch_moves() -> None:
     to, cpu, cast = torch.Tensor.to, torch.Tensor.cpu, torch.Tensor.type
 
     # Leaving a GPU makes a copy, on which snapshots such as a best model rely.
-    def moved(x: Any, *args: Any, **named: Any) -> Any:
+    def move(x: Tensor, *args: Any, **named: Any) -> Tensor:
         device = args[0] if args else named.get("device")
         if args:
             args = (on_host(device), *args[1:])
         if "device" in named:
             named["device"] = on_host(named["device"])
-        y = to(x, *args, **named)
+        y: Tensor = to(x, *args, **named)
         leaves = y is x and type(device) is str and device == "cpu"
         return x.clone() if leaves and is_outside(sys._getframe(1)) else y
 
-    def to_host(x: Any, *args: Any, **named: Any) -> Any:
+    def to_host(x: Tensor, *args: Any, **named: Any) -> Tensor:
         y = cpu(x, *args, **named)
         return x.clone() if y is x and is_outside(sys._getframe(1)) else y
 
-    def to_gpu(x: Any, device: Any = None, non_blocking: bool = False, **named: Any) -> Any:
+    def to_gpu(
+        x: Tensor, device: object = None, non_blocking: bool = False, **named: Any
+    ) -> object:
         return to(x, "cpu", **named)
 
-    def converted(x: Any, dtype: Any = None, *args: Any, **named: Any) -> Any:
+    def convert(x: Tensor, dtype: Any = None, *args: Any, **named: Any) -> object:
         name = dtype.replace(".cuda.", ".") if isinstance(dtype, str) else dtype
         return cast(x, name, *args, **named)
 
-    methods: dict[str, Any] = {"to": moved, "cpu": to_host, "cuda": to_gpu, "type": converted}
-    for name, method in methods.items():
-        replace(torch.Tensor, name, method)
-    replace(torch.Tensor, "pin_memory", lambda x, device=None: x)
-    replace(torch.Tensor, "record_stream", lambda x, stream: None)
+    replace(GPU_MOVES, torch.Tensor, "to", move)
+    replace(GPU_MOVES, torch.Tensor, "cpu", to_host)
+    replace(GPU_MOVES, torch.Tensor, "cuda", to_gpu)
+    replace(GPU_MOVES, torch.Tensor, "type", convert)
+    replace(GPU_MOVES, torch.Tensor, "pin_memory", lambda x, device=None: x)
+    replace(GPU_MOVES, torch.Tensor, "record_stream", lambda x, stream: None)
     for name in _TYPES:
-        setattr(torch.cuda, f"{name}Tensor", getattr(torch, f"{name}Tensor"))
+        GPU_MOVES.set(torch.cuda, f"{name}Tensor", getattr(torch, f"{name}Tensor"))
     set_type = torch.set_default_tensor_type
     replace(
+        GPU_MOVES,
         torch,
         "set_default_tensor_type",
         lambda t: set_type(t.replace(".cuda.", ".") if isinstance(t, str) else t),
@@ -91,23 +94,23 @@ def _patch_loading() -> None:
     torch.serialization.register_package(1, lambda storage: None, restore)
     load = torch.load
 
-    def loaded(f: Any, map_location: Any = None, *args: Any, **named: Any) -> Any:
+    def load_on_host(f: Any, map_location: object = None, *args: Any, **named: Any) -> object:
         return load(f, on_host(map_location), *args, **named)
 
-    replace(torch, "load", loaded)
+    replace(GPU_LOADING, torch, "load", load_on_host)
     for kind in (torch.UntypedStorage, torch.TypedStorage):
-        replace(kind, "cuda", lambda storage, *args, **named: storage)
-    redirect(torch.jit, "load", "map_location", 1)
+        replace(GPU_LOADING, kind, "cuda", lambda storage, *args, **named: storage)
+    redirect(GPU_LOADING, torch.jit, "load", "map_location", 1)
     when_imported("safetensors", _patch_safetensors)
 
 
-def _patch_safetensors(module: Any) -> None:
+def _patch_safetensors(module: ModuleType) -> None:
     opened = module.safe_open
 
-    def safe_open(filename: Any, framework: str, device: Any = "cpu", **named: Any) -> Any:
+    def safe_open(filename: str, framework: str, device: object = "cpu", **named: object) -> object:
         return opened(filename, framework, str(on_host(device)), **named)
 
-    module.safe_open = safe_open
+    GPU_LOADING.set(module, "safe_open", safe_open)
 
 
 @functools.cache
@@ -115,14 +118,14 @@ def _calls(name: str, file: str, line: int) -> bool:
     return f".{name}(" in linecache.getline(file, line)
 
 
-def _standing_for(kind: Any, construct: Any) -> Any:
+def _create_proxy_class(kind: type, construct: Callable[..., object]) -> type:
     """Return a class that is ``kind`` to ``isinstance``, and whose calls go to ``construct``."""
 
     class Meta(type):
-        def __call__(cls, *args: Any, **named: Any) -> Any:
+        def __call__(cls, *args: object, **named: object) -> object:
             return construct(*args, **named)
 
-        def __instancecheck__(cls, instance: Any) -> bool:
+        def __instancecheck__(cls, instance: object) -> bool:
             return isinstance(instance, kind)
 
     return Meta(kind.__name__, (), {})
@@ -132,18 +135,21 @@ def _patch_constructors() -> None:
     """Change two classes of C++ only on the lines that call them, so they keep their identity."""
     device, generator = torch.device, torch.Generator
 
-    def named_device(*args: Any, **named: Any) -> Any:
+    def create_device(*args: Any, **named: Any) -> torch.device:
+        # PyTorch takes a bare index for one of the real accelerator, and there may be none.
         is_index = len(args) == 1 and type(args[0]) is int
         return device("cuda", args[0]) if is_index else device(*args, **named)
 
     constructors = {
-        "device": _standing_for(device, named_device),
-        "Generator": _standing_for(generator, lambda device="cpu": generator(on_host(device))),
+        "device": _create_proxy_class(device, create_device),
+        "Generator": _create_proxy_class(
+            generator, lambda device="cpu": generator(on_host(device))
+        ),
     }
 
-    def choose(frame: FrameType, kind: Any) -> Any:
+    def choose(frame: FrameType, kind: type) -> type:
         name = kind.__name__
         called = is_outside(frame) and _calls(name, frame.f_code.co_filename, frame.f_lineno)
         return constructors[name] if called else kind
 
-    attribute_by_caller(torch, {"device": choose, "Generator": choose})
+    serve_by_caller(GPU_CONSTRUCTORS, torch, {"device": choose, "Generator": choose})

@@ -1,0 +1,183 @@
+"""Starts Hugging Face's ``Trainer`` at a peer's step, as if it resumed from a checkpoint there."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections import Counter
+from contextlib import suppress
+from typing import Any, final
+
+import torch
+
+from dectool.integrations._resuming._loop import Loop, Method, State, has_attributes, pack, unpack
+
+_HISTORY = (
+    "best_metric",
+    "best_global_step",
+    "best_model_checkpoint",
+    "num_input_tokens_seen",
+    "total_flos",
+)
+"""Fields of ``TrainerState`` that depend on earlier steps, besides its log and its counters."""
+
+_SUMS = "_globalstep_last_logged", "_initial_global_step", "_total_loss_scalar"
+"""Attributes of ``Trainer`` from which it computes the loss that it reports."""
+
+
+def _read_numbers(owner: object) -> State:
+    """Return copies of the attributes that are numbers, or small lists and dicts of them."""
+
+    def read(value: object) -> object:
+        if type(value) in (int, float):
+            return value
+        if isinstance(value, dict) and len(value) < 1000 and all(type(k) is str for k in value):
+            return {key: read(item) for key, item in value.items()}
+        if type(value) is list and len(value) < 100_000:
+            return [*map(read, value)]
+        raise TypeError
+
+    found = {}
+    for name, value in vars(owner).items():
+        with suppress(TypeError, RecursionError):
+            found[name] = read(value)
+    return found
+
+
+def _refill(own: object, value: object) -> object:
+    """Return a value in the dicts that ``own`` has, which may be ``defaultdict``."""
+    if not (isinstance(own, dict) and isinstance(value, dict)):
+        return value
+    items = {key: _refill(own.get(key), item) for key, item in value.items()}
+    own.clear()
+    own.update(items)
+    return own
+
+
+@final
+class _FirstEpoch:
+    """The start of a ``range`` of epochs; Trainer asks for it before it wraps the model."""
+
+    def __init__(self, epoch: int) -> None:
+        self.epoch = epoch
+
+    def __index__(self) -> int:
+        return self.epoch
+
+    def __str__(self) -> str:
+        return str(self.epoch)
+
+
+@final
+class TrainerLoop(Loop):
+    """The loop of Hugging Face's ``Trainer``."""
+
+    @staticmethod
+    def can_follow(trainer: Any) -> bool:
+        """Return whether the trainer has the expected methods, and is not followed yet."""
+        methods = "_init_training_state", "_prepare_for_training", "_maybe_log_save_evaluate"
+        if not has_attributes(trainer, "_run_epoch", "_load_rng_state", *methods):
+            return False
+        names = {"epochs_trained", "steps_trained_in_current_epoch", "resume_from_checkpoint"}
+        own = (vars(kind).get("_run_epoch") for kind in type(trainer).__mro__[::-1])
+        base = next(filter(None, own), None)
+        is_known = base is not None and names <= {*inspect.signature(base).parameters}
+        return is_known and "_run_epoch" not in vars(trainer)
+
+    def attach(self) -> None:
+        """Wrap the trainer's methods."""
+        self._wrap(self._trainer, "_init_training_state", self._init_state)
+        self._wrap(self._trainer, "_prepare_for_training", self._prepare)
+        self._wrap(self._trainer, "_run_epoch", self._run_epoch)
+        self._wrap(self._trainer, "_maybe_log_save_evaluate", self._report)
+        self._target: State | None = None
+
+    def _init_state(self, method: Method, *args: object, **kwargs: object) -> object:
+        epoch, batches = method(*args, **kwargs)
+        self._first = _FirstEpoch(epoch)
+        return self._first, batches
+
+    def _prepare(self, method: Method, *args: object, **kwargs: object) -> object:
+        result = method(*args, **kwargs)
+        self._initial = _read_numbers(self._trainer)
+        if (target := self._follow()) is not None:
+            state = self._trainer.state
+            self._target, self._first.epoch = target, target["epoch"]
+            state.global_step, state.epoch = target["step"], target["epochs"]
+        return result
+
+    def _run_epoch(self, method: Method, **kwargs: Any) -> object:
+        trainer, args = self._trainer, self._trainer.args
+        kwargs["epochs_trained"] = self._first.epoch
+        if (target := self._target) is not None:
+            self._target = None
+            done = target["step"] - target["origin"]
+            kwargs["steps_trained_in_current_epoch"] = done * args.gradient_accumulation_steps
+            # Trainer skips batches only if it resumes from a checkpoint, and is told to skip.
+            kwargs["resume_from_checkpoint"] = args.output_dir
+            ignores, args.ignore_data_skip = args.ignore_data_skip, False
+
+            def end_skip(load: Method, checkpoint: str) -> None:  # there is no file to load
+                args.ignore_data_skip = ignores
+
+            self._wrap(trainer, "_load_rng_state", end_skip)
+        skips = kwargs["epoch"] == self._first.epoch and not args.ignore_data_skip
+        batches = kwargs["steps_trained_in_current_epoch"] if skips else 0
+        done = batches // args.gradient_accumulation_steps
+        self._epoch, self._origin = kwargs["epoch"], trainer.state.global_step - done
+        return method(**kwargs)
+
+    def _report(self, method: Method, *args: object, **kwargs: object) -> object:
+        control = self._trainer.control
+        if self._has_skipped and self._recovery.awaits_state:
+            # The model is not the run's, so its metrics might end the training early.
+            control.should_log = control.should_evaluate = control.should_save = False
+        if control.should_log or control.should_evaluate or control.should_save:
+            self._freeze_state()
+        return method(*args, **kwargs)
+
+    def _list_optimizers(self) -> list[torch.optim.Optimizer]:
+        return [self._trainer.optimizer]
+
+    def _read_counters(self) -> State:
+        state = self._trainer.state
+        step, epochs = state.global_step, state.epoch
+        return {"step": step, "epochs": epochs, "epoch": self._epoch, "origin": self._origin}
+
+    def _list_callbacks(self) -> State:
+        found, seen = {}, Counter[str]()
+        for one in self._trainer.callback_handler.callbacks:
+            if has_attributes(one, "state", "from_state"):
+                seen[name := type(one).__name__] += 1
+                found[f"{name} {seen[name]}"] = one
+        return found
+
+    def _find_changes(self) -> State:
+        """Return the numbers that the loop has changed, such as the metrics that TRL collects."""
+        now = _read_numbers(self._trainer).items()
+        return {name: one for name, one in now if self._initial.get(name, one) != one}
+
+    def _read_state(self) -> State:
+        trainer, own = self._trainer, vars(self._trainer.state)
+        callbacks = self._list_callbacks().items()
+        return {
+            "log": [*trainer.state.log_history],
+            "history": {name: own[name] for name in _HISTORY if name in own},
+            "sums": {name: getattr(trainer, name) for name in _SUMS if hasattr(trainer, name)},
+            "numbers": pack(self._find_changes()),
+            "loss": trainer._tr_loss.clone() if hasattr(trainer, "_tr_loss") else None,
+            "callbacks": {k: pack(one.state().get("attributes", {})) for k, one in callbacks},
+        }
+
+    def _write_state(self, state: State) -> None:
+        trainer = self._trainer
+        vars(trainer.state).update(state["history"], log_history=state["log"])
+        before = {name: self._initial[name] for name in self._find_changes()}
+        for name, value in (before | unpack(state["numbers"])).items():
+            vars(trainer)[name] = _refill(vars(trainer).get(name), copy.deepcopy(value))
+        vars(trainer).update(state["sums"])
+        if state["loss"] is not None:
+            trainer._tr_loss.copy_(state["loss"])
+        for name, callback in self._list_callbacks().items():
+            for key, value in (unpack(state["callbacks"].get(name)) or {}).items():
+                setattr(callback, key, value)
