@@ -268,7 +268,7 @@ GPU_QUERIES = Patch(
 GPU_RUNTIME = Patch(
     (
         *_name_all("torch.cuda", "* memory.* random.* nvtx.* profiler.* nccl.version"),
-        *_name_all("torch.accelerator", "* memory.* random.*"),
+        *_name_all("torch.accelerator", "* memory.*"),
     ),
     "Serves device selection, properties, streams, events, memory statistics and RNG state from "
     "the CPU and the script's clock. Profiling and cache control do nothing.",
