@@ -106,7 +106,7 @@ class ScriptStore(_dist.Store):  # type: ignore[misc]
     def list_keys(self) -> list[str]:
         """Return all keys."""
         prefix = self._key("")
-        keys = (key.removeprefix("/") for key in self._all.list_keys())  # FileStore's prefix
+        keys = (key.removeprefix("/") for key in self._all.list_keys())
         return [key.removeprefix(prefix) for key in keys if key.startswith(prefix)]
 
     def num_keys(self) -> int:
