@@ -95,6 +95,20 @@ def test_solve_loses_the_messages_of_exactly_these_steps(compute):
     assert history.faults.messages_lost == 2 * 7
 
 
+def test_solve_counts_steps_in_a_run_with_a_duration():
+    history = dectool.solve(
+        algorithms.ADPSGD(0.1),
+        problems.Averaging([[0.0], [1.0], [2.0], [3.0]]),
+        topology=topology.ring(4),
+        duration=10.0,
+        backend="sim",
+        compute=sim.Constant(0.5),
+        faults=[sim.Crash(1, Steps(6))],
+        missing="self",
+    )
+    assert events(history) == [(1, "crash", 3.0)]
+
+
 def test_ranks_that_pause_do_not_wait_for_a_step_that_they_cannot_reach():
     with pytest.raises(PeerLostError, match="min_workers=3"):
         run(sim.Crash(1, Steps(3), restart_after=Steps(2)), min_workers=3)

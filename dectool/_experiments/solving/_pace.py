@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from dectool._utils._checks import check_seconds
 from dectool.backends import backend_of
 from dectool.communicator import Communicator
+from dectool.communicator.operations._membership import Membership
 from dectool.errors import ArgumentError, LivelockError, UnsupportedOperation
 
 if TYPE_CHECKING:
@@ -87,6 +88,8 @@ def by_time(
             observe(due, state)
             due += 1
         state = later
+        if isinstance(ops := comm._operations, Membership):
+            ops.reach_step(k)
         still = still + 1 if time == before else 0
         if still > _MOST_AT_ONE_TIME:
             raise LivelockError(

@@ -129,7 +129,7 @@ class Membership(abc.ABC):
         return None
 
     def reach_step(self, steps: int) -> None:  # noqa: B027
-        """Tell injected faults how many steps of a plain optimizer this rank has completed."""
+        """Tell injected faults how many steps this rank has completed, where nothing else does."""
 
     # -- agreement -------------------------------------------------------------------------------
 
