@@ -33,6 +33,12 @@ def test_a_speedup_is_split_into_steps_and_their_pace():
     ]
 
 
+def test_the_command_for_the_cluster_has_no_option_of_simulated_faults():
+    command = "dectool compare t.py -n 4 --fault crash:1,at=9steps --detection 1s --missing self"
+    verdict = rank(runs("fast", [1.0, 1.1, 0.9], 2.0), command=command).verdict
+    assert verdict.endswith("dectool compare t.py -n 4 --backend mpi")
+
+
 def test_the_verdict_comes_first_everywhere(tmp_path):
     pytest.importorskip("matplotlib", reason="needs the extra plot")
     report = STUDY.to_html(tmp_path / "report.html").read_text()

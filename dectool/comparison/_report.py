@@ -160,26 +160,29 @@ def _figures(comparison: Comparison, ranking: Ranking) -> Iterator[str]:
 
     metric, first = ranking.metric, comparison.runs[0]
 
-    def draw_curves(y: str, x: str, ax: Axes) -> None:
-        comparison.plot(y, x, ax)
-        if first.training:
-            ax.set_ylabel(ax.get_ylabel().replace(y, _name_metric(first, y)))
+    def spell_axis(plot: Callable[..., Axes], y: str) -> Callable[[Axes], None]:
+        def draw(ax: Axes) -> None:
+            plot(ax=ax)
+            if first.training:
+                ax.set_ylabel(ax.get_ylabel().replace(y, _name_metric(first, y)))
+
+        return draw
 
     has_seeds = first.training and len({run.seed for run in comparison}) > 1
     for k, x in enumerate(_choose_costs(comparison)):
         bands = " Lines are medians over the seeds, and bands their range." * (has_seeds and not k)
-        yield _figure(partial(draw_curves, metric, x), _CAPTIONS[x] + bands)
+        yield _figure(spell_axis(partial(comparison.plot, metric, x), metric), _CAPTIONS[x] + bands)
     if times := _split_step_times(comparison, ranking):
         caption = "Time of a step. Communication is exposed where no computation hides it."
         yield _figure(partial(draw_step_times, times), caption, min(8.0, 1.3 + 0.4 * len(times)))
     for name in dict.fromkeys(name for run in comparison for name in run.settings):
         caption = f"Final {_name_metric(first, metric)} for each value of {name}."
-        yield _figure(partial(comparison.plot_sweep, name, metric), caption)
+        yield _figure(spell_axis(partial(comparison.plot_sweep, name, metric), metric), caption)
     others = dict.fromkeys(name for run in comparison for name in run.records or ())
     titles = {y: _name_metric(first, y) for y in others if y not in (*COSTS, metric)}
     if first.training and titles:
         figures = "".join(
-            _figure(partial(draw_curves, y, "step"), f"The {title} against steps.")
+            _figure(spell_axis(partial(comparison.plot, y, "step"), y), f"The {title} by step.")
             for y, title in titles.items()
         )
         summary = escape(f"Other metrics: {', '.join(titles.values())}")

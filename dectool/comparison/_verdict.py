@@ -136,10 +136,11 @@ class Judge:
         steps, pace = self._split(one)
         ratios = [self._base.time_to_target / time for time in one.times if time > 0.0]
         spread = f" ({min(ratios):.2g} to {max(ratios):.2g} over {len(one.times)} seeds)"
+        work = "as many steps" if f"{steps:.2g}" == "1" else f"{steps:.2g} times the steps"
         gain = (
             f"reaches {self._goal} in {duration(one.time_to_target)}, {one.speedup:.3g} times "
-            f"sooner than {self._name}{spread * (len(one.times) > 1)}, with {steps:.2g} times "
-            f"the steps, each {pace:.3g} times as fast"
+            f"sooner than {self._name}{spread * (len(one.times) > 1)}, with {work}, "
+            f"each {pace:.3g} times as fast"
         )
         if pace <= _WORTH and self._count_settings(self._base) == 1:
             return Verdict(
@@ -278,7 +279,7 @@ class Judge:
             return f"confirm {one.strategy}{settings} on your cluster, with backend='mpi'"
         if "-n" not in shlex.split(command) and (links := self._get_links(one)):
             command = _replace_option(command, "-n", str(links.ranks))
-        for option in ("--network", "--gpu", "--compute", "--fault"):
+        for option in ("--network", "--gpu", "--compute", "--fault", "--detection", "--missing"):
             command = _replace_option(command, option, None)
         command = _replace_option(command, "--backend", "mpi")
         return f"confirm it on your cluster (add --hosts): {command}"
