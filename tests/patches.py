@@ -1,6 +1,7 @@
 """Compares the table of patches with the libraries; ``python -m`` prints the missing targets."""
 
 import importlib.util
+import os
 import pkgutil
 import sys
 import types
@@ -73,4 +74,5 @@ def find_rows(rows, owner, name):
 
 
 if __name__ == "__main__":
+    os.environ["MPI4PY_RC_INITIALIZE"] = "0"  # mpi4py.MPI is imported only to list its names
     print("missing:", find_missing(list_rows(_script_patches)))
