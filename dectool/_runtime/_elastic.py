@@ -150,7 +150,7 @@ class Elastic(BaseCluster):
         """Run a program with checked settings, on behalf of :func:`dectool.run`."""
         require("zmq", extra="elastic", purpose="backend 'elastic'")
         from dectool.backends.elastic._forkserver import ForkServer
-        from dectool.backends.elastic._launcher import run_site
+        from dectool.backends.elastic._site import run_site
 
         if self._server is not None and not self._server.fits(settings.env):
             self._server.close()

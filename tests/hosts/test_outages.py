@@ -11,7 +11,7 @@ import pytest
 import dectool
 from benchmarks._lab import Lab
 from benchmarks._sites import launch, open_sites
-from dectool.backends.elastic._launcher import _Launcher
+from dectool.backends.elastic._launcher import Launcher
 from dectool.errors import BackendError
 
 pytestmark = [pytest.mark.slow, pytest.mark.timed, pytest.mark.usefixtures("rights")]
@@ -49,11 +49,11 @@ def test_an_outage_between_two_rounds_evicts_nobody():
 
 @pytest.mark.parametrize("first", [0, 1])
 def test_a_site_whose_address_leads_nowhere_is_told_so(first, monkeypatch):
-    def start_late(launcher, rank, start=_Launcher._start):
+    def start_late(launcher, rank, start=Launcher._start):
         time.sleep(0.0 if rank == first else 5.0)
         start(launcher, rank)
 
-    monkeypatch.setattr(_Launcher, "_start", start_late)
+    monkeypatch.setattr(Launcher, "_start", start_late)
 
     def join(sites):
         backend = dectool.Elastic(

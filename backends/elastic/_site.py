@@ -1,0 +1,170 @@
+"""One command of an elastic run: its store, its private directory and its launcher.
+
+Invariant: no worker starts before the slots, the token and the settings are known to fit the run.
+"""
+
+from __future__ import annotations
+
+import codecs
+import hashlib
+import os
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from tempfile import TemporaryFile
+from typing import Any, final
+
+from dectool.backends._jobs._endings import GRACE
+from dectool.backends._jobs._pack import dumps, pack_job, source_of
+from dectool.backends._jobs._sigterm import deferred_sigterm
+from dectool.backends.elastic._child import Assignment
+from dectool.backends.elastic._events import logger
+from dectool.backends.elastic._forkserver import ForkServer, build_environment
+from dectool.backends.elastic._launcher import Launcher
+from dectool.backends.elastic._options import (
+    ElasticOptions,
+    Location,
+    check_port_count,
+    create_private_directory,
+    find_own_address,
+    parse_join,
+    place_store,
+    read_token,
+)
+from dectool.backends.elastic._rendezvous import (
+    agree_on_run,
+)
+from dectool.backends.elastic._store import (
+    RUN,
+    Keys,
+    StoreUnreachableError,
+    host_store,
+    open_key_file,
+)
+from dectool.communicator import Outcome, Settings
+from dectool.errors import ArgumentError, BackendError
+
+
+def run_site(
+    program: Callable[..., Any],
+    args: Sequence[Any],
+    settings: Settings,
+    options: ElasticOptions,
+    server: ForkServer | None = None,
+) -> Outcome:
+    """Run a program on the slots of this site; the values of other ranks are ``None``.
+
+    Raises:
+        ArgumentError: The slots, the addresses or the token do not fit the run.
+        BackendError: The site was refused, or none of its workers has finished.
+        Exception: The program's exception on the lowest rank that failed.
+    """
+    slots = options.slots or tuple(range(settings.size))
+    _check_slots(slots, settings, options)
+    job = pack_job(program, args, settings._replace(observer=None))
+    options = options._replace(command=hashlib.sha256(dumps((program, args))).hexdigest())
+    with ExitStack() as stack:
+        if options.join:
+            location = parse_join(options.join)
+            keys, hosted = _open_store(location, settings, options)
+        directory = stack.enter_context(create_private_directory())
+        if not options.join:
+            stack.callback(os.close, descriptor := open_key_file(directory))
+            location = Location("directory", (), directory, descriptor=descriptor)
+            keys, hosted = _open_store(location, settings, options)
+        if server is None:
+            stack.callback((server := ForkServer(settings.env)).close)
+        observes = None if settings.observer is None else settings.observer.live
+        template = Assignment(
+            0,
+            0,
+            options,
+            keys.location,
+            job,
+            source_of(program),
+            observes,
+            directory,
+            os.getcwd(),
+            sys.path,
+            build_environment(settings.env),
+        )
+        output = [stack.enter_context(_Forwarder(name)).descriptor for name in ("stdout", "stderr")]
+        files = {rank: stack.enter_context(TemporaryFile(dir=directory)).fileno() for rank in slots}
+        launcher = Launcher(files, settings, template, server, keys, output)
+        with deferred_sigterm(launcher.request_termination, stack.close):
+            return launcher.run(hosts=hosted is not None and len(slots) < settings.size)
+
+
+def _open_store(
+    location: Location, settings: Settings, options: ElasticOptions
+) -> tuple[Keys, object | None]:
+    """Return the keys of a run that this site fits, and the server if this process hosts it."""
+    token = read_token(location)
+    if token is not None:  # without one, nothing may listen for other machines
+        location = place_store(location, options)
+    hosted = host_store(location) if location.kind == "tcp" else None
+    if hosted is not None:
+        # Shows the mistake of a site that has copied the first one's address=.
+        where = "" if location.interface is None else f", on {location.interface}"
+        logger.info("this command hosts the store for %s%s", location, where)
+    keys = Keys(location, token, options.collective_timeout, options.store_timeout)
+    advice = "check the address, and start etcd first"
+    if location.kind == "tcp":
+        advice = (
+            "check the address, and start the command on that host first, with "
+            f"address={location.servers[0][0]} if it is behind NAT"
+        )
+    try:
+        keys.get(RUN, 2.0)
+    except StoreUnreachableError as error:
+        logger.warning("%s; trying for %g s", error, options.store_timeout)
+    try:
+        agree_on_run(keys, settings, encrypt=options.encrypt)
+    except StoreUnreachableError as error:
+        raise BackendError(f"{error}; {advice}") from None
+    if token is not None:
+        find_own_address(location, options)  # one error here, instead of one from each worker
+    return keys, hosted
+
+
+def _check_slots(slots: Sequence[int], settings: Settings, options: ElasticOptions) -> None:
+    if max(slots) >= settings.size:
+        raise ArgumentError(
+            f"slots has {max(slots)}, but n={settings.size}; pass as n the number of ranks at all "
+            f"sites together, and slots from 0 to n - 1"
+        )
+    if len(slots) < settings.size and options.join is None:
+        raise ArgumentError(
+            f"slots has only {len(slots)} of {settings.size} ranks; pass join='HOST:PORT' of the "
+            "first site, where the others find this one"
+        )
+    if len(slots) < settings.size and settings.observer is not None:
+        raise ArgumentError("solve measures all ranks in this process; omit slots")
+    check_port_count(options.ports, len(slots))
+
+
+@final
+class _Forwarder:
+    """A pipe whose content is copied to ``sys.stdout`` or ``sys.stderr``, as a notebook needs."""
+
+    def __init__(self, name: str) -> None:
+        self._stream = getattr(sys, name)
+        source, self.descriptor = os.pipe()
+        self._thread = threading.Thread(target=self._copy, args=(source,), daemon=True)
+
+    def __enter__(self) -> _Forwarder:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        os.close(self.descriptor)
+        self._thread.join(GRACE)
+
+    def _copy(self, source: int) -> None:
+        decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        while data := os.read(source, 1 << 16):
+            with suppress(OSError, ValueError):  # workers must not block on a closed stream
+                self._stream.write(decoder.decode(data))
+                self._stream.flush()
+        os.close(source)
