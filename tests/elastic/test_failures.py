@@ -96,6 +96,7 @@ def test_a_frozen_worker_is_left_out_and_replaced(elastic):
     assert third == dict.fromkeys(range(outage.stop_step, 60), 3)
 
 
+@pytest.mark.timed
 def test_a_short_freeze_costs_gossip_a_term_but_no_worker(elastic):
     def program(comm):
         comm.barrier()
@@ -111,6 +112,7 @@ def test_a_short_freeze_costs_gossip_a_term_but_no_worker(elastic):
     assert not real.faults.outages
 
 
+@pytest.mark.timed
 def test_of_the_last_two_workers_one_stays_when_they_lose_each_other(elastic):
     def freeze():
         time.sleep(1.0)  # the vote of rank 2 arrives
@@ -118,14 +120,16 @@ def test_of_the_last_two_workers_one_stays_when_they_lose_each_other(elastic):
         time.sleep(0.2)
 
     def program(comm):
+        members = []
         for step in comm.steps(5):
             plan = {(0, 3): freeze, (1, 3): KILL, (2, 3): lambda: time.sleep(0.5)}
             programs.strike(comm, step, plan)
-            comm.allreduce(1.0)
-        return True
+            members.append(comm.allreduce(1, "sum"))
+        return members
 
     backend = elastic(collective_timeout=2.0, max_restarts=0)
-    assert any(run(backend, program, n=3).values)
+    # In a split brain, both ranks would finish, each alone.
+    assert [*filter(None, run(backend, program, n=3).values)] == [[3, 3, 3, 1, 1]]
 
 
 def test_a_worker_that_hangs_ends_itself(elastic, capsys):
@@ -136,6 +140,7 @@ def test_a_worker_that_hangs_ends_itself(elastic, capsys):
     assert "in strike" in capsys.readouterr().err
 
 
+@pytest.mark.timed
 def test_a_wait_in_a_foreign_thread_is_no_hang(elastic):
     """On a GPU, the hooks of ``backward()`` run in a thread that Python has not started."""
 

@@ -153,6 +153,12 @@ def test_of_two_workers_the_one_that_was_frozen_yields(frozen):
     assert list_survivors(run("ab", Fault("freeze", 1.0, frozen, 1.1 * TIMEOUT))) == [1 - frozen]
 
 
+@pytest.mark.parametrize(("duration", "survivors"), [(1.5, [1, 2]), (10.0, [0])])
+def test_a_frozen_majority_stays_only_if_it_thaws_before_the_verdicts(duration, survivors):
+    faults = [Fault("freeze", 0.2, rank, duration * TIMEOUT) for rank in (1, 2)]
+    assert list_survivors(run("aaa", *faults)) == survivors
+
+
 def test_a_joiner_does_not_leave_out_a_member_that_it_has_never_heard(monkeypatch):
     send = Mesh.send
 

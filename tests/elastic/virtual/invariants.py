@@ -68,7 +68,10 @@ def check_completion(world: World) -> Iterator[str]:
 
 
 def check_the_healthy(world: World) -> Iterator[str]:
-    """A member is left out only for its own fault, its node's, or on a partition's smaller side."""
+    """A member is left out only for its own fault, its node's, or in a minority.
+
+    A majority that is frozen looks like the larger side of a partition, and stays once it thaws.
+    """
     for life in world.lives:
         if life.steps and not life.has_completed and life.ending and not _is_excused(world, life):
             yield f"evicted: {life} {life.cause} at {life.ended:.3f} s"
@@ -96,7 +99,26 @@ def _is_excused(world: World, life: Life) -> bool:
         return True
     if splits and not _is_in_majority(world, life, splits[0][1] - _AFTERMATH, life.ended):
         return True
-    return bool(life.hits)
+    return bool(life.hits) or _is_outvoted_after_a_freeze(world, life)
+
+
+def _is_outvoted_after_a_freeze(world: World, life: Life) -> bool:
+    """Return whether most members were frozen at one time, and have thawed and outlived it."""
+    members = [
+        one
+        for one in world.lives
+        if one.steps and one.began < life.ended <= (one.ended or math.inf)
+    ]
+    thawed = {one.rank for one in members if one is not life and "freeze" in one.hits}
+    freezes = [
+        (fault.rank, start, end)
+        for fault, start, end in world.faults
+        if fault.kind == "freeze" and fault.rank in thawed and end < life.ended <= end + _AFTERMATH
+    ]
+    return any(
+        2 * len({rank for rank, start, end in freezes if start <= time < end}) > len(members)
+        for _, time, _ in freezes
+    )
 
 
 def _is_in_majority(world: World, life: Life, start: float, end: float) -> bool:
