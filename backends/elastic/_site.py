@@ -98,7 +98,7 @@ def run_site(
 
 def _open_store(
     location: Location, settings: Settings, options: ElasticOptions
-) -> tuple[Keys, object | None]:
+) -> tuple[Keys, object]:
     """Return the keys of a run that this site fits, and the server if this process hosts it."""
     token = read_token(location)
     if token is not None:  # without one, nothing may listen for other machines

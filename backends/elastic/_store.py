@@ -262,7 +262,7 @@ def name_attempt(location: Location, rank: int, size: int, timeout: float) -> st
         ) from None
 
 
-def host_store(location: Location) -> object | None:
+def host_store(location: Location) -> object:
     """Start a ``TCPStore`` if the location is a free port of this machine; else return ``None``."""
     ((host, port),) = location.servers
     create = _import_tcp_store()
