@@ -65,6 +65,12 @@ class SimDevice:
             task.clock += delay
             engine.catch_up(task)
 
+    def is_free(self, task: Task) -> bool:
+        """Return whether a computation of the program would take exactly its own time."""
+        now = task.clock
+        busy = (r.content is MISSING or r.arrival > now for r in self._in_flight)
+        return task.state.tasks == 1 and self._free <= now and not any(busy)
+
     def _take_turn(self, task: Task) -> None:
         if task.state.tasks > 1:
             self._engine.catch_up(task)

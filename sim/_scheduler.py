@@ -36,6 +36,9 @@ from dectool.sim.trace import Trace
 
 _MOST_POLLS = 10_000
 
+_LAST = simpy.events.EventPriority(2)
+"""Priority of an event that follows all others of its time, also those scheduled later."""
+
 
 class Scheduler:
     """Runs the programs of all ranks and their background tasks.
@@ -277,6 +280,12 @@ class Scheduler:
         if line is not task.line:
             task.go_on_with(line)
         self._schedule(task, task.clock)
+        self._suspend(task)
+
+    def give_way(self, task: Task) -> None:
+        """Suspend a task until every other event before or at its clock has happened."""
+        delay = max(0.0, task.clock - self.env.now)
+        self.env.schedule(CallbackEvent(self.env, [task.resume]), _LAST, delay)
         self._suspend(task)
 
     def elapse(self, task: Task, seconds: float, kind: str) -> None:

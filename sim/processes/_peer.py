@@ -1,29 +1,63 @@
 """Remote calls between the simulator and the process of a rank.
 
-Exactly one side runs at any time. Each simulated task has a *conversation*: a stack of calls that
-alternate between the two sides. Objects of given types, and callbacks, are passed by reference.
+Each simulated task has a *conversation*: a stack of calls that alternate between the two sides. A
+rank may also *tell* the simulator calls whose results it does not wait for; they are executed in
+order. Objects of given types, and callbacks, are passed by reference.
 """
 
 from __future__ import annotations
 
+import abc
 import io
 import itertools
 import os
 import pickle
-import time
 import traceback
 from collections.abc import Callable
 from multiprocessing.connection import Connection
-from typing import Any, final
+from typing import Any, NamedTuple, final
 
 import cloudpickle
 import greenlet
 
 from dectool._utils._greenlets import create_greenlet
 from dectool.errors import BackendError
+from dectool.sim.processes._output import Files, OutputFiles
 from dectool.sim.processes._stopwatch import Stopwatch
 
-_now = time.perf_counter
+_PLAIN = frozenset({str, int, float, bool, tuple, list, dict, type(None)})
+
+
+class ClockState(NamedTuple):
+    """What a process knows of its program in the simulator.
+
+    Attributes:
+        now: The program's clock [s].
+        sent: The rank's payload so far [byte]; ``None`` if only the simulator knows.
+        is_exact: Whether work advances the clock by exactly its duration.
+    """
+
+    now: float = 0.0
+    sent: int | None = None
+    is_exact: bool = False
+
+
+class Header(NamedTuple):
+    """The start of a rank's message.
+
+    Attributes:
+        told: Number of calls that follow, which get no answer.
+        waits: Whether a call or a result follows these, after which the process waits.
+        overlaps: Whether other ranks may run while this one computes.
+        released: Keys of the simulator's objects that the process has dropped.
+    """
+
+    conversation: int
+    told: int
+    waits: bool
+    overlaps: bool
+    output: Files
+    released: list[int]
 
 
 @final
@@ -46,7 +80,7 @@ class Proxy:
 
     def call(self, method: str, *args: Any) -> Any:
         """Call a method of the object."""
-        return self.peer.apply(_call, self, method, args)
+        return self.peer.apply(call_method, self, method, args)
 
     def get(self, name: str) -> Any:
         """Return an attribute of the object."""
@@ -56,7 +90,8 @@ class Proxy:
         self.peer.released.append(self.key)
 
 
-def _call(target: Any, method: str, args: tuple[Any, ...]) -> Any:
+def call_method(target: Any, method: str, args: tuple[Any, ...]) -> Any:
+    """Call a method; unlike a bound method, this function can be sent to the other side."""
     return getattr(target, method)(*args)
 
 
@@ -64,32 +99,32 @@ class ConnectionClosed(BaseException):
     """The other side has ended; programs never catch it."""
 
 
-class Endpoint:
-    """One end of the connection; this class is the simulator's.
+class Endpoint(abc.ABC):
+    """One end of the connection.
 
     Args:
         connection: The pipe.
         by_reference: Types whose instances stay on this side.
-
-    Attributes:
-        stamp: Returns a value that goes with every message.
-        latest: The other side's latest such value.
-        blocked: Total time spent waiting for the other side [s].
     """
 
     def __init__(self, connection: Connection, by_reference: tuple[type, ...] = ()) -> None:
         self.connection = connection
         self.released: list[int] = []
-        self.stamp: Callable[[], Any] = lambda: None
-        self.latest: Any = None
-        self.blocked = 0.0
         self._by_reference = by_reference
         self._objects: dict[int, Any] = {}
         self._keys = itertools.count()
 
+    @abc.abstractmethod
     def conversation(self) -> int:
         """Return the conversation of the running code."""
-        return id(greenlet.getcurrent())
+
+    @abc.abstractmethod
+    def _send(self, conversation: int, kind: str, content: Any) -> None:
+        """Send a "call", or the "return" or "raise" that ends one."""
+
+    @abc.abstractmethod
+    def _await(self, conversation: int) -> tuple[str, Any]:
+        """Return the kind and the content of what the other side sends next."""
 
     def apply(self, function: Callable[..., Any], *args: Any) -> Any:
         """Call a module-level function on the other side; answer its calls meanwhile."""
@@ -116,38 +151,23 @@ class Endpoint:
             raise error
         return error
 
-    def _await(self, conversation: int) -> tuple[str, Any]:
-        return self._receive()[1:]
-
-    def _send(self, conversation: int, kind: str, content: Any) -> None:
-        file = io.BytesIO()
+    def _dump(self, value: Any, file: io.BytesIO) -> None:
         pickler = cloudpickle.Pickler(file, pickle.HIGHEST_PROTOCOL)
         pickler.persistent_id = self._key_of
-        pickler.dump((conversation, kind, content, self.stamp()))
-        released, self.released = self.released, []
-        pickle.dump(released, file)
-        start = _now()
-        try:
-            self.connection.send_bytes(file.getbuffer())
-        except OSError:
-            raise ConnectionClosed from None
-        self.blocked += _now() - start
+        pickler.dump(value)
 
-    def _receive(self) -> tuple[int, str, Any]:
-        start = _now()
-        try:
-            file = io.BytesIO(self.connection.recv_bytes())
-        except (EOFError, OSError):
-            raise ConnectionClosed from None
+    def _load(self, file: io.BytesIO) -> Any:
         unpickler = pickle.Unpickler(file)
         unpickler.persistent_load = self._object_of  # type: ignore[method-assign]
-        conversation, kind, content, self.latest = unpickler.load()
-        for key in pickle.load(file):
-            del self._objects[key]
-        self.blocked += _now() - start
-        return conversation, kind, content
+        return unpickler.load()
+
+    def _take_released(self) -> list[int]:
+        released, self.released = self.released, []
+        return released
 
     def _key_of(self, value: Any) -> tuple[bool, int] | None:
+        if type(value) in _PLAIN:  # called for every object, and isinstance is slow with ABCs
+            return None
         if type(value) is Proxy:
             return True, value.key
         if type(value) is not Reference and not isinstance(value, self._by_reference):
@@ -168,6 +188,9 @@ class RankPeer(Endpoint):
         waiting: The greenlet that waits in each conversation.
         main: The conversation of the program.
         stopwatch: Measures the time between a message and the next one sent.
+        state: The simulator's latest description, updated by what the program has told it since.
+        runs_ahead: Whether calls are told if their effect on that state is known.
+        overlaps: As in :class:`Header`.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -175,6 +198,11 @@ class RankPeer(Endpoint):
         self.waiting: dict[int, Any] = {}
         self.main = self._current = 0
         self.stopwatch = Stopwatch()
+        self.state = ClockState()
+        self.runs_ahead = self.overlaps = False
+        self.output = OutputFiles()
+        self._told: list[tuple[int | None, Callable[..., Any], tuple[Any, ...]]] = []
+        self._promises = itertools.count(-1, -1)  # the simulator's own keys are not negative
         self._pid = os.getpid()
 
     def serve(self) -> None:
@@ -188,19 +216,58 @@ class RankPeer(Endpoint):
     def conversation(self) -> int:
         return self._current
 
-    def _send(self, conversation: int, kind: str, content: Any) -> None:
+    def tell(self, function: Callable[..., Any], *args: Any) -> None:
+        """Add a call to the next message; the arguments must not change until then."""
+        self._check_process()
+        self._told.append((None, function, args))
+
+    def promise(self, function: Callable[..., Any], *args: Any) -> Proxy:
+        """Tell a call, and return the object that it will return."""
+        self._check_process()
+        self._told.append((key := next(self._promises), function, args))
+        return Proxy(self, key)
+
+    def flush(self) -> None:
+        """Send the calls that were told."""
+        self._write(self._current, None)
+
+    def _check_process(self) -> None:
         if os.getpid() != self._pid:
             raise BackendError(
                 "a process that a simulated rank has started tried to communicate; only the rank's "
                 "own process can. Start workers with torch.multiprocessing.spawn"
             )
+
+    def _send(self, conversation: int, kind: str, content: Any) -> None:
+        self._write(conversation, (kind, content))
+
+    def _write(self, conversation: int, last: tuple[str, Any] | None) -> None:
+        self._check_process()
         self.stopwatch.pause()
-        super()._send(conversation, kind, content)
+        body, count = io.BytesIO(), len(self._told)
+        for record in self._told if last is None else [*self._told, last]:
+            self._dump(record, body)
+        self._told.clear()  # only now, so that they survive a last record that cannot be pickled
+        output, released = self.output.measure(), self._take_released()
+        header = conversation, count, last is not None, self.overlaps, output, released
+        try:
+            self.connection.send_bytes(pickle.dumps(header) + body.getbuffer())
+        except OSError:
+            raise ConnectionClosed from None
 
     def _receive(self) -> tuple[int, str, Any]:
-        message = super()._receive()
+        try:
+            file = io.BytesIO(self.connection.recv_bytes())
+        except (EOFError, OSError):
+            raise ConnectionClosed from None
+        conversation, kind, content, *state = self._load(file)
+        # During a background task, the simulator may be behind what the program has told it.
+        if conversation == self.main or not self.runs_ahead:
+            self.state = ClockState(*state)
+        for key in pickle.load(file):
+            del self._objects[key]
         self.stopwatch.resume()
-        return message
+        return conversation, kind, content
 
     def _await(self, conversation: int) -> tuple[str, Any]:
         self.waiting[conversation] = greenlet.getcurrent()

@@ -1,4 +1,4 @@
-"""What a rank's process uses in place of the simulator's clock, operations and windows."""
+"""What a rank's process uses in place of the simulator's operations and windows."""
 
 from __future__ import annotations
 
@@ -12,107 +12,20 @@ from typing import Any, ClassVar, Self, cast, final
 import numpy as np
 
 from dectool.communicator import Channel, Message, Pending
+from dectool.communicator.arrays._packing import Buffer, Layout
 from dectool.communicator.operations import Missing
+from dectool.communicator.operations._rounds import Rounds
 from dectool.communicator.operations._survivors import Fallible
 from dectool.communicator.windows._cells import Cell, Opening, Remote, Store
-from dectool.compression import Compressor
-from dectool.sim._calibrated import Calibrated, CollectiveClock
-from dectool.sim.fabric._calibration import compressor_name
-from dectool.sim.fabric._meetings import CollectiveCall
+from dectool.sim._calibrated import Calibrated
+from dectool.sim.processes._clock import RemoteClock
 from dectool.sim.processes._peer import Proxy, Reference
-from dectool.sim.processes._stopwatch import Stopwatch
 
 _IDLE = 3e-4
 """Measured time between two polls of a request below which the script does nothing else [s]."""
 
-
-@final
-class RemoteClock(CollectiveClock):
-    """The virtual clock of a task.
-
-    Attributes:
-        mirror: The simulator's clock.
-        stopwatch: The work of the process that the clock does not show yet.
-    """
-
-    virtual: ClassVar[bool] = True
-
-    def __init__(self, mirror: Proxy, seed: int, rank: int, stopwatch: Stopwatch) -> None:
-        super().__init__(seed, rank)
-        self.mirror = mirror
-        self.times_sums = mirror.get("times_sums")
-        self.calibrated = mirror.get("calibrated")
-        self.stopwatch = stopwatch
-
-    def after_work(self, target: Proxy, method: str, *args: Any) -> Any:
-        """Advance the clock by the work done so far, then call a method in the simulator."""
-        if seconds := self.stopwatch.collect():
-            return target.peer.apply(_after, self.mirror, seconds, target, method, args)
-        return target.call(method, *args)
-
-    def catch_up(self) -> None:
-        """Let the ranks run whose clocks are behind this one."""
-        self.mirror.peer.apply(_catch_up, self.mirror, self.stopwatch.collect())
-
-    def peek(self) -> float:
-        """Return the program's virtual time [s] without a call; any thread may ask."""
-        return cast(float, self.mirror.peer.latest) + self.stopwatch.peek()
-
-    def now(self) -> float:
-        """Return the virtual time [s]."""
-        return cast(float, self.after_work(self.mirror, "now"))
-
-    def elapse(self, seconds: float) -> None:
-        """Advance the clock."""
-        self.after_work(self.mirror, "elapse", seconds)
-
-    def compute(self, flops: float | None) -> None:
-        """Advance the clock by one computation."""
-        self.elapse(self.draw(flops))
-
-    def draw(self, flops: float | None) -> float:
-        """Return the measured or modeled duration of the next computation [s]."""
-        return self.stopwatch.take(lambda: self.modeled(flops))
-
-    def modeled(self, flops: float | None = None) -> float:
-        """Return the next duration of the compute model [s]."""
-        return cast(float, self.mirror.call("draw", flops))
-
-    def spend(self, what: str, nbytes: int) -> None:
-        """Advance the clock by the modeled time of a codec."""
-        self.mirror.call("spend", what, nbytes)
-
-    def spend_on(self, compressor: Compressor, what: str, nbytes: int) -> None:
-        """Advance the clock by the modeled time of this compressor."""
-        self.mirror.call("spend", what, nbytes, compressor_name(compressor))
-
-    def join(self, call: CollectiveCall) -> Pending | None:
-        """Enter a collective; return its receipt if it is measured."""
-        return cast("Pending | None", self.after_work(self.mirror, "join", call))
-
-    def leave(self, receipt: Pending | None) -> None:
-        """Wait for the end of a measured collective."""
-        self.after_work(self.mirror, "leave", receipt)
-
-    @property
-    def bytes_sent(self) -> int:
-        """Payload bytes that this rank has sent."""
-        return cast(int, self.mirror.get("bytes_sent"))
-
-    def observe(self, step: int, value: Any) -> None:
-        """Pass a value to the run's observer."""
-        self.mirror.call("observe", step, value)
-
-
-def _after(clock: Any, seconds: float, target: Any, method: str, args: tuple[Any, ...]) -> Any:
-    if not clock._task.untimed:  # the time of a calibrated collective includes its work
-        clock.elapse(seconds)
-    return getattr(target, method)(*args)
-
-
-def _catch_up(clock: Any, seconds: float) -> None:
-    clock.elapse(seconds)
-    clock._engine.catch_up(clock._task)
+_LARGE = 16 << 20
+"""Size above which a collective stays in the ranks, as the simulator would hold n copies [byte]."""
 
 
 def _forward_after_work(name: str) -> Any:
@@ -137,7 +50,6 @@ class RemoteOperations(Calibrated):
     mirrored: tuple[Proxy, Channel, Sequence[int]]
     """A mirror, with the context and the members of its group."""
 
-    wait = _forward_after_work("wait")
     arrived = _forward("arrived")
 
     @property
@@ -155,29 +67,63 @@ class RemoteOperations(Calibrated):
 
     def post(self, message: Message, dest: int, channel: Channel) -> None:
         """Send a message."""
-        self.clock.after_work(self.mirror, "post", message, dest, channel)
+        overhead = self.network.send_overhead
+        self.clock.post(self.mirror, message, dest, channel, overhead)
+
+    def wait(self, pending: Sequence[Pending]) -> list[Any]:
+        """Block in virtual time until all are complete."""
+        return cast("list[Any]", self.clock.block(self.mirror, "wait", pending))
+
+    def follow_rounds(
+        self,
+        rounds: Rounds,
+        data: Sequence[Buffer],
+        dtypes: Sequence[str],
+        op: str | None,
+        channel: Channel,
+        layout: Layout | None,
+        cuts: Sequence[Any] | None,
+    ) -> Sequence[Buffer]:
+        """Let the simulator run all rounds in one call."""
+        arguments = rounds, tuple(data), dtypes, op, channel, layout, cuts
+        if not self._is_small(data):
+            return super().follow_rounds(rounds, data, *arguments[2:])
+        results = self.clock.block(self.mirror, "follow_rounds", *arguments)
+        for buffer, result in zip(data, results, strict=True):
+            buffer[...] = result  # unpickled arrays are not aligned as ours are
+        return data
+
+    def trade_rows(
+        self, buffers: Sequence[Buffer], layout: Layout, channel: Channel
+    ) -> list[Message]:
+        """Let the simulator run all rounds in one call."""
+        if not self._is_small(buffers):
+            return super().trade_rows(buffers, layout, channel)
+        received = self.clock.block(self.mirror, "trade_rows", tuple(buffers), layout, channel)
+        return cast("list[Message]", received)
+
+    def _is_small(self, buffers: Sequence[Buffer]) -> bool:
+        """Return whether the simulator can take over; after a loss, the process must decide."""
+        on_host = all(type(buffer) is np.ndarray for buffer in buffers)
+        return on_host and not self.loses and sum(b.nbytes for b in buffers) <= _LARGE
 
     def ready(self, pending: Sequence[Pending]) -> bool:
         """Return whether all are complete at the rank's clock."""
         if not (done := bool(self.clock.after_work(self.mirror, "ready", pending))):
             stopwatch = self.clock.stopwatch
-            stopwatch.poll(self.mirror.peer.latest, idle=_IDLE * stopwatch.measured)
+            stopwatch.poll(self.clock.latest, idle=_IDLE * stopwatch.measured)
         return done
 
     def expect(self, source: int, channel: Channel) -> Pending:
         """Return the receipt of the next message from ``source`` on ``channel``."""
-        return cast(Pending, self.mirror.call("expect", source, channel))
-
-    def numbered(self, operation: str, peer: int | None = None) -> tuple[Channel, int]:
-        """Return the channel of the next call of a neighbor operation, and its number."""
-        return cast("tuple[Channel, int]", self.mirror.call("numbered", operation, peer))
+        return cast(Pending, self.clock.expect(self.mirror, source, channel))
 
     def _mirroring(self, mirror: Proxy) -> Self:
         """Return the operations of a group or a task that the simulator has derived from these."""
         other = copy.copy(self)
         other._begin()
-        other.clock = copy.copy(self.clock)
-        other.clock.mirror, fields = mirror.peer.apply(_description, mirror)
+        clock, fields = mirror.peer.apply(_description, mirror)
+        other.clock = self.clock.of(clock)
         vars(other).update(fields)
         other.mirror = mirror
         if other.size != self.size:
@@ -194,10 +140,11 @@ class RemoteOperations(Calibrated):
                 ops.clock.now()  # its last work is not the program's
             return Reference(result)
 
-        return cast(Pending, self.clock.after_work(self.mirror, "background", Reference(run)))
+        return cast(Pending, self.clock.start_background(self.mirror, Reference(run)))
 
     def open_window(self, opening: Opening) -> Store:
         """Create this rank's part of a window."""
+        self.clock.keep_in_step()  # what a rank reads depends on the order of simultaneous events
         decode: Any = Reference(opening.decode)
         mirror = self.mirror.call("open_window", opening._replace(decode=decode))
         return RemoteStore(mirror, opening, self.clock)
@@ -231,6 +178,10 @@ class FaultyRemoteOperations(RemoteOperations, Fallible):
     has_requests = _forward_after_work("has_requests")
     admit = _forward_after_work("admit")
     pause = _forward_after_work("pause")
+
+    def numbered(self, operation: str, peer: int | None = None) -> tuple[Channel, int]:
+        """Return the channel of the next call of a neighbor operation, and its number."""
+        return cast("tuple[Channel, int]", self.mirror.call("numbered", operation, peer))
 
     def enter(self, step: int) -> int:
         """Begin a step; return it, or the step at which a restarted rank continues."""
@@ -319,7 +270,7 @@ class RemoteStore(Store):
     def settle(self) -> None:
         """Apply the writes that have arrived."""
         self.clock.after_work(self.mirror, "settle")
-        self.clock.stopwatch.poll(self.mirror.peer.latest)
+        self.clock.stopwatch.poll(self.clock.latest)
 
     def reconnect(self) -> bool:
         """Replace the part that this rank had before a crash; return whether there was one."""

@@ -14,13 +14,16 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 import warnings
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, cast, final
 
+from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes, resident_bytes
 from dectool._utils._processes import build_command, end_with_parent
 from dectool._utils._text import format_size
@@ -38,10 +41,13 @@ from dectool.communicator.windows._cells import Cell, Store
 from dectool.errors import ArgumentError, BackendError
 from dectool.sim._deadlock import whereabouts
 from dectool.sim._mailbox import Receipt
+from dectool.sim._operations import SimOperations
 from dectool.sim._start import run_sim
 from dectool.sim.faults._plan import FaultPlan
-from dectool.sim.processes._peer import ConnectionClosed, Endpoint, Proxy, RankPeer
-from dectool.sim.processes._rank import FaultyRemoteOperations, RemoteClock, RemoteOperations
+from dectool.sim.processes._clock import RemoteClock, describe_clock
+from dectool.sim.processes._dispatch import Dispatcher, SimulatorPeer
+from dectool.sim.processes._peer import ClockState, ConnectionClosed, Proxy, RankPeer
+from dectool.sim.processes._rank import FaultyRemoteOperations, RemoteOperations
 
 _SMALLEST = 20 << 20
 """Memory of its own that any forked Python process soon has [byte]."""
@@ -78,14 +84,15 @@ def run_processes(
     _check_memory(settings.size, _SMALLEST, available)
     count = settings.size + _most_restarts(settings)
     processes: list[_Process] = []
+    dispatcher = Dispatcher(simulation_cores())
     try:
         if load is None:
             # All are forked now, since a running simulation redirects process-wide state.
             for _ in range(count):
-                processes.append(_fork(processes, (program, args, settings)))
+                processes.append(_fork(dispatcher, processes, (program, args, settings)))
             unused: Iterator[_Process] = iter(processes)
         else:
-            new = _spawn(load, processes)
+            new = _spawn(dispatcher, load, processes)
             first = next(new)
             first.wait_until_loaded()  # it shows what the others' imports will take
             _check_memory(settings.size, first.own_bytes(), available)
@@ -98,6 +105,7 @@ def run_processes(
             process.peer.connection.close()
         for process in processes:
             process.wait(_EXIT)
+            process.copy_output()  # that of its exit handlers
         return outcome
     finally:
         for process in processes:
@@ -130,10 +138,16 @@ class _Process:
     Args:
         connection: The simulator's end of the pipe.
         handle: A fork, or a new interpreter.
+        dispatcher: That of all processes.
     """
 
-    def __init__(self, connection: Connection, handle: BaseProcess | subprocess.Popen[bytes]):
-        self.peer = Endpoint(connection, (Operations, Clock, Receipt, Store, Cell))
+    def __init__(
+        self,
+        connection: Connection,
+        handle: BaseProcess | subprocess.Popen[bytes],
+        dispatcher: Dispatcher,
+    ):
+        self.peer = SimulatorPeer(connection, (Operations, Clock, Receipt, Store, Cell), dispatcher)
         self._handle, self._pid = handle, cast(int, handle.pid)
         self._inherited = resident_bytes(os.getpid()) if isinstance(handle, BaseProcess) else 0
         self._loaded = isinstance(handle, BaseProcess)
@@ -142,6 +156,10 @@ class _Process:
     def own_bytes(self) -> int:
         """Return the memory that it does not share with the simulator."""
         return resident_bytes(self._pid) - self._inherited
+
+    def copy_output(self) -> None:
+        """Show what it has written since its last message."""
+        self.peer.output.copy(self.peer.output.measure())
 
     def wait_until_loaded(self) -> None:
         """Wait until a new interpreter has its job, or has died, which its rank will report."""
@@ -170,17 +188,19 @@ class _Process:
             self.peer.connection.close()
 
 
-def _fork(earlier: Sequence[_Process], job: Job) -> _Process:
+def _fork(dispatcher: Dispatcher, earlier: Sequence[_Process], job: Job) -> _Process:
     ours, theirs = multiprocessing.Pipe()
     inherited = [ours, *(one.peer.connection for one in earlier)]
     arguments = theirs, inherited, job, os.getpid()
     handle = multiprocessing.get_context("fork").Process(target=_serve_forked, args=arguments)
     with theirs, warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         handle.start()  # Python warns of other threads, such as those of a notebook
-    return _Process(ours, handle)
+    return _Process(ours, handle, dispatcher)
 
 
-def _spawn(load: Callable[[], Job], started: list[_Process]) -> Iterator[_Process]:
+def _spawn(
+    dispatcher: Dispatcher, load: Callable[[], Job], started: list[_Process]
+) -> Iterator[_Process]:
     """Yield new interpreters, and add each to a list."""
     # Those for restarts begin while the simulation redirects process-wide state.
     env, cwd, job = dict(os.environ), os.getcwd(), pickle.dumps((sys.argv, load))
@@ -199,7 +219,7 @@ def _spawn(load: Callable[[], Job], started: list[_Process]) -> Iterator[_Proces
                 pass_fds=descriptors,
                 start_new_session=True,
             )
-        started.append(_Process(ours, handle))
+        started.append(_Process(ours, handle, dispatcher))
         yield started[-1]
 
 
@@ -214,24 +234,24 @@ class _RankProxy:
         self._size, self._available = size, available
 
     def __call__(self, comm: Communicator) -> Any:
-        process, ops = next(self._unused, None), comm._operations
+        process, ops = next(self._unused, None), cast(SimOperations, comm._operations)
         if process is None:
             raise BackendError(
                 f"rank {ops.rank} was left out repeatedly, so no process is left to restart "
                 "it; a restarted script must not load a later step than it is admitted at"
             )
         process.wait_until_loaded()
-        peer, checked = process.peer, 0.0
+        peer, checked = process.peer, time.perf_counter()
 
-        def stamp() -> float:
+        def describe() -> ClockState:
             nonlocal checked
-            if peer.blocked > checked + 0.1:  # later ranks will need what this one does
-                checked = peer.blocked
+            if time.perf_counter() > checked + 0.1:  # later ranks will need what this one does
+                checked = time.perf_counter()
                 _check_memory(self._size, process.own_bytes(), self._available)
-            return float(ops.clock.now())
+            return describe_clock(ops)
 
-        peer.stamp = stamp
-        conversation = peer.conversation()
+        peer.describe_clock, peer.give_way = describe, partial(ops.engine.give_way, ops.task)
+        conversation = peer.main = peer.conversation()
 
         def __deadlock_whereabouts__() -> Any:  # noqa: N807 (read by the deadlock report)
             return peer.apply(_whereabouts, conversation)
@@ -239,6 +259,7 @@ class _RankProxy:
         try:
             return peer.apply(_run, ops, ops.clock, int(ops.rank))
         except ConnectionClosed:
+            process.copy_output()
             raise BackendError(
                 f"the process of rank {ops.rank} died with exit code {process.wait(1.0)}; "
                 "-9 often means that memory ran out"
@@ -298,21 +319,15 @@ def _serve(connection: Connection, job: Job) -> None:
     if "torch" in sys.modules:  # OpenMP's threads do not survive a fork; all ranks compute alike
         sys.modules["torch"].set_num_threads(1)
     _job = (peer := RankPeer(connection), *job)
-    peer.stamp = _flush
     with contextlib.suppress(ConnectionClosed):
         peer.serve()
-
-
-def _flush() -> None:
-    sys.stdout.flush()
-    sys.stderr.flush()
 
 
 def _run(mirror: Proxy, clock: Proxy, rank: int) -> Any:
     peer, program, args, settings = _job
     kind = FaultyRemoteOperations if settings.faults else RemoteOperations
     local_size = settings.local_size or 1
-    own_clock = RemoteClock(clock, settings.seed, rank, peer.stopwatch)
+    own_clock = RemoteClock(peer, clock, rank, settings)
     ops = kind(rank, settings.size, own_clock, local_size=local_size)
     ops.mirror, ops.network = mirror, mirror.get("network")
     if settings.faults:

@@ -343,7 +343,7 @@ MUTATIONS: dict[str, list[Mutation]] = {
     ],
     "bools_are_reduced_by_max_and_min": [replace(_collectives, "combine", minimum_for_maximum)],
     "reduce_scatter_reduces_row_i_into_rank_i": [
-        replace(ByMessages, "_trade_rows", reversed_messages)
+        replace(ByMessages, "trade_rows", reversed_messages)
     ],
     "allgather_and_alltoall_move_rows": [replace(_by_messages, "stack", last_first)],
     "broadcast_hands_out_what_the_root_holds": [replace(ByMessages, "broadcast", from_rank_zero)],

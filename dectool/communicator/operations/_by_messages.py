@@ -200,6 +200,9 @@ class ByMessages(GroupMember):
 
     # -- collectives -----------------------------------------------------------------------------
 
+    def _next_channel(self, operation: str) -> Channel:
+        return (*self.context, operation, self.count(operation))
+
     def run_rounds(
         self,
         rounds: _rounds.Rounds,
@@ -211,13 +214,25 @@ class ByMessages(GroupMember):
         cuts: Sequence[Any] | None = None,
     ) -> Sequence[Buffer]:
         """Run a collective on copies of the buffers, with one message per round."""
-        channel = (*self.context, operation, self.count(operation))
-        data = own(buffers)
-        for steps in _collectives.steps(rounds, self.rank, self.size, buffers, cuts):
+        channel = self._next_channel(operation)
+        return self.follow_rounds(rounds, own(buffers), dtypes, op, channel, layout, cuts)
+
+    def follow_rounds(
+        self,
+        rounds: _rounds.Rounds,
+        data: Sequence[Buffer],
+        dtypes: Sequence[str],
+        op: str | None,
+        channel: Channel,
+        layout: Layout | None,
+        cuts: Sequence[Any] | None,
+    ) -> Sequence[Buffer]:
+        """Run a collective in place, on a channel that ends with its name and its number."""
+        for steps in _collectives.steps(rounds, self.rank, self.size, data, cuts):
             source = int(steps[0].source)
             for message in self.round(data, steps, layout, channel):
                 if layout is not None and message.layout is not layout:
-                    who = f"rank {self.rank} and rank {source} in {operation}"
+                    who = f"rank {self.rank} and rank {source} in {channel[-2]}"
                     same_layout(layout, message.layout, who)
                 for d, step, got, dtype in zip(data, steps, message.buffers, dtypes, strict=True):
                     _collectives.place(d, step, got, dtype, op, source < self.rank)
@@ -246,7 +261,7 @@ class ByMessages(GroupMember):
 
     def alltoall(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
         """Send row i to rank i; return one row per rank, as sent to this one."""
-        received = self._trade_rows(buffers, layout, "alltoall")
+        received = self.trade_rows(buffers, layout, self._next_channel("alltoall"))
         return [
             stack([message.buffers[index] for message in received], row(buffer, 0))
             for index, buffer in enumerate(buffers)
@@ -256,17 +271,16 @@ class ByMessages(GroupMember):
         self, buffers: Sequence[Buffer], layout: Layout, op: str
     ) -> Sequence[Buffer]:
         """Return the reduction of all ranks' rows for this one."""
-        parts = self._trade_rows(buffers, layout, f"reduce_scatter({op})")
+        parts = self.trade_rows(buffers, layout, self._next_channel(f"reduce_scatter({op})"))
         return [
             _collectives.reduce_rows([part.buffers[index] for part in parts], op, dtype)
             for index, dtype in enumerate(layout.dtypes)
         ]
 
-    def _trade_rows(
-        self, buffers: Sequence[Buffer], layout: Layout, operation: str
+    def trade_rows(
+        self, buffers: Sequence[Buffer], layout: Layout, channel: Channel
     ) -> list[Message]:
         """Send row i to rank i; return the messages that all ranks sent to this one."""
-        channel = (*self.context, operation, self.count(operation))
         received = [Message(tuple(row(b, self.rank) for b in buffers), layout)] * self.size
         for dest, source in _rounds.pairwise(self.rank, self.size):
             mine = Message(own([row(buffer, dest) for buffer in buffers]), layout)
@@ -327,12 +341,14 @@ FOR_SPEED = frozenset(
         "average",
         "average_by_message",
         "exchange",
+        "follow_rounds",
         "numbered",
         "reduce_scatter",
         "round",
         "run_rounds",
         "start_average",
         "trade",
+        "trade_rows",
     }
 )
 """Methods of :class:`ByMessages` that a backend may override for speed, with the same results."""

@@ -26,7 +26,7 @@ from dectool.integrations.script._lines import package
 from dectool.sim.processes._stopwatch import Stopwatch
 
 if TYPE_CHECKING:
-    from dectool.sim.processes._rank import RemoteClock
+    from dectool.sim.processes._clock import RemoteClock
 
 _REAL_TIME = frozenset(
     {
@@ -115,12 +115,12 @@ class ScriptClock:
             return
         self.settle()
         place = (caller.f_code, caller.f_lasti) if caller else (None, 0)
-        if caller and self._sleep == (*place, self.clock.mirror.peer.latest) and _has_helpers():
+        if caller and self._sleep == (*place, self.clock.latest) and _has_helpers():
             with self.stopwatch.paused():  # it may be polling for their result
                 _real["sleep"](min(seconds, _PATIENCE))
         self.stopwatch.owed += seconds
         self.clock.catch_up()
-        self._sleep = (*place, self.clock.mirror.peer.latest)
+        self._sleep = (*place, self.clock.latest)
 
 
 def _has_helpers() -> bool:

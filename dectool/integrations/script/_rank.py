@@ -31,7 +31,7 @@ from dectool.integrations.script._report import CallSite, RankReport
 from dectool.integrations.script._state import Options, Rank
 
 if TYPE_CHECKING:
-    from dectool.sim.processes._rank import RemoteClock
+    from dectool.sim.processes._clock import RemoteClock
 
 _REPLICAS_DIFFER = (
     r"(?i)(differ|mismatch|inconsisten|diverg|not equal|out of sync).*(rank|replica|process)"
@@ -157,7 +157,9 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     sys.path.insert(0, _find_root(options))
     meter = None
     if options.simulated:
-        _clock.start(cast("RemoteClock", comm._clock), measured=options.measured)
+        clock = cast("RemoteClock", comm._clock)
+        clock.run_ahead(cast(str, directory))
+        _clock.start(clock, measured=options.measured)
         if options.gpus:
             from dectool.integrations.script.gpu._runtime import properties
 

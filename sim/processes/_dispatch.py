@@ -1,0 +1,163 @@
+"""The simulator's end of the connections, which lets several ranks compute at the same time.
+
+The invariant: the simulator executes the ranks' calls in an order that depends only on simulated
+time. Messages that arrive early wait in an inbox, so the number of cores and the speed of a process
+change neither results nor times.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+import selectors
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable
+from multiprocessing.connection import Connection
+from typing import Any, final
+
+import greenlet
+
+from dectool.sim.processes._output import OutputRelay
+from dectool.sim.processes._peer import ClockState, ConnectionClosed, Endpoint, Header
+
+_QUIET = 0.2
+"""Time without a message after which the output of a computing rank is shown [s]."""
+
+
+@final
+class Dispatcher:
+    """Delivers messages to the processes, so that a limited number of them compute at a time.
+
+    A process is *running* from the message that it is sent until it waits for the next one. Only a
+    waiting process is written to: a running one may be blocked in a write of its own.
+
+    Args:
+        cores: The limit.
+    """
+
+    def __init__(self, cores: int) -> None:
+        self._cores = cores
+        self._running = selectors.PollSelector()
+        self._queue: OrderedDict[SimulatorPeer, None] = OrderedDict()
+
+    def deliver(self, peer: SimulatorPeer) -> None:
+        """Send a process its next message, at once or when a core is free."""
+        if peer.outbox and not peer.is_running:
+            if peer.outbox[0][1]:
+                self._queue[peer] = None
+            else:
+                self._start(peer)
+        while self._queue and len(self._running.get_map()) < self._cores:
+            self._start(self._queue.popitem(last=False)[0])
+
+    def _start(self, peer: SimulatorPeer) -> None:
+        try:
+            peer.connection.send_bytes(peer.outbox.popleft()[0])
+        except OSError:
+            peer.is_closed = True
+        else:
+            peer.is_running = True
+            self._running.register(peer.connection, selectors.EVENT_READ, peer)
+
+    def receive(self, needed: SimulatorPeer) -> None:
+        """Wait for messages of any process; the one that the simulator needs gets the next core."""
+        if needed in self._queue:
+            self._queue.move_to_end(needed, last=False)
+        if not (ready := self._running.select(_QUIET)) and not needed.unread:
+            # Measured first: what was written before a moment without a message precedes the next.
+            files = needed.output.measure()
+            if not self._running.select(0):
+                needed.output.copy(files)
+        for key, _ in ready:
+            if not key.data.read():
+                self._running.unregister(key.fileobj)
+                self.deliver(key.data)
+
+
+@final
+class SimulatorPeer(Endpoint):
+    """The simulator's end of the connection to one process.
+
+    Args:
+        connection: The pipe.
+        by_reference: Types whose instances stay in the simulator.
+        dispatcher: That of all processes.
+
+    Attributes:
+        main: The conversation of the rank's program.
+        describe_clock: Returns what each message tells the process about that program's clock.
+        give_way: Suspends that program until all other events up to its clock have happened.
+        outbox: Messages not yet sent, each with whether the process needs a core for it.
+        unread: Number of messages in the inboxes.
+    """
+
+    def __init__(
+        self, connection: Connection, by_reference: tuple[type, ...], dispatcher: Dispatcher
+    ) -> None:
+        super().__init__(connection, by_reference)
+        self.main = self.unread = 0
+        self.describe_clock: Callable[[], ClockState] = ClockState
+        self.give_way: Callable[[], None] = lambda: None
+        self.outbox: deque[tuple[bytes, bool]] = deque()
+        self.output = OutputRelay()
+        self.is_running = self.is_closed = self._overlaps = False
+        self._dispatcher = dispatcher
+        self._inboxes: defaultdict[int, deque[tuple[Header, io.BytesIO]]] = defaultdict(deque)
+        self._dropped: list[int] = []
+
+    def conversation(self) -> int:
+        return id(greenlet.getcurrent())
+
+    def read(self) -> bool:
+        """Put the next message into its inbox; return whether the process is still running."""
+        try:
+            file = io.BytesIO(self.connection.recv_bytes())
+        except (EOFError, OSError):
+            self.is_running, self.is_closed = False, True
+        else:
+            header = Header(*pickle.load(file))
+            self._inboxes[header.conversation].append((header, file))
+            self.unread += 1
+            self.is_running = not header.waits
+        return self.is_running
+
+    def _send(self, conversation: int, kind: str, content: Any) -> None:
+        # The rank's background tasks go first, since they need the process while it still waits.
+        if computes := self._overlaps and conversation == self.main:
+            self.give_way()
+        file = io.BytesIO()
+        self._dump((conversation, kind, content, *self.describe_clock()), file)
+        pickle.dump(self._take_released(), file)
+        self.outbox.append((file.getvalue(), computes))
+        self._dispatcher.deliver(self)
+
+    def _await(self, conversation: int) -> tuple[str, Any]:
+        while True:
+            if self._overlaps and conversation == self.main:
+                self.give_way()  # other ranks that are due get their answers, and compute too
+            header, file = self._take_message(conversation)
+            self._overlaps = header.overlaps
+            self.output.copy(header.output)
+            for _ in range(header.told):
+                key, function, args = self._load(file)
+                result = function(*args)
+                if key is not None:
+                    self._objects[key] = result
+            record = self._load(file) if header.waits else None
+            self._dropped += header.released
+            self.unread -= 1
+            # Conversations are read out of order, so an unread message may refer to these.
+            while self._dropped and not self.unread:
+                del self._objects[self._dropped.pop()]
+            if record is not None:
+                return record[0], record[1]
+
+    def _take_message(self, conversation: int) -> tuple[Header, io.BytesIO]:
+        while conversation not in self._inboxes:
+            if self.is_closed:
+                raise ConnectionClosed
+            self._dispatcher.receive(self)
+        message = (inbox := self._inboxes[conversation]).popleft()
+        if not inbox:
+            del self._inboxes[conversation]
+        return message
