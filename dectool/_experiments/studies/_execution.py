@@ -23,7 +23,7 @@ from dectool._display._tracebacks import UsersTraceback
 from dectool._experiments.studies._fingerprint import fingerprint, move_path
 from dectool._experiments.studies._workers import dumps, here, in_processes, on_executor
 from dectool._io._atomic import written_whole
-from dectool._utils._cores import usable_cores
+from dectool._utils._cores import simulation_cores
 from dectool.comparison._run import Run, from_json, label, to_json
 from dectool.errors import ArgumentError
 
@@ -130,7 +130,7 @@ class Execution:
         return [runs[number] for number in range(len(trials))]
 
     def _results(self, jobs: list[Any], parts: Mapping[str, Any]) -> Any:
-        pack, cores = partial(_pickle_jobs, parts), self.processes or usable_cores()
+        pack, cores = partial(_pickle_jobs, parts), self.processes or simulation_cores()
         if self.executor is not None:
             return on_executor(jobs, self.executor, pack)
         if min(cores, len(jobs)) > 1:

@@ -17,6 +17,7 @@ from multiprocessing import connection
 from types import ModuleType
 from typing import Any
 
+from dectool._utils._cores import simulation_cores
 from dectool.errors import ArgumentTypeError, BackendError
 
 Job = Callable[[], Any]
@@ -52,9 +53,11 @@ def in_processes(jobs: list[Job], workers: int, pack: Pack) -> Results:
     context, waiting = multiprocessing.get_context("spawn"), deque(range(len(jobs)))
     pools, running = list[futures.Executor](), dict[Any, tuple[int, futures.Executor]]()
 
+    share = max(1, simulation_cores() // workers)
+
     def submit(pool: futures.Executor | None) -> None:
         if pool is None:  # a pool of its own, since a process that dies breaks all jobs of its pool
-            pool = futures.ProcessPoolExecutor(1, context, _prepare, (packed,))
+            pool = futures.ProcessPoolExecutor(1, context, _prepare, (packed, share))
             pools.append(pool)
         number = waiting.popleft()
         with _without_main():
@@ -146,8 +149,9 @@ def _without_main() -> Iterator[None]:
 _JOBS: list[Job] = []
 
 
-def _prepare(pickled: bytes) -> None:
-    """Take the jobs; leave interrupts to the caller, and end when it ends."""
+def _prepare(pickled: bytes, cores: int) -> None:
+    """Take the jobs and a share of the cores; leave interrupts to the caller, and end with it."""
+    os.environ["DECTOOL_CORES"] = str(cores)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     parent = multiprocessing.parent_process()
     if parent is not None:
