@@ -64,6 +64,9 @@ CUDA_TESTS := tests/cuda tests/test_torch_compat.py tests/conformance/test_cover
     test_every_public_name_of_pytorch_is_served_or_excluded \
     test_torchvision_trains_on_the_virtual_gpu) \
   tests/integrations/test_launchers.py::test_torch_distributed_gives_the_results_of_gloo_and_takes_virtual_time
+LANGUAGE_MODEL = $(BIN)/python -m dectool compare benchmarks/language_model.py:iid -n 4 --compute constant:10ms --control \
+  --strategy ddp --strategy ddp:compressor=minmax8 --strategy awc@one_peer_exponential \
+  --strategy localsgd:30 --strategy 'diloco:30,lr={outer}' --sweep lr=0.003,0.01 --sweep outer=0.4,0.7
 # Every rank imports dectool; cached bytecode saves a third of its start-up time.
 export PYTHONDONTWRITEBYTECODE :=
 FILES := pyproject.toml constraints.txt setup.py \
@@ -176,9 +179,8 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.reproductions
 	$(BIN)/python -m benchmarks.verdicts
 	$(BIN)/python -m benchmarks.study_hosts
-	$(BIN)/python -m dectool compare benchmarks/language_model.py:iid -n 4 --network ethernet:100Mbps \
-	  --compute constant:10ms --sweep lr=0.003,0.01 --control --strategy ddp --strategy awc@one_peer_exponential \
-	  --strategy localsgd:10 --strategy diloco:10 --strategy sparseloco:10
+	$(LANGUAGE_MODEL) --network ethernet:100Mbps --steps 720 --equal time
+	$(LANGUAGE_MODEL) --network ethernet:100Gbps --steps 3000 --equal steps
 	$(BIN)/python -m benchmarks.files
 	$(BIN)/python -m benchmarks.calibration
 	$(BIN)/python -m benchmarks.fidelity
