@@ -90,7 +90,8 @@ class RemoteOperations(Calibrated):
             return super().follow_rounds(rounds, data, *arguments[2:])
         results = self.clock.block(self.mirror, "follow_rounds", *arguments)
         for buffer, result in zip(data, results, strict=True):
-            buffer[...] = result  # unpickled arrays are not aligned as ours are
+            # Unpickled arrays are not aligned as ours are.
+            np.copyto(cast("np.ndarray[Any, Any]", buffer), result)
         return data
 
     def trade_rows(
