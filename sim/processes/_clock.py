@@ -90,6 +90,11 @@ class RemoteClock(CollectiveClock):
         self._peer.flush()
         self.stopwatch.resume()
 
+    def report_progress(self) -> None:
+        """Let ranks start whose measured clocks are only just ahead of this one's last report."""
+        if self.stopwatch.times_host and self._is_predicted() and self._peer.state.is_exact:
+            self.now()
+
     def after_work(self, target: Proxy, method: str, *args: Any) -> Any:
         """Advance the clock by the work done so far, then call a method in the simulator."""
         if seconds := self.stopwatch.collect():

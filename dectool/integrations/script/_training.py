@@ -168,6 +168,8 @@ class _Progress:
         self._stepped = True
         times = self.times.setdefault(optimizer, [])
         times.append(clock.clock.peek() if clock else rank.comm.now())
+        if clock is not None and clock.is_programs_thread():
+            clock.clock.report_progress()
         self.longest = max(self.longest, times, key=len)
         if not rank.optimizers and isinstance(ops := rank.comm._operations, Membership):
             ops.reach_step(len(self.longest))
