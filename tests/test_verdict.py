@@ -78,6 +78,37 @@ def test_decisions(other, about, decision, words):
     assert (ranking.decision, words in ranking.verdict) == (decision, True), ranking.verdict
 
 
+def bent(name, finals, values, seconds=1.0):
+    """Return runs whose metric takes nine values, and then a final one."""
+    return [
+        replace(run, records={**run.records, "val": np.array([*values, final])})
+        for run, final in zip(runs(name, finals, seconds), finals, strict=True)
+    ]
+
+
+DIP = [5.0, 3.0, 1.8, 1.7, 1.9, 2.2, 2.4, 2.6, 2.8]
+NOISY = [5.0, 3.0, 2.05, 2.15, 2.0, 2.12, 2.05, 2.2, 2.11]
+
+
+@pytest.mark.parametrize("equal", ["time", "steps"])
+def test_a_curve_that_dips_through_the_target_and_ends_worse_has_missed_it(equal):
+    ranking = rank(bent("dip", [3.0, 3.1, 2.9], DIP), equal=equal)
+    assert ranking.verdict.startswith("Do not switch from ddp")
+    assert "dip meets val 2.1 for a while, but ends at 3." in ranking.verdict
+    assert (ranking[0].strategy, ranking["dip"].times) == ("ddp", (math.inf,) * 3)
+    assert "but not at the end: dip." in " ".join(ranking.notes)
+
+
+def test_a_noisy_curve_counts_from_its_first_value_at_the_target():
+    ranking = rank(bent("noisy", [2.0, 2.05, 1.95], NOISY))
+    assert (ranking.decision, ranking["noisy"].times) == ("switch", (3.0,) * 3)
+
+
+@pytest.mark.parametrize(("seconds", "decision"), [(1.0, "cannot tell"), (20.0, "do not switch")])
+def test_a_noisy_last_value_does_not_reject_a_strategy_with_faster_steps(seconds, decision):
+    assert rank(bent("noisy", [2.0, 2.12, 2.15], NOISY, seconds)).decision == decision
+
+
 def test_one_seed_and_an_untuned_baseline_decide_nothing():
     one = rank(runs("fast", [1.0]), base=runs("ddp", [2.0], 10.0))
     assert (one.decision, "only one seed" in one.verdict) == ("cannot tell", True)

@@ -44,8 +44,8 @@ class Standing:
         settings: The swept values with the fewest diverged or failed runs, and among those with the
             best mean final value.
         finals: Final values of the metric; NaN for a run that diverged or failed.
-        times: Time to the target [s]; infinite if it was not reached.
-        steps: Steps to the target; infinite if it was not reached.
+        times: Time to the target [s]; infinite unless the run ends there or better.
+        steps: Steps to the target; infinite likewise.
         level: The target, or if most seeds miss it, the worst of ``finals``.
         speedup: The baseline's median time to ``level`` over this strategy's; NaN if unknown, or
             if the baseline did not improve.
@@ -185,6 +185,12 @@ class Ranking:
         firsts = (_run.first_reaching(run, self.metric, level, self._sign) for run in runs)
         return tuple(first[column] if first else math.inf for first in firsts)
 
+    def _has_relapsed(self, one: Standing) -> bool:
+        """Return whether a strategy misses the target although most seeds meet it on the way."""
+        met = [_run.find_hits(run, self.metric, self.target, self._sign).any() for run in one.runs]
+        missed = math.isinf(one.time_to_target) and math.isfinite(one.final)
+        return missed and 2 * sum(map(bool, met)) > len(met)
+
     def _standing(self, runs: Sequence[Run]) -> Standing:
         first = runs[0]
         beside = [group for group in self._baselines if group[0].key[2:4] == first.key[2:4]]
@@ -263,6 +269,8 @@ class Ranking:
                 f"All seeds of {listing([*dict.fromkeys(same)])} end with the same value, so the "
                 "noise is unknown; make the training depend on the seed."
             )
+        if relapsed := [*dict.fromkeys(one.strategy for one in self if self._has_relapsed(one))]:
+            yield f"At the target for a while, but not at the end: {listing(relapsed)}."
         if not any(one.time > 0.0 for one in self):
             yield "No time elapsed; give the simulation a network and a compute model."
         if controls := [one for one in self if one.strategy == CONTROL]:

@@ -41,7 +41,8 @@ class Run:
             an invalid combination; "failed" for training that raised an exception or crashed.
         error: Error message if the status is "refused" or "failed", otherwise empty.
         rate: Measured contraction per step; see :meth:`dectool.History.rate`.
-        reached: The first record that met the tolerance or the target, or ``None``.
+        reached: The first record that met the tolerance or the target, or ``None``. A training run
+            must also end at the target or better.
         records: One array per column of :data:`dectool.metrics.COLUMNS`; ``None`` after an error.
             Training has "step", "time" [s], "bytes", "exposed" (communication, mean over ranks
             [s]) and its metrics, which are NaN where not logged, and infinite where not finite.
@@ -172,12 +173,20 @@ def final(run: Run, metric: str) -> float:
 
 
 def first_reaching(run: Run, metric: str, target: float, sign: int) -> dict[str, float] | None:
-    """Return the first record at or below a target (``sign`` -1: above); none after divergence."""
-    records = curve(run, metric)
-    hits = np.flatnonzero((sign * records[metric] <= sign * target) & np.isfinite(records[metric]))
-    if run.status == "diverged" or not len(hits):
+    """Return the first record at or below a target (``sign`` -1: above), if the last is too.
+
+    Those in between may miss it: the last crossing of a noisy plateau is near the end of the run.
+    """
+    hits = find_hits(run, metric, target, sign)
+    if run.status == "diverged" or not hits[-1:].any():
         return None
-    return {name: column[hits[0]].item() for name, column in records.items()}
+    return {name: column[hits.argmax()].item() for name, column in curve(run, metric).items()}
+
+
+def find_hits(run: Run, metric: str, target: float, sign: int) -> Any:
+    """Return for each value of a metric's :func:`curve` whether it meets a target."""
+    values = curve(run, metric)[metric]
+    return (sign * values <= sign * target) & np.isfinite(values)
 
 
 def to_json(value: Any) -> Any:

@@ -127,6 +127,11 @@ class Judge:
     def _is_proven(self, one: Standing) -> bool:
         return self._test(one) == BETTER and one.speedup > _WORTH
 
+    def _is_quicker(self, one: Standing) -> bool:
+        """Return whether a strategy's steps take less time than the baseline's."""
+        ours, theirs = (s.time / max(1, _run.count_steps(s.runs)) for s in (one, self._base))
+        return ours * _WORTH < theirs
+
     def _split(self, one: Standing) -> tuple[float, float]:
         """Return the factors on the baseline's steps to the target, and on its steps per second."""
         steps = one.steps_to_target / self._base.steps_to_target
@@ -161,11 +166,21 @@ class Judge:
 
     def _judge_slower(self, best: Standing) -> Verdict:
         name, reached = self._name, math.isfinite(best.time_to_target)
+        relapsed = [one for one in self._others if self._ranking._has_relapsed(one)]
+        # On a noisy plateau, the last value falls on either side of the target by chance.
+        if close := [s for s in relapsed if s.final_verdict == NOISE and self._is_quicker(s)]:
+            return Verdict(
+                UNCLEAR,
+                f"Cannot tell: {close[0].strategy} meets {self._goal} for a while and ends at "
+                f"{close[0].final:.4g}, which is within noise of {name}.",
+                advice="evaluate on more data, or choose an easier target",
+            )
         short = [
             one
             for one in self._others
             if math.isinf(one.time_to_target)
             and math.isfinite(one.final)
+            and one not in relapsed
             and one.time * _WORTH**2 < self._base.time_to_target
         ]
         if short and self._about.get("equal") != "time":
@@ -178,7 +193,10 @@ class Judge:
                 "{steps} in the script's arguments, or an argument steps of the function",
             )
         reason = f"no other strategy reaches {self._goal}"
-        if reached:
+        if relapsed:
+            one = relapsed[0]
+            reason = f"{one.strategy} meets {self._goal} for a while, but ends at {one.final:.4g}"
+        elif reached:
             reason = (
                 f"the best other strategy, {best.strategy}, needs {1 / best.speedup:.3g} times as "
                 f"long to reach {self._goal}"
