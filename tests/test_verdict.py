@@ -26,17 +26,38 @@ def test_a_speedup_is_split_into_steps_and_their_pace():
     ranking = rank(runs("fast", [1.0, 1.1, 0.9], 2.0), command=COMMAND)
     assert ranking.decision == "switch"
     assert ranking.verdict.splitlines() == [
-        "Switch to fast: it reaches val 2.1 in 16 s, 6.25 times sooner than ddp (6.2 to 6.2 over 3 "
-        "seeds), with 0.8 times the steps, each 5 times as fast.",
+        "Switch to fast: it reaches val 2.1 in 16 s, 6.25 times sooner (6.2 to 6.2 over 3 seeds) "
+        "than ddp (best lr=0.3), with 0.8 times the steps, each 5 times as fast.",
         "Next: confirm it on your cluster (add --hosts): dectool compare t.py -n 4 --seeds 3 -o s "
-        "--backend mpi -- --seeds 1 --lr '{lr}'",
+        "--sweep lr=0.3 --backend mpi -- --seeds 1 --lr '{lr}'",
     ]
 
 
 def test_the_command_for_the_cluster_has_no_option_of_simulated_faults():
     command = "dectool compare t.py -n 4 --fault crash:1,at=9steps --detection 1s --missing self"
     verdict = rank(runs("fast", [1.0, 1.1, 0.9], 2.0), command=command).verdict
-    assert verdict.endswith("dectool compare t.py -n 4 --backend mpi")
+    assert verdict.endswith("dectool compare t.py -n 4 --sweep lr=0.3 --backend mpi")
+
+
+@pytest.mark.parametrize("option", ["--strategy ", "--strategy="])
+def test_the_verdict_and_its_command_name_the_swept_values(option):
+    spec = "diloco:30,lr={outer}"
+    command = (
+        f"dectool compare t.py -n 4 --strategy ddp {option}{spec} --sweep lr=0.1,0.3,1 "
+        "--sweep=outer=0.4,0.7 -- --lr {lr}"
+    )
+    others = [
+        runs(spec, [1.5, 1.6, 1.4], lr=0.1, outer=0.4),
+        runs(spec, [1.0, 1.1, 0.9], lr=0.1, outer=0.7),
+    ]
+    rounds = {f"{spec}, lr=0.1, outer=0.7": 5}
+    verdict = rank(*others, command=command, rounds=rounds).verdict
+    assert verdict.startswith("Switch to diloco:30,lr=0.7 (best lr=0.1): ")
+    assert "had only 2 rounds" in verdict
+    assert "{outer}" not in verdict
+    assert verdict.endswith(
+        f"--strategy ddp {option}diloco:30,lr=0.7 --sweep lr=0.3,0.1 --backend mpi -- --lr '{{lr}}'"
+    )
 
 
 def test_the_verdict_comes_first_everywhere(tmp_path):

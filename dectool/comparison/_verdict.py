@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -78,7 +78,7 @@ class Judge:
     ) -> None:
         self._ranking, self._base, self._about = ranking, base, about
         self._others = [one for one in others if one.strategy != CONTROL]
-        self._name, self._seeds = base.strategy, len(base.runs)
+        self._name, self._seeds = _describe(base), len(base.runs)
         self._goal = f"{ranking._title} {ranking.target:.4g}"
 
     def decide(self) -> Verdict:
@@ -138,30 +138,30 @@ class Judge:
         return steps, one.speedup * steps
 
     def _judge_faster(self, one: Standing) -> Verdict:
-        steps, pace = self._split(one)
+        name, (steps, pace) = _describe(one), self._split(one)
         ratios = [self._base.time_to_target / time for time in one.times if time > 0.0]
         spread = f" ({min(ratios):.2g} to {max(ratios):.2g} over {len(one.times)} seeds)"
         work = "as many steps" if f"{steps:.2g}" == "1" else f"{steps:.2g} times the steps"
         gain = (
             f"reaches {self._goal} in {duration(one.time_to_target)}, {one.speedup:.3g} times "
-            f"sooner than {self._name}{spread * (len(one.times) > 1)}, with {work}, "
+            f"sooner{spread * (len(one.times) > 1)} than {self._name}, with {work}, "
             f"each {pace:.3g} times as fast"
         )
         if pace <= _WORTH and self._count_settings(self._base) == 1:
             return Verdict(
                 UNCLEAR,
-                f"Cannot tell: {one.strategy} {gain}. Only its steps are fewer, which a larger "
+                f"Cannot tell: {name} {gain}. Only its steps are fewer, which a larger "
                 "learning rate may do for the baseline too.",
                 advice="sweep the learning rate, as with --sweep lr=1e-3,3e-3,1e-2",
             )
         if self._is_proven(one):
-            return Verdict(SWITCH, f"Switch to {one.strategy}: it {gain}.", (), self._confirm(one))
+            return Verdict(SWITCH, f"Switch to {name}: it {gain}.", (), self._confirm(one))
         if self._test(one) == UNKNOWN and self._seeds > 1:
-            sentence = f"Cannot tell: {one.strategy} {gain}, but all seeds give the same values."
+            sentence = f"Cannot tell: {name} {gain}, but all seeds give the same values."
             return Verdict(UNCLEAR, sentence, advice="make the training depend on the seed")
         doubt = "there is only one seed" if self._seeds == 1 else "that is within noise"
         seeds = max(3, 2 * self._seeds)
-        sentence = f"Cannot tell: {one.strategy} {gain}, but {doubt}."
+        sentence = f"Cannot tell: {name} {gain}, but {doubt}."
         return Verdict(UNCLEAR, sentence, advice=self._repeat("seeds", seeds))
 
     def _judge_slower(self, best: Standing) -> Verdict:
@@ -171,7 +171,7 @@ class Judge:
         if close := [s for s in relapsed if s.final_verdict == NOISE and self._is_quicker(s)]:
             return Verdict(
                 UNCLEAR,
-                f"Cannot tell: {close[0].strategy} meets {self._goal} for a while and ends at "
+                f"Cannot tell: {_describe(close[0])} meets {self._goal} for a while and ends at "
                 f"{close[0].final:.4g}, which is within noise of {name}.",
                 advice="evaluate on more data, or choose an easier target",
             )
@@ -187,7 +187,7 @@ class Judge:
             one, steps = short[0], _run.count_steps(self._base.runs)
             return Verdict(
                 UNCLEAR,
-                f"Cannot tell: {one.strategy} misses {self._goal}, but it ran for only "
+                f"Cannot tell: {_describe(one)} misses {self._goal}, but it ran for only "
                 f"{one.time / self._base.time:.0%} of the time of {name}.",
                 advice=f"give all strategies the same time, with --equal time --steps {steps} and "
                 "{steps} in the script's arguments, or an argument steps of the function",
@@ -195,11 +195,11 @@ class Judge:
         reason = f"no other strategy reaches {self._goal}"
         if relapsed:
             one = relapsed[0]
-            reason = f"{one.strategy} meets {self._goal} for a while, but ends at {one.final:.4g}"
+            reason = f"{_describe(one)} meets {self._goal} for a while, but ends at {one.final:.4g}"
         elif reached:
             reason = (
-                f"the best other strategy, {best.strategy}, needs {1 / best.speedup:.3g} times as "
-                f"long to reach {self._goal}"
+                f"the best other strategy, {_describe(best)}, needs {1 / best.speedup:.3g} times "
+                f"as long to reach {self._goal}"
             )
         if few := [one for one in self._others if self._count_rounds(one) < LEAST_ROUNDS]:
             # This is below 1 at equal time.
@@ -231,7 +231,7 @@ class Judge:
         for one in self._others:
             if (rounds := self._count_rounds(one)) < LEAST_ROUNDS:
                 yield (
-                    f"{one.strategy} had only {rounds:.0f} rounds, and its outer momentum needs "
+                    f"{_describe(one)} had only {rounds:.0f} rounds, and its outer momentum needs "
                     f"about {LEAST_ROUNDS} to settle."
                 )
         if model := self._about.get("extrapolated"):
@@ -263,7 +263,9 @@ class Judge:
     def _find_crossing(self, one: Standing) -> str:
         """Return at which bandwidth the winner changes, if the steps to the target stay."""
         links, timed = self._get_links(one), self._about.get("timed", ())
-        if not links or {one.strategy, self._name} & {*timed} or math.isinf(one.time_to_target):
+        if not links or math.isinf(one.time_to_target):
+            return ""
+        if one.strategy in timed or self._base.strategy in timed:
             return ""
         wins = self._retime(one, links) < self._retime(self._base, links)
         here = len(_FACTORS) // 2
@@ -276,7 +278,7 @@ class Judge:
             unit, scale = ("Gbit/s", 1e9) if rate >= 1e9 else ("Mbit/s", 1e6)
             rounded = digits(float(f"{rate / scale:.2g}"))
             where = f"links {'below' if factor > 1 else 'above'} {rounded} {unit}"
-        winner = self._name if wins[here] else one.strategy
+        winner = self._name if wins[here] else _describe(one)
         return f"On {where}, {winner} would win (estimated from the same runs)."
 
     # -- commands ----------------------------------------------------------------------------------
@@ -290,21 +292,50 @@ class Judge:
     def _confirm(self, one: Standing) -> str:
         if self._about.get("backend", "sim") in ("mpi", "elastic"):
             return ""
-        settings = "".join(f", {name}={value}" for name, value in one.settings.items())
         if self._about.get("extrapolated"):
-            return f"confirm {one.strategy}{settings} on the large model"
+            return f"confirm {_describe(one)} on the large model"
         if not (command := self._about.get("command")):
-            return f"confirm {one.strategy}{settings} on your cluster, with backend='mpi'"
+            return f"confirm {_describe(one)} on your cluster, with backend='mpi'"
         if "-n" not in shlex.split(command) and (links := self._get_links(one)):
             command = _replace_option(command, "-n", str(links.ranks))
         for option in ("--network", "--gpu", "--compute", "--fault", "--detection", "--missing"):
-            command = _replace_option(command, option, None)
-        command = _replace_option(command, "--backend", "mpi")
+            command = _replace_option(command, option)
+        command = _replace_option(self._narrow_sweeps(command), "--backend", "mpi")
         return f"confirm it on your cluster (add --hosts): {command}"
 
+    def _narrow_sweeps(self, command: str) -> str:
+        """Return a command with only the best swept values of the strategies."""
+        # The script can take only names that the baseline has too; these need their --sweep.
+        shared, rows = self._base.settings, [self._base, *self._others]
+        specs = {
+            prefix + one.strategy: prefix + _fill(one, [k for k in one.settings if k not in shared])
+            for one in rows
+            for prefix in ("", "--strategy=")
+        }
+        sweeps = []
+        for name in shared:
+            best = dict.fromkeys(str(one.settings[name]) for one in rows if name in one.settings)
+            sweeps.append(f"{name}={','.join(best)}")
+        command = shlex.join(specs.get(word, word) for word in shlex.split(command))
+        return _replace_option(command, "--sweep", *sweeps)
 
-def _replace_option(command: str, option: str, value: str | None) -> str:
-    """Return a command with one value of an option, or without it; arguments after ``--`` stay."""
+
+def _fill(one: Standing, names: Iterable[str]) -> str:
+    """Return a strategy's name with its best values in place of some placeholders."""
+    text = one.strategy
+    for name in names:
+        text = text.replace(f"{{{name}}}", str(one.settings[name]))
+    return text
+
+
+def _describe(one: Standing) -> str:
+    """Return a strategy's name with all its best values, as "diloco:30,lr=0.7 (best lr=0.01)"."""
+    rest = ", ".join(f"{k}={v}" for k, v in one.settings.items() if f"{{{k}}}" not in one.strategy)
+    return _fill(one, one.settings) + f" (best {rest})" * bool(rest)
+
+
+def _replace_option(command: str, option: str, *values: str) -> str:
+    """Return a command with other values of an option, or none; arguments after ``--`` stay."""
     words = shlex.split(command)
     end = words.index("--") if "--" in words else len(words)
     kept = [
@@ -312,4 +343,5 @@ def _replace_option(command: str, option: str, value: str | None) -> str:
         for k, word in enumerate(words[:end])
         if option not in (word.partition("=")[0], words[k - 1] if k else "")
     ]
-    return shlex.join([*kept, *([] if value is None else [option, value]), *words[end:]])
+    added = [word for value in values for word in (option, value)]
+    return shlex.join([*kept, *added, *words[end:]])
