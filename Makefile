@@ -80,12 +80,15 @@ FILES := pyproject.toml constraints.txt setup.py \
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
 
-demo: $(VENV)/.demo  ## logistic regression against theory, then four strategies on a DDP script
+demo: $(VENV)/.demo  ## algorithms against theory, then four strategies on a DDP script at equal time
 	$(BIN)/python -m examples.demo
 	$(BIN)/dectool compare examples/train_lm.py -n 4 --network ethernet:100Mbps --compute constant:10ms \
-	  --strategy ddp --strategy ddp:compressor=minmax8 --strategy localsgd:every=5 --control \
-	  --metric 'val loss (\S+)' -o demo-output/study --plot demo-output/comparison.png \
-	  -- --seed {seed} --steps 100 --eval-every 5 --non-iid
+	  --strategy ddp --strategy ddp:compressor=minmax8 --strategy awc@one_peer_exponential --strategy localsgd:5 \
+	  --equal time --steps 40 --metric 'val loss (\S+)' -o demo-output/study --plot demo-output/comparison.png \
+	  -- --seed {seed} --steps {steps} --eval-every 5 --non-iid
+	@$(BIN)/python -c "import dectool, textwrap; \
+	  verdict = dectool.Comparison.load('demo-output/study/comparison.json').ranking().verdict; \
+	  print('', textwrap.fill(verdict.splitlines()[0], 110), sep='\n')"
 
 test: $(VENV)/.dev  ## the fast tests of every package, and all doctests
 	$(call tests,fast,not slow) $(PARALLEL) $(SUBSET)

@@ -1,6 +1,6 @@
 """Decentralized logistic regression on real data, predicted by theory and measured.
 
-scikit-learn's breast cancer dataset (569 samples) is sharded over 16 ranks. One rank computes
+scikit-learn's breast cancer dataset (569 samples) is sharded over 8 ranks. One rank computes
 four times slower than the others. Each algorithm runs on each topology on the stacked backend and
 in discrete-event simulation, and the results must be bitwise identical. Finally, one algorithm
 runs on four MPI processes and is compared bitwise with the simulator.
@@ -30,7 +30,7 @@ from dectool import algorithms, problems, theory, topology
 from dectool.errors import TopologyError
 from dectool.sim import AlphaBeta, PerRank, ShiftedExponential
 
-RANKS = 16
+RANKS = 8
 PROCESSES = 4
 STEPS = 2500
 TARGET = 1e-6
@@ -40,7 +40,6 @@ COMPUTE = PerRank({3: 4.0}, ShiftedExponential(shift=1e-3, mean=5e-4))
 Graphs = dict[str, topology.Topology | topology.Schedule]
 TOPOLOGIES: Graphs = {
     "ring": topology.ring(RANKS),
-    "torus 4x4": topology.torus(4, 4),
     "one-peer exponential": topology.one_peer_exponential(RANKS),
 }
 ALL_RANKS: Graphs = {"all ranks": topology.complete(RANKS)}
@@ -143,7 +142,7 @@ def draw(rows: list[Row], target: Path) -> None:
     """Plot the distance to the optimum against steps and simulated time."""
     figure, panels = plt.subplots(1, 2, figsize=(12, 5), sharey=True, layout="constrained")
     colors = {algorithm.name: f"C{i}" for i, algorithm in enumerate(ALGORITHMS)}
-    styles = dict(zip((*TOPOLOGIES, *ALL_RANKS), ("-", "--", ":", "-."), strict=True))
+    styles = dict(zip((*TOPOLOGIES, *ALL_RANKS), ("-", ":", "-."), strict=True))
     for row in rows:
         for axes, x in zip(panels, ("step", "time"), strict=True):
             row.sim.plot(
@@ -157,7 +156,7 @@ def draw(rows: list[Row], target: Path) -> None:
             )
     panels[1].get_legend().remove()
     panels[1].set_ylabel("")
-    figure.suptitle("Logistic regression on breast_cancer, 16 ranks, one 4x straggler")
+    figure.suptitle(f"Logistic regression on breast_cancer, {RANKS} ranks, one 4x straggler")
     handle, temporary = tempfile.mkstemp(dir=target.parent, suffix=target.suffix)
     os.close(handle)
     figure.savefig(temporary, dpi=140)
