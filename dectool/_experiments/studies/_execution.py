@@ -207,7 +207,7 @@ def _find_place(root: Path, trial: Trial) -> Path:
     """Return a run's directory, named by its label and the key of its code and settings.
 
     Paths in the key are relative to the working directory. Version 0.3 has stored runs under keys
-    with absolute ones, and under names without the trial's ``detail``.
+    with absolute ones and its own number, and under names without the trial's ``detail``.
     """
     name, earlier_name = (
         re.sub(r"[^A-Za-z0-9.=]+", "-", f"{detail} {label(trial.run)}").strip("-.")[:80]
@@ -218,7 +218,7 @@ def _find_place(root: Path, trial: Trial) -> Path:
     # A key hashes all of the job's data, so the second is computed only if it could match.
     if place.exists() or not any(root.glob(f"{earlier_name}-*")):
         return place
-    earlier = root / f"{earlier_name}-{fingerprint(job)[:12]}"
+    earlier = root / f"{earlier_name}-{fingerprint(('0.3.0', trial.job))[:12]}"
     return earlier if earlier.exists() else place
 
 
