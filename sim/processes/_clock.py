@@ -78,8 +78,7 @@ class RemoteClock(CollectiveClock):
         is_predicted = self._is_predicted() and peer.state.is_exact
         if not (is_predicted or (peer.runs_ahead and not self._is_program)):
             return False
-        if seconds := self.stopwatch.collect():
-            peer.tell(_charge, self.mirror, seconds)
+        seconds = self.charge()
         if is_predicted:  # the simulator's additions, in its order
             peer.state = peer.state._replace(now=peer.state.now + seconds + overhead)
         self.stopwatch.resume()
@@ -95,10 +94,15 @@ class RemoteClock(CollectiveClock):
         if self.stopwatch.times_host and self._is_predicted() and self._peer.state.is_exact:
             self.now()
 
-    def after_work(self, target: Proxy, method: str, *args: Any) -> Any:
-        """Advance the clock by the work done so far, then call a method in the simulator."""
+    def charge(self) -> float:
+        """Pause the stopwatch, add its time to the clock with the next message, and return it."""
         if seconds := self.stopwatch.collect():
             self._peer.tell(_charge, self.mirror, seconds)
+        return seconds
+
+    def after_work(self, target: Proxy, method: str, *args: Any) -> Any:
+        """Advance the clock by the work done so far, then call a method in the simulator."""
+        self.charge()
         return target.call(method, *args)
 
     def block(self, target: Proxy, method: str, *args: Any) -> Any:
@@ -135,10 +139,11 @@ class RemoteClock(CollectiveClock):
     def start_background(self, ops: Proxy, run: Reference) -> Any:
         """Start a task, and return its receipt."""
         if not self._tell_work():
-            return self.after_work(ops, "background", run)
+            self.charge()
+            return self._peer.apply(_start_background, ops, run)
         now, _, is_exact = self._peer.state
         self._peer.state = ClockState(now, None, is_exact and not self._has_device)
-        return self._peer.promise(call_method, ops, "background", (run,))
+        return self._peer.promise(_start_background, ops, run)
 
     # -- time --------------------------------------------------------------------------------------
 
@@ -229,6 +234,10 @@ def describe_clock(ops: SimOperations) -> ClockState:
 
 def _read_traits(clock: SimClock) -> tuple[bool, bool, bool]:
     return clock.times_sums, clock.calibrated, clock.device is not None
+
+
+def _start_background(ops: SimOperations, run: Proxy) -> Pending:
+    return ops.background(lambda twin: run(twin, twin.clock, twin.context, twin.first))
 
 
 def _charge(clock: SimClock, seconds: float) -> None:

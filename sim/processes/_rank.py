@@ -119,26 +119,16 @@ class RemoteOperations(Calibrated):
         """Return the receipt of the next message from ``source`` on ``channel``."""
         return cast(Pending, self.clock.expect(self.mirror, source, channel))
 
-    def _mirroring(self, mirror: Proxy) -> Self:
-        """Return the operations of a group or a task that the simulator has derived from these."""
-        other = copy.copy(self)
-        other._begin()
-        clock, fields = mirror.peer.apply(_description, mirror)
-        other.clock = self.clock.of(clock)
-        vars(other).update(fields)
-        other.mirror = mirror
-        if other.size != self.size:
-            other.local_size = 1
-        return other
-
     def background(self, work: Callable[[Self], Any]) -> Pending:
         """Run a blocking operation as a separate task; its result stays in this process."""
 
-        def run(twin: Proxy) -> Reference:
-            ops = self._mirroring(twin)
-            result = work(ops)
-            if ops.clock.stopwatch.measured:
-                ops.clock.now()  # its last work is not the program's
+        def run(mirror: Proxy, clock: Proxy, context: Channel, first: int) -> Reference:
+            twin = copy.copy(self)
+            twin._begin()
+            twin.clock, twin.context, twin.first = self.clock.of(clock), context, first
+            twin.mirror = mirror
+            result = work(twin)
+            twin.clock.charge()  # its last work is not the program's
             return Reference(result)
 
         return cast(Pending, self.clock.start_background(self.mirror, Reference(run)))
@@ -149,11 +139,6 @@ class RemoteOperations(Calibrated):
         decode: Any = Reference(opening.decode)
         mirror = self.mirror.call("open_window", opening._replace(decode=decode))
         return RemoteStore(mirror, opening, self.clock)
-
-
-def _description(ops: Any) -> tuple[Any, dict[str, Any]]:
-    names = ("rank", "size", "context", "first", "placement", "_members")
-    return ops.clock, {name: getattr(ops, name) for name in names}
 
 
 @final

@@ -137,10 +137,8 @@ def cuts_of(grid: Grid, buffers: Sequence[Buffer]) -> list[Any]:
 
 @lru_cache(maxsize=1024)
 def _rounds_from(root: int) -> tuple[_rounds.Rounds, str]:
-    def rounds(rank: Any, size: int, cuts: Any) -> Iterator[_rounds.Round]:
-        return _rounds.binomial_broadcast(rank, size, cuts, root)
-
-    return rounds, f"broadcast(root={root})"
+    # Unlike a closure, this is cheap to pickle for the simulator.
+    return partial(_rounds.binomial_broadcast, root=root), f"broadcast(root={root})"
 
 
 def barrier(ops: RunsRounds) -> None:
