@@ -2,29 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import FrameType
-from typing import Any
 
 from dectool.communicator import describe_channel, source_line
-from dectool.sim._mailbox import MISSING
+from dectool.sim._mailbox import MISSING, Key
+from dectool.sim._task import Task
 
 _MOST = 32
 _PACKAGE_DIR = Path(__file__).resolve().parent
 
 
-def describe(blocked: Sequence[Any], size: int) -> str:
+def describe(blocked: Sequence[Task], size: int) -> str:
     """Return the report for tasks that are blocked forever.
 
     Args:
-        blocked: Tasks, each with ``state.rank``, ``name``, ``clock``, ``waits``, ``greenlet``.
+        blocked: Tasks, in the order of the report.
         size: Number of ranks of the run.
     """
     ranks = len({task.state.rank for task in blocked})
     lines = [f"deadlock: {ranks} of {size} ranks are waiting for messages that can never arrive"]
+    # A task that waits for a non-blocking operation is reported with what that one waits for.
+    operations = {id(task.receipt): task for task in blocked}
+    awaited = {id(receipt) for task in blocked for receipt in task.waits or ()}
+    blocked = [task for task in blocked if id(task.receipt) not in awaited]
     places = [whereabouts(task.greenlet.gr_frame) for task in blocked[:_MOST]]
-    lines += [_line(task, line) for task, (line, _) in zip(blocked, places, strict=False)]
+    for task, (line, _) in zip(blocked, places, strict=False):
+        lines.append(_line(task, _find_missing(task, operations), line))
     if len(blocked) > _MOST:
         lines.append(f"  ... and {len(blocked) - _MOST} more")
     lines.append(
@@ -49,13 +54,23 @@ def whereabouts(frame: FrameType | None) -> tuple[str, list[str]]:
     return line, hints
 
 
-def _line(task: Any, line: str) -> str:
-    missing = [receipt.key for receipt in task.waits or () if receipt.content is MISSING]
+def _find_missing(task: Task, operations: Mapping[int, Task]) -> list[Key]:
+    """Return the messages that a task waits for, also through non-blocking operations."""
+    missing: list[Key] = []
+    for receipt in task.waits or ():
+        if id(receipt) in operations:
+            missing += _find_missing(operations[id(receipt)], operations)
+        elif receipt.content is MISSING:
+            missing.append(receipt.key)
+    return missing
+
+
+def _line(task: Task, missing: Sequence[Key], line: str) -> str:
     operation = describe_channel(missing[0][2]) if missing else "an operation"
     sources = ", ".join(str(source) for source, *_ in missing[:8])
     if len(missing) > 8:
         sources += f", ... ({len(missing)} in total)"
     return (
-        f"  rank {task.state.rank}{task.name} at t = {task.clock:.9g} s waits in "
+        f"  rank {task.state.rank}{task.name} at t = {task.clock:.4g} s waits in "
         f"{operation} for rank {sources}, at {line}"
     )

@@ -101,7 +101,7 @@ class Scheduler:
             where = f"rank {task.state.rank} of {self.size}{task.name}"
             if isinstance(exception, SystemExit):
                 exception = left_by_exit(where, exception)
-            mark(exception, f"{where} at t = {task.clock:.9g} s of virtual time")
+            mark(exception, f"{where} at t = {task.clock:.4g} s of virtual time")
             raise exception
         return values
 
@@ -171,7 +171,7 @@ class Scheduler:
         if get_ident() != self._thread:
             raise _wrong_thread(parent)
         task = Task(parent.state, parent.clock, f" (background {name})")
-        receipt = Receipt((parent.state.rank, parent.state.rank, (name,)), 0.0)
+        task.receipt = receipt = Receipt((parent.state.rank, parent.state.rank, (name,)), 0.0)
 
         def finish(value: Any) -> None:
             self.complete(receipt, value, task.clock)
@@ -265,7 +265,7 @@ class Scheduler:
                 if task.polls > _MOST_POLLS:
                     raise LivelockError(
                         f"rank {task.state.rank} called test() {_MOST_POLLS} times at t = "
-                        f"{task.clock:.9g} s: virtual time does not advance while polling. Call "
+                        f"{task.clock:.4g} s: virtual time does not advance while polling. Call "
                         "comm.elapse(seconds) between polls, or wait()"
                     )
                 return False

@@ -67,6 +67,7 @@ class Task:
         "missing",
         "name",
         "polls",
+        "receipt",
         "resume",
         "state",
         "untimed",
@@ -86,6 +87,7 @@ class Task:
         self.missing = 0
         self.wake_at = 0.0
         self.waits: Sequence[Any] | None = None
+        self.receipt: object = None  # that of a non-blocking operation's result
         self.polls = 0
         self.untimed = False  # inside a calibrated collective, whose messages take no time
 

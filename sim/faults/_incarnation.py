@@ -100,7 +100,7 @@ class Incarnation(RankState):
     def reason(self) -> str:
         """Text that follows "rank 3" in errors of ranks that wait for a message it never sends."""
         if self.silent:
-            return f"whose program returned at t = {self.finished_at:.9g} s"
+            return f"whose program returned at t = {self.finished_at:.4g} s"
         return "which only participates in later operations"
 
     def is_observed_at(self, step: int) -> bool:

@@ -44,12 +44,12 @@ class Gap(NamedTuple):
     def reason(self) -> str:
         """Text that follows "rank 3" in error messages."""
         if self.left_out:
-            return f"which was left out at t = {self.start:.9g} s"
+            return f"which was left out at t = {self.start:.4g} s"
         if self.crashed:
-            return f"which crashed at t = {self.start:.9g} s"
+            return f"which crashed at t = {self.start:.4g} s"
         if self.stop == math.inf:
             return "which has not joined yet"
-        return f"which does not join until t = {self.stop:.9g} s"
+        return f"which does not join until t = {self.stop:.4g} s"
 
 
 class Loss(NamedTuple):
@@ -259,18 +259,18 @@ class FaultPlan:
             return Loss(kind, gap.reason, is_reported=False)
         link = self._link(source, dest)
         if any(period.meets(start, arrival) for period in link.cuts):
-            return Loss("partition", f"because of a partition (sent at t = {start:.9g} s)", True)
+            return Loss("partition", f"because of a partition (sent at t = {start:.4g} s)", True)
         if number is None:
             return None
         if any(period.meets(start, arrival) for period in link.down):
             return Loss(
                 "link down",
-                f"because the link was down (sent at t = {start:.9g} s)",
+                f"because the link was down (sent at t = {start:.4g} s)",
                 is_reported=True,
             )
         for key, probability in link.losses:
             if uniform(*key, number) < probability:
-                reason = f"whose message was lost (sent at t = {start:.9g} s)"
+                reason = f"whose message was lost (sent at t = {start:.4g} s)"
                 return Loss("lost at random", reason, is_reported=True)
         return None
 

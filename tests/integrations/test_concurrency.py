@@ -68,3 +68,18 @@ def test_two_ranks_run_at_once(tmp_path, monkeypatch):
     monkeypatch.setitem(launch.ENV, "DECTOOL_CORES", "2")
     options = "-n", 2, "--compute", "constant:1ms", "--network", "ethernet:1Gbps"
     assert "received hello" in call(*DECTOOL, written(tmp_path, script), *options)
+
+
+def test_a_skipped_barrier_names_the_missing_rank_and_the_line(tmp_path):
+    script = """
+        import torch.distributed as dist
+
+        dist.init_process_group("gloo")
+        if dist.get_rank() == 1:
+            dist.barrier()
+    """
+    output = call(*DECTOOL, written(tmp_path, script), "-n", 2, succeeds=False)
+    (line,) = [line for line in output.splitlines() if " waits in " in line]
+    assert line.startswith("  rank 1 at t = ")
+    assert " waits in barrier for rank 0, at " in line
+    assert line.endswith("dist.barrier()")

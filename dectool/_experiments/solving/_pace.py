@@ -93,7 +93,7 @@ def by_time(
         still = still + 1 if time == before else 0
         if still > _MOST_AT_ONE_TIME:
             raise LivelockError(
-                f"rank {comm.rank} took {still} steps at t = {time:.9g} s: without compute= or "
+                f"rank {comm.rank} took {still} steps at t = {time:.4g} s: without compute= or "
                 "network= steps take no time, and duration= never elapses"
             )
 

@@ -42,7 +42,7 @@ class Missing:
         operation = describe_channel(channel)
         text = (
             f"rank {dest}: {operation} received nothing from rank {source}, {self.reason} "
-            f"(detected at t = {self.told:.9g} s); "
+            f"(detected at t = {self.told:.4g} s); "
         )
         kind = PeerLostError if self.peer else MessageLostError
         if "neighbor" in operation or operation == "pair_gossip":
