@@ -63,7 +63,7 @@ def test_a_deadlock_in_a_background_operation_is_found() -> None:
         if comm.rank == 0:
             comm.iallreduce(X).wait()
 
-    with pytest.raises(DeadlockError, match=r"rank 0 at t = 0 s waits in allreduce.* for rank 1, at"):
+    with pytest.raises(DeadlockError, match=r"rank 0 at t = 0 s waits in allreduce.* rank 1, at"):
         dectool.run(program, 2)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import gc
 import importlib
 import importlib.util
 import os
@@ -200,10 +201,12 @@ def preload(file: Path, root: str, compat: str | None) -> None:
     names = list(_find_imports(file, root, set()))
     packages = {name.partition(".")[0] for name in names if name}
     uses_torch = compat or "dectool.optim" in names or not packages.isdisjoint(_ON_TORCH)
+    gc.disable()  # imports create many objects and little garbage
     if uses_torch and importlib.util.find_spec("torch"):
         import torch
 
         torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports the compiler
+        torch.manual_seed(torch.initial_seed())  # formats the stack, which caches its source files
     for name in names:
         if name is None:
             break
@@ -216,6 +219,8 @@ def preload(file: Path, root: str, compat: str | None) -> None:
             for part in rest:
                 inner = getattr(found, part, None)
                 found = inner or importlib.import_module(f"{found.__name__}.{part}")
+    gc.freeze()  # later collections, such as those at exit, skip these objects
+    gc.enable()
 
 
 def rebind_ranks(rank: int) -> None:
