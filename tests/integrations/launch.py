@@ -6,6 +6,8 @@ import sys
 import textwrap
 from pathlib import Path
 
+from tests.integrations import preloaded
+
 SCRIPTS = Path(__file__).parent / "scripts"
 DECTOOL = [sys.executable, "-m", "dectool", "run"]
 ENV = {**os.environ, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
@@ -37,11 +39,20 @@ def forking_torchrun(n, *modules):
     return [sys.executable, "-c", code, *torchrun(n, "--start-method=fork", "--run-path")[3:]]
 
 
-def call(*command, succeeds=True):
-    """Return standard output and standard error."""
-    done = subprocess.run(
-        [*map(str, command)], capture_output=True, text=True, env=ENV, timeout=470
-    )
+def call(*command, succeeds=True, preload=None):
+    """Return standard output and standard error.
+
+    With ``preload``, the command is forked from an interpreter that has imported PyTorch. That is
+    the default for ``dectool run --strategy``, which itself imports PyTorch before it patches
+    anything. Without a strategy the patches come first, which only a new interpreter tests.
+    """
+    command = [*map(str, command)]
+    if preload is None:
+        preload = command[:4] == DECTOOL and any(one.startswith("--strategy") for one in command)
+    if preload and sys.platform == "linux":
+        done = preloaded.run(command, ENV, timeout=470)
+    else:
+        done = subprocess.run(command, capture_output=True, text=True, env=ENV, timeout=470)
     assert (done.returncode == 0) == succeeds, done.stdout + done.stderr
     return done.stdout + done.stderr
 
@@ -57,5 +68,5 @@ def weights(script, out, *options, args=()):
     if options:
         call(*DECTOOL, SCRIPTS / script, "-n", 2, *options, "--", out, *args)
     else:
-        call(*forking_torchrun(2, *FRAMEWORKS[script]), SCRIPTS / script, out, *args)
+        call(*forking_torchrun(2, *FRAMEWORKS[script]), SCRIPTS / script, out, *args, preload=True)
     return [(out / f"{rank}.digest").read_text() for rank in range(2)]

@@ -44,7 +44,8 @@ def test_results_and_times_are_those_of_ranks_that_take_turns(tmp_path, monkeypa
     def run(cores, in_step=""):
         monkeypatch.setitem(launch.ENV, "DECTOOL_CORES", str(cores))
         monkeypatch.setitem(launch.ENV, "IN_STEP", in_step)
-        return call(*DECTOOL, written(tmp_path, TRAINING), "-n", 3, *options.split()).splitlines()
+        command = *DECTOOL, written(tmp_path, TRAINING), "-n", 3, *options.split()
+        return call(*command, preload=True).splitlines()
 
     lines = run(3)
     assert sum(line.startswith("rank ") for line in lines) == 18

@@ -78,7 +78,7 @@ def test_simulated_programs_have_their_own_accumulation_state_and_a_warning(tmp_
                     prepared.zero_grad()
             return f"{optimizer.state_dict()['distributed']['step']} steps"
     """
-    output = call(*DECTOOL, written(tmp_path, text), "-n", 2)
+    output = call(*DECTOOL, written(tmp_path, text), "-n", 2, preload=True)
     assert output.count("12 steps") == 2
     assert output.count("all 2 ranks got the same first batch") == 1
 
@@ -86,7 +86,8 @@ def test_simulated_programs_have_their_own_accumulation_state_and_a_warning(tmp_
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("first", ["step", "backward"])
 def test_fsdp_workers_match_unsharded_ones(first):
-    assert call(*DECTOOL, SCRIPTS / "sharded.py", "-n", 4, "--", first).count("matches") == 5
+    output = call(*DECTOOL, SCRIPTS / "sharded.py", "-n", 4, "--", first, preload=True)
+    assert output.count("matches") == 5
 
 
 def test_lightning_checkpoints_hold_the_mean_and_only_their_own_ranks_count(tmp_path):
