@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.dropout import _DropoutNd
-from torch.utils import _device, _python_dispatch, _pytree
+from torch.utils import _device, _python_dispatch
 
 from dectool._utils import _patches, _script_patches
 from dectool.errors import UnsupportedOperation
@@ -26,7 +26,6 @@ from dectool.errors import UnsupportedOperation
 COMPILER = "torch._dynamo"
 """The module that the first optimizer imports."""
 
-pytree: Any = _pytree
 _torch: Any = torch
 _autograd: Any = torch._C._autograd
 
