@@ -331,9 +331,8 @@ class Ranking:
             else textwrap.fill(line, _WIDTH, break_on_hyphens=False)
             for line in self.verdict.splitlines()
         ]
-        return "\n".join(
-            [*verdict, *[""] * bool(verdict), *lines, "", *map(bullet, self.notes)]
-        ).rstrip()
+        head = [*verdict, ""] if verdict else []
+        return "\n".join([*head, *lines, "", *map(bullet, self.notes)]).rstrip()
 
     @display
     def _repr_html_(self) -> str:
@@ -433,7 +432,7 @@ def _time_cell(one: Standing) -> str:
 
 def _final_cell(one: Standing) -> str:
     found = select_finite(one.finals)
-    cells = [f"{one.final:#.4g}"] * bool(found)
+    cells = [f"{one.final:#.4g}"] if found else []
     if len(found) > 1:
         cells[0] += f" ({min(found):#.4g} to {max(found):#.4g})"
     lost = Counter(r.status for r in one.runs if r.status in ("diverged", "failed", "refused"))

@@ -78,8 +78,8 @@ def read_market(name: str, text: str) -> Any | None:
     value = {"pattern": "", "integer": r"[+-]?\d+(?:\.0*)?"}.get(
         "".join(kind[2:3]), r"[+-]?[\d.]+(?:[eE][+-]?\d+)?"
     )
-    parts = [r"\d+", r"\d+"] * ("coordinate" in kind) + [value] * bool(value)
-    entry = re.compile(r"\s+".join(parts))
+    indices = [r"\d+", r"\d+"] if "coordinate" in kind else []
+    entry = re.compile(r"\s+".join([*indices, value] if value else indices))
     try:
         if wrong := next((line for line in lines[1:] if not entry.fullmatch(line)), None):
             raise ValueError(f"{wrong!r} is not an entry of a {' '.join(kind)}")
