@@ -25,8 +25,6 @@ from dectool.errors import BackendError
 from dectool.sim.processes._output import Files, OutputFiles
 from dectool.sim.processes._stopwatch import Stopwatch
 
-_PLAIN = frozenset({str, int, float, bool, tuple, list, dict, type(None)})
-
 
 class ClockState(NamedTuple):
     """What a process knows of its program in the simulator.
@@ -111,6 +109,7 @@ class Endpoint(abc.ABC):
         self.connection = connection
         self.released: list[int] = []
         self._by_reference = by_reference
+        self._by_value: set[type] = set()
         self._objects: dict[int, Any] = {}
         self._keys = itertools.count()
 
@@ -166,11 +165,12 @@ class Endpoint(abc.ABC):
         return released
 
     def _key_of(self, value: Any) -> tuple[bool, int] | None:
-        if type(value) in _PLAIN:  # called for every object, and isinstance is slow with ABCs
+        if type(value) in self._by_value:  # called for every object; isinstance is slow with ABCs
             return None
         if type(value) is Proxy:
             return True, value.key
         if type(value) is not Reference and not isinstance(value, self._by_reference):
+            self._by_value.add(type(value))
             return None
         self._objects[key := next(self._keys)] = value.target if type(value) is Reference else value
         return False, key

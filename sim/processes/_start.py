@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import traceback
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -88,6 +89,7 @@ def run_processes(
     try:
         if load is None:
             # All are forked now, since a running simulation redirects process-wide state.
+            traceback.extract_stack()  # caches the files that each rank's torch.manual_seed reads
             for _ in range(count):
                 processes.append(_fork(dispatcher, processes, (program, args, settings)))
             unused: Iterator[_Process] = iter(processes)
