@@ -21,7 +21,7 @@ import torch
 import dectool
 from benchmarks._lab import Lab
 from dectool import optim
-from dectool.backends.elastic._forkserver import ForkServer
+from dectool.backends._jobs._forkserver import ForkServer
 
 EVERY = 5
 WIDE = 2560

@@ -1,3 +1,3 @@
-"""What the backends on real processes share: shipping programs, failures, signals and traces."""
+"""What runs on real processes share: starting workers, shipping programs, failures and traces."""
 
 __all__: list[str] = []

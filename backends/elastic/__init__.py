@@ -15,8 +15,8 @@ is a *member*. A *generation* is one start of the program on all workers; its fi
   with the ``_transfer`` of a state. A minority lists its ``_broken_links``.
 - ``_departure``: how a member finishes with the others, or leaves before them.
 - ``_operations``, ``_windows``, ``_notes``, ``_devices``: what programs and scripts call.
-- ``_worker``: one worker from start to end, in a ``_child`` of a ``_site``'s ``_launcher``
-  and its ``_forkserver``, or ``_launched`` by torchrun or srun.
+- ``_worker``: one worker from start to end, in a ``_child`` of a ``_site``'s ``_launcher``,
+  or ``_launched`` by torchrun or srun.
 - ``_options``, ``_events``: settings and addresses; the log, and the closing report.
 - ``_status``, ``_link_check``: ``dectool status`` and ``dectool doctor --join``. They find the
   workers with a ``_run_reader``, and use their ``_meter`` and ``_link_services``; without a run,

@@ -14,10 +14,8 @@ import math
 import os
 import pickle
 import queue
-import re
 import signal
 import socket
-import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -28,14 +26,13 @@ from typing import Any, final
 
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends._jobs._failure import Failure, error_of
+from dectool.backends._jobs._forkserver import ForkServer, preload_libraries
 from dectool.backends._jobs._pack import unpack_values
 from dectool.backends._jobs._records import StepRecord, observation
 from dectool.backends._jobs._trace import TraceRecorder, merged_trace
-from dectool.backends.devices import has_device
-from dectool.backends.elastic._child import PROGRESS, Assignment, RankResult
+from dectool.backends.elastic._child import PROGRESS, Assignment, RankResult, run_child
 from dectool.backends.elastic._departure import RECOVERED, RemainingRun
 from dectool.backends.elastic._events import VERDICTS, Journal, LogEntry, logger
-from dectool.backends.elastic._forkserver import ForkServer
 from dectool.backends.elastic._rendezvous import (
     await_endings,
     name_ending,
@@ -48,10 +45,11 @@ from dectool.communicator import Outcome, Settings
 from dectool.communicator.operations._membership import MembershipError
 from dectool.errors import BackendError, DectoolError
 
-_OF_EVERY_WORKER = ("elastic._child", "devices._cuda", "devices._torch_device")
-_PRELOADED = re.compile(
-    r"(numpy|scipy|networkx|dectool\.(algorithms|compression|optim|problems|sim|topology"
-    r"|integrations\.script))"
+_OF_EVERY_WORKER = (
+    "dectool.backends.elastic._child",
+    "dectool.backends.devices._cuda",
+    "dectool.backends.devices._torch_device",
+    "scipy.sparse.csgraph",
 )
 
 _FIRST_DELAY, _LONGEST_DELAY = 0.25, 30.0
@@ -199,7 +197,8 @@ class Launcher:
             descriptors = [theirs.fileno(), *self._output]
             files = self._progress[rank], self._template.location.descriptor
             descriptors += [one for one in files if one is not None]
-            process.handle = self._server.fork(_list_modules(), descriptors, exited)
+            preload = preload_libraries(*_OF_EVERY_WORKER)
+            process.handle = self._server.fork(run_child, preload, descriptors, exited)
         self._processes[rank] = process
 
     def _read(self, process: _Process) -> None:
@@ -438,15 +437,3 @@ def _describe_exit(code: int) -> str:
         return f"has exited with status {code}"
     names = {one.value: one.name for one in signal.Signals}
     return f"was killed by {names.get(-code, f'signal {-code}')}"
-
-
-def _list_modules() -> list[str]:
-    """Return the libraries that workers will probably need, as this process has."""
-    names = [f"dectool.backends.{name}" for name in _OF_EVERY_WORKER] + ["scipy.sparse.csgraph"]
-    names += filter(_PRELOADED.match, [*sys.modules])
-    if "torch" in sys.modules:
-        from dectool._utils._torch_compat import COMPILER
-
-        # Every optimizer imports the compiler, which may touch a GPU; after that, no fork works.
-        names += ["torch"] if has_device() else ["torch", COMPILER]
-    return names

@@ -5,22 +5,21 @@ Invariant: no worker starts before the slots, the token and the settings are kno
 
 from __future__ import annotations
 
-import codecs
 import hashlib
 import os
 import sys
-import threading
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from tempfile import TemporaryFile
-from typing import Any, final
+from typing import Any
 
-from dectool.backends._jobs._endings import GRACE
+from dectool._utils._processes import ONE_THREAD
+from dectool.backends._jobs._forkserver import ForkServer
+from dectool.backends._jobs._output import forward_output
 from dectool.backends._jobs._pack import dumps, pack_job, source_of
 from dectool.backends._jobs._sigterm import deferred_sigterm
 from dectool.backends.elastic._child import Assignment
 from dectool.backends.elastic._events import logger
-from dectool.backends.elastic._forkserver import ForkServer, build_environment
 from dectool.backends.elastic._launcher import Launcher
 from dectool.backends.elastic._options import (
     ElasticOptions,
@@ -87,9 +86,9 @@ def run_site(
             directory,
             os.getcwd(),
             sys.path,
-            build_environment(settings.env),
+            {**ONE_THREAD, **os.environ, **settings.env},
         )
-        output = [stack.enter_context(_Forwarder(name)).descriptor for name in ("stdout", "stderr")]
+        output = stack.enter_context(forward_output())
         files = {rank: stack.enter_context(TemporaryFile(dir=directory)).fileno() for rank in slots}
         launcher = Launcher(files, settings, template, server, keys, output)
         with deferred_sigterm(launcher.request_termination, stack.close):
@@ -142,29 +141,3 @@ def _check_slots(slots: Sequence[int], settings: Settings, options: ElasticOptio
     if len(slots) < settings.size and settings.observer is not None:
         raise ArgumentError("solve measures all ranks in this process; omit slots")
     check_port_count(options.ports, len(slots))
-
-
-@final
-class _Forwarder:
-    """A pipe whose content is copied to ``sys.stdout`` or ``sys.stderr``, as a notebook needs."""
-
-    def __init__(self, name: str) -> None:
-        self._stream = getattr(sys, name)
-        source, self.descriptor = os.pipe()
-        self._thread = threading.Thread(target=self._copy, args=(source,), daemon=True)
-
-    def __enter__(self) -> _Forwarder:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        os.close(self.descriptor)
-        self._thread.join(GRACE)
-
-    def _copy(self, source: int) -> None:
-        decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        while data := os.read(source, 1 << 16):
-            with suppress(OSError, ValueError):  # workers must not block on a closed stream
-                self._stream.write(decoder.decode(data))
-                self._stream.flush()
-        os.close(source)

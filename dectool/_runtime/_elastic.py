@@ -16,7 +16,7 @@ from dectool.communicator import Outcome, Settings
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 if TYPE_CHECKING:
-    from dectool.backends.elastic._forkserver import ForkServer
+    from dectool.backends._jobs._forkserver import ForkServer
 
 _MOST_STREAMS = 64
 
@@ -149,7 +149,7 @@ class Elastic(BaseCluster):
     ) -> Outcome:
         """Run a program with checked settings, on behalf of :func:`dectool.run`."""
         require("zmq", extra="elastic", purpose="backend 'elastic'")
-        from dectool.backends.elastic._forkserver import ForkServer
+        from dectool.backends._jobs._forkserver import ForkServer
         from dectool.backends.elastic._site import run_site
 
         if self._server is not None and not self._server.fits(settings.env):

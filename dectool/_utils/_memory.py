@@ -18,6 +18,9 @@ def available_bytes() -> float:
         )
     with suppress(OSError, ValueError):  # a container's limit, or "max"
         limits.append(int(Path("/sys/fs/cgroup/memory.max").read_text()))
+        # Its other memory is mostly the page cache, which the kernel can reclaim.
+        used = dict(map(str.split, Path("/sys/fs/cgroup/memory.stat").read_text().splitlines()))
+        limits[-1] -= int(used.get("anon", 0)) + int(used.get("shmem", 0))
     return min(limits)
 
 

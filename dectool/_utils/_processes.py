@@ -12,6 +12,9 @@ from collections.abc import Callable
 
 from dectool.errors import ArgumentError
 
+ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+"""Default variables of real ranks, whose thread pools would compete for the cores."""
+
 _PR_SET_PDEATHSIG = 1
 _POLL = 0.2
 """Time between two looks at the parent, where the kernel does not report its death [s]."""

@@ -83,6 +83,12 @@ WARNINGS = Patch(
     _SCRIPT,
     undone="when the script ends",
 )
+RECORDED_WARNINGS = Patch(
+    ("warnings.showwarning",),
+    "Collects each `RuntimeWarning`, which the calling process then issues or reports.",
+    "a worker process of `run_script`, `compare` or `plan`",
+    undone="when its job ends",
+)
 
 # -- clocks ------------------------------------------------------------------------------------
 
@@ -161,8 +167,9 @@ DDP_CLASS = Patch(
 )
 TOKEN_COUNTS = Patch(
     ("transformers.trainer.Trainer.__init__",),
-    "Turns off `average_tokens_across_devices`, which would synchronize all ranks in every step.",
-    "`--strategy`, unless it averages gradients",
+    "Turns off `average_tokens_across_devices`, which would synchronize all ranks in every step, "
+    "unless the strategy averages gradients.",
+    "`--strategy`",
 )
 ZERO_GRAD = Patch(
     ("torch.optim.Optimizer.zero_grad", "torch.nn.Module.zero_grad"),
@@ -210,8 +217,8 @@ LOSS_SCALE = Patch(
 )
 SEEDS = Patch(
     ("torch.manual_seed", "torch.random.manual_seed", "numpy.random.seed", "random.seed"),
-    "Shifts the seeds that the script sets, so that repeated runs differ.",
-    "`dectool compare`, for each seed other than 0",
+    "Shifts the seeds that the script sets, so that repeated runs differ. Seed 0 shifts nothing.",
+    "`dectool compare`",
 )
 COMPILED_CODE = Patch(
     ("torch.compile",),

@@ -7,6 +7,7 @@ import functools
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, Any, final
 
 from dectool._display._html import display
@@ -18,6 +19,7 @@ from dectool.optim import AllReduce
 from dectool.optim._traits import NOTHING
 from dectool.planning import _arguments, _convergence, _fitting, _notes, _plots, _ranges, _report
 from dectool.planning._candidates import Candidate
+from dectool.planning._parallel import predict_all
 from dectool.planning._result import GROUPS, TIE, Prediction
 from dectool.sim import Fabric, Link
 
@@ -366,18 +368,18 @@ def predicted(
                 f"network has {scenario.simulated.size}{' workers' * (scenario.shards > 1)}; build "
                 "the topology with that size"
             )
-    found, skipped = [], [*notes]
-    with progress_bar(progress, "simulating", len(candidates), "candidates") as advance:
-        for done, (name, candidate) in enumerate(candidates.items()):
-
-            def tell(note: str, done: int = done, name: str = name) -> None:
-                advance(done, f"{name.partition('(')[0]}, {note}")
-
+    found, skipped, names = {}, {}, [*candidates]
+    with (
+        progress_bar(progress, "simulating", len(names), "candidates") as advance,
+        closing(predict_all(scenario, candidates, advance)) as results,
+    ):
+        for number, result in results:
             try:
-                found.append(scenario.predict(name, candidate, tell))
+                found[number] = result()
             except DectoolError as error:
                 if not skip:
-                    error.add_note(f"while simulating the candidate {name}")
+                    error.add_note(f"while simulating the candidate {names[number]}")
                     raise
-                skipped.append(f"Skipped {name}: {error}")
-    return Plan(scenario, candidates, found, skipped)
+                skipped[number] = f"Skipped {names[number]}: {error}"
+    notes = [*notes, *(skipped[number] for number in sorted(skipped))]
+    return Plan(scenario, candidates, [found[number] for number in sorted(found)], notes)

@@ -126,11 +126,13 @@ def _most_restarts(settings: Settings) -> int:
 
 def _check_memory(size: int, each: int, available: float) -> None:
     if size * each > available:
-        raise ArgumentError(
+        error = ArgumentError(
             f"n={size} does not fit in memory: a rank needs at least {format_size(each)}, and "
             f"{format_size(available)} are available; use at most {int(available // each)} ranks, "
             "a smaller model, or meta tensors with backend='sim'"
         )
+        vars(error)["bytes_needed"] = size * each  # a study then runs fewer at a time
+        raise error
 
 
 @final

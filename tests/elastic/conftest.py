@@ -7,7 +7,7 @@ import socket
 import pytest
 
 import dectool
-from dectool.backends.elastic._forkserver import ForkServer
+from dectool.backends._jobs._forkserver import ForkServer
 
 
 @pytest.fixture(scope="session")

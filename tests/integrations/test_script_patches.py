@@ -24,8 +24,8 @@ snapshot = Snapshot("torch", "safetensors", "builtins", "datetime", "os", "shuti
 _rank.prepare(_state.Options("", cuda_is_cpu=True, curve=True, zeros=_clock.read_zeros()))
 _file_calls._install()
 unlisted = find_unlisted()
-_training.replace_ddp(optim.ATC())  # from here on, DDP's path leads to another class
-_sharding.install(optim.ATC())
+_training.replace_ddp()  # from here on, DDP's path leads to another class
+_sharding.install()
 print("unlisted:", *sorted(unlisted + find_unlisted()))
 """
 

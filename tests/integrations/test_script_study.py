@@ -2,6 +2,7 @@
 
 import json
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -102,6 +103,27 @@ def test_a_script_has_its_curves_and_its_own_files(project):
     assert dates() == before
     (project / "data/start.txt").write_text("17")
     assert study(seeds=1).runs[0].records["val_loss"][2] == pytest.approx(16)
+
+
+@pytest.mark.slow
+def test_runs_share_one_import_and_equal_those_in_new_interpreters(project, tmp_path, monkeypatch):
+    def study(**how):
+        link = {"network": sim.AlphaBeta(bandwidth=4096), "compute": sim.Constant(0.25)}
+        found = dectool.compare(
+            ["ddp", "localsgd:2"], "script.py", n=2, metric=r"drawn (\S+)", **link, **how
+        )
+        return [dict(run.records) for run in found]
+
+    # It stands for a framework, which is imported before the ranks are forked.
+    (site := tmp_path / "site").mkdir()
+    (site / "peft.py").write_text(f"open({str(log := tmp_path / 'imports')!r}, 'a').write('x')")
+    monkeypatch.syspath_prepend(site)
+    written(project, f"import peft\n{SCRIPT}")
+    shared = study(seeds=[0, 1], processes=2)
+    assert log.read_text() == "x"
+    with ThreadPoolExecutor(2) as executor:
+        np.testing.assert_equal(study(seeds=[1], executor=executor), shared[1::2])
+    assert log.read_text() == "xxx"
 
 
 @pytest.mark.slow

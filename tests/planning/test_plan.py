@@ -345,3 +345,21 @@ def test_meta_tensors_send_what_real_ones_do(strategy, dtype):
 
     real, meta = (dectool.run(program, n=3, args=(device,)).values for device in ("cpu", "meta"))
     assert meta == real
+
+
+@pytest.mark.slow
+def test_candidates_on_several_cores_give_the_same_plan(monkeypatch):
+    from dectool.planning import _parallel
+
+    def plan():
+        return dectool.plan(layers(), network=CLUSTER, step_time=0.05, jitter=0.1, steps=2)
+
+    here, started = plan(), []
+    run = _parallel.Workers.run
+    monkeypatch.setattr(_parallel.Workers, "run", lambda *a: started.append(a[2]) or run(*a))
+    monkeypatch.setattr(_parallel, "_WORTH", 0.0)
+    monkeypatch.setenv("DECTOOL_CORES", "2")
+    spread = plan()
+    assert started == [2]
+    assert [one.step_time for one in spread] == [one.step_time for one in here]
+    assert str(spread) == str(here)

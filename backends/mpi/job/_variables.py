@@ -9,6 +9,7 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from dectool._utils._processes import ONE_THREAD
 from dectool.errors import BackendError
 
 RANK_VARIABLES = ("PMI_RANK", "OMPI_COMM_WORLD_RANK", "PMIX_RANK")
@@ -115,5 +116,4 @@ def environment(more: Mapping[str, str]) -> dict[str, str]:
 
 def defaults() -> dict[str, str]:
     """Return the default environment variables, which the user's settings override."""
-    threads = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
-    return {**_OPEN_MPI, **dict.fromkeys(threads, "1")}
+    return {**_OPEN_MPI, **ONE_THREAD}

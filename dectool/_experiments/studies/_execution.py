@@ -18,12 +18,15 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import cloudpickle
+
 from dectool._display._progress import _in_notebook, progress_bar
 from dectool._display._tracebacks import UsersTraceback
+from dectool._experiments.studies._executor import on_executor
 from dectool._experiments.studies._fingerprint import fingerprint, move_path
-from dectool._experiments.studies._workers import dumps, here, in_processes, on_executor
 from dectool._io._atomic import written_whole
 from dectool._utils._cores import simulation_cores
+from dectool.backends._jobs._workers import Job, Results, Workers
 from dectool.comparison._run import Run, from_json, label, to_json
 from dectool.errors import ArgumentError
 
@@ -79,6 +82,7 @@ class Execution:
         finish: Callable[[Run, Outcome], Run],
         parts: Mapping[str, Any],
         failed: Callable[[Run, Exception], Run] | None = None,
+        workers: Workers | None = None,
     ) -> list[Run]:
         """Return the runs of some trials, in their order.
 
@@ -87,6 +91,7 @@ class Execution:
             finish: Completes a run with its outcome, which may be a stored one.
             parts: What the jobs consist of, by the name of its argument, for error messages.
             failed: Completes a run whose job has raised an exception; default: raise it.
+            workers: The processes to use, if any are needed; default: new ones.
         """
         runs: dict[int, Run] = {}
         with ExitStack() as stack:
@@ -114,7 +119,8 @@ class Execution:
             jobs = [partial(_start, trials[number].job, places[number]) for number in missing]
             stack.enter_context(UsersTraceback())
             tell = stack.enter_context(_progress(self.progress, len(runs), trials))
-            for index, result in stack.enter_context(closing(self._results(jobs, parts))):
+            workers = workers or stack.enter_context(closing(Workers("compare")))
+            for index, result in stack.enter_context(closing(self._results(jobs, parts, workers))):
                 number = missing[index]
                 try:
                     outcome = result()
@@ -129,13 +135,15 @@ class Execution:
                 tell(len(runs), runs[number])
         return [runs[number] for number in range(len(trials))]
 
-    def _results(self, jobs: list[Any], parts: Mapping[str, Any]) -> Any:
-        pack, cores = partial(_pickle_jobs, parts), self.processes or simulation_cores()
+    def _results(self, jobs: Sequence[Job], parts: Mapping[str, Any], workers: Workers) -> Results:
+        pack = partial(_pickle_jobs, parts)
+        count = min(self.processes or simulation_cores(), len(jobs))
         if self.executor is not None:
-            return on_executor(jobs, self.executor, pack)
-        if min(cores, len(jobs)) > 1:
-            return in_processes(jobs, min(cores, len(jobs)), pack)
-        return here(jobs)
+            yield from on_executor(jobs, self.executor, pack)
+        elif count > 1 or workers.is_single_use:
+            yield from workers.run(jobs, count, pack)
+        else:
+            yield from enumerate(jobs)  # each runs here, when its result is asked for
 
 
 def _start(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome:
@@ -168,7 +176,7 @@ def _progress(
 def _pickle_jobs(parts: Mapping[str, Any], value: Any) -> bytes:
     """Return the pickle of some jobs; name the argument that cannot be sent."""
     try:
-        return dumps(value)
+        return bytes(cloudpickle.dumps(value))
     except Exception as error:
         raise ArgumentError(
             f"{_culprit(parts)} cannot be sent to another process ({error}); create its "
@@ -179,7 +187,7 @@ def _pickle_jobs(parts: Mapping[str, Any], value: Any) -> bytes:
 def _culprit(parts: Mapping[str, Any]) -> str:
     for name, value in parts.items():
         try:
-            dumps(value)
+            cloudpickle.dumps(value)
         except Exception:
             return name
     return "an argument"

@@ -17,6 +17,8 @@ from dectool._experiments.studies._execution import Outcome
 from dectool._experiments.studies._logs import RankLog, curves_of, records_of, since_start
 from dectool._experiments.studies._training import Trainable
 from dectool._runtime._run import run
+from dectool.backends._jobs._forkserver import preload_libraries
+from dectool.backends._jobs._workers import Workers
 from dectool.communicator import Communicator
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError
@@ -41,6 +43,10 @@ class TrainingFunction(Trainable):
         if name != "seed" and any(one.kind is one.VAR_KEYWORD for one in parameters):
             return True
         return name in [one.name for one in parameters[2:]]
+
+    def create_workers(self, settings: Mapping[str, Any]) -> Workers:
+        """Return workers whose server has imported PyTorch."""
+        return Workers("compare", preload_libraries())
 
     def run(
         self, strategy: Any, values: Mapping[str, Any], settings: Mapping[str, Any], _: Path | None

@@ -7,6 +7,7 @@ import itertools
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -20,6 +21,7 @@ from dectool._experiments.studies._arguments import format_swept
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._utils._text import nearest
 from dectool.algorithms import State
+from dectool.backends._jobs._workers import Workers
 from dectool.comparison import Comparison, Run, _run
 from dectool.errors import ArgumentError, DectoolError
 from dectool.optim._traits import ASYNCHRONY, OTHER
@@ -42,6 +44,10 @@ class Trainable(abc.ABC):
     @abc.abstractmethod
     def uses(self, name: str) -> bool:
         """Return whether it takes a swept value, or the "seed"."""
+
+    @abc.abstractmethod
+    def create_workers(self, settings: Mapping[str, Any]) -> Workers:
+        """Return the processes for runs with some arguments of :func:`dectool.run`."""
 
     @abc.abstractmethod
     def run(
@@ -201,12 +207,13 @@ class Study:
                 trials[key, seed, count] = self._trial(entry, place, seed, count)
             if new := {key: trial for key, trial in trials.items() if key not in done}:
                 fail = failed if self.keep_going else None
-                runs = self.execution.run([*new.values()], finish, parts, fail)
+                runs = self.execution.run([*new.values()], finish, parts, fail, workers)
                 done.update(zip(new, runs, strict=True))
             return [done[key] for key in trials]
 
-        steps = self._equalize(train(self.seeds[:1], {}), places) if self.equal_time else {}
-        runs = train(self.seeds, steps)
+        with closing(self.trainer.create_workers(places[0].settings)) as workers:
+            steps = self._equalize(train(self.seeds[:1], {}), places) if self.equal_time else {}
+            runs = train(self.seeds, steps)
         if all(run.status == "failed" for run in runs):
             errors[0].add_note(f"all {len(runs)} runs have failed")
             raise errors[0]

@@ -161,7 +161,7 @@ active: CurveRecorder | None = None
 """Set when a script starts whose curve is wanted."""
 
 
-def install(seed: int) -> None:
+def install(*, shifts_seeds: bool) -> None:
     """Report passes and steps to the recorder; shift the seeds that the script sets by a run's."""
 
     def before_backward(backward: BackwardPass) -> None:
@@ -191,18 +191,20 @@ def install(seed: int) -> None:
     subscribe_to_backward(before_backward)
     subscribe_to_steps(after=after_step)
     seeders = (torch, "manual_seed"), (torch.random, "manual_seed"), (np.random, "seed")
-    for module, name in (*seeders, (random, "seed")) if seed else ():
-        SEEDS.set(module, name, _shift_seeds(getattr(module, name), _SEED_STRIDE * seed))
+    for module, name in (*seeders, (random, "seed")) if shifts_seeds else ():
+        SEEDS.set(module, name, _shift_seeds(getattr(module, name)))
 
 
-def _shift_seeds(set_seed: Callable[..., object], shift: int) -> Callable[..., object]:
-    def shifted(value: object) -> object:
-        return (int(value) + shift) % 2**32 if isinstance(value, (int, np.integer)) else value
-
+def _shift_seeds(set_seed: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(set_seed)
     def call(*args: object, **named: object) -> object:
-        if active is None:
+        isolation = None if active is None else _state.current().options.isolation
+        if isolation is None or not (shift := _SEED_STRIDE * isolation.seed):
             return set_seed(*args, **named)
+
+        def shifted(value: object) -> object:
+            return (int(value) + shift) % 2**32 if isinstance(value, (int, np.integer)) else value
+
         return set_seed(
             *map(shifted, args[:1]),
             *args[1:],

@@ -29,9 +29,10 @@ from dectool.integrations.script._state import Options
 if TYPE_CHECKING:
     from dectool.algorithms import Algorithm
     from dectool.optim import Strategy
+    from dectool.sim import GPU
     from dectool.topology import Schedule, Topology
 
-_SIMULATED = ("sim", "sim-processes")
+SIMULATED = ("sim", "sim-processes")
 
 
 def run_script(
@@ -126,12 +127,11 @@ def launch(
     A simulation patches the process that forks its ranks. That is a new one, unless this is the
     ``last`` thing that the caller's does.
     """
-    if last or backend not in _SIMULATED:
+    if last or backend not in SIMULATED:
         return _launch_here(options, n, backend, settings)
-    from dectool.integrations.script._apart import call_in_new_process
+    from dectool.backends._jobs._workers import call_in_new_process
 
-    report: ScriptReport = call_in_new_process(_launch_here, options, n, backend, settings)
-    return report
+    return call_in_new_process(_launch_here, options, n, backend, settings)
 
 
 def _launch_here(
@@ -153,7 +153,7 @@ def _launch_here(
         raise ArgumentError(
             f"{options.target} is a script, which needs --backend sim or mpi, or elastic"
         )
-    file, simulated = _source.locate(options.target, module=options.module), backend in _SIMULATED
+    file, simulated = _source.locate(options.target, module=options.module), backend in SIMULATED
     settings = {"timeout": TIMEOUT, "stall_timeout": TIMEOUT / 6, **settings}
     size = _size(n, settings)
     shards = options.ranks_per_worker
@@ -166,7 +166,7 @@ def _launch_here(
     )
     compute = settings.get("compute") if isinstance(settings.get("compute"), ComputeModel) else None
     counts = simulated and compute is not None and compute.needs_work
-    gpus = tuple(filter(None, map(compute.gpu, range(size)))) if compute else ()
+    gpus = list_gpus(compute, size)
     options = options._replace(
         target=options.target if options.module else os.path.abspath(options.target),
         strategy=_strategy(options.strategy, size, nodes),
@@ -218,6 +218,15 @@ def _launch_here(
 
         warn_of_same_batches([rank.first_batch for rank in report.ranks])
     return report
+
+
+def list_gpus(compute: object, size: int) -> tuple[GPU, ...]:
+    """Return the simulated GPU of each rank, if a compute model names any."""
+    from dectool.sim import ComputeModel
+
+    if not isinstance(compute, ComputeModel):
+        return ()
+    return tuple(filter(None, map(compute.gpu, range(size))))
 
 
 def _size(n: int | None, settings: dict[str, Any]) -> int:

@@ -39,6 +39,8 @@ _REPLICAS_DIFFER = (
 
 _patched = False
 """Whether PyTorch has been imported and patched."""
+_is_preloaded = False
+"""Whether :func:`prepare_simulated` has run, perhaps in the server that forks a study's runs."""
 
 
 def prepare(options: Options, *, own_group: bool = False) -> None:
@@ -53,8 +55,11 @@ def prepare(options: Options, *, own_group: bool = False) -> None:
 
 def prepare_simulated(options: Options, file: Path) -> Callable[..., Observed]:
     """Patch and preload a simulated rank, or the process that forks all; return their program."""
-    prepare(options)
-    _source.preload(file, _find_root(options), options.compat)
+    global _is_preloaded
+    if not _is_preloaded:
+        prepare(options)
+        _source.preload(file, _find_root(options), options.compat)
+        _is_preloaded = True
     if _patched and options.cuda_is_cpu:
         from dectool.integrations.script.gpu._runtime import memory
 
@@ -112,8 +117,8 @@ def _patch_torch(options: Options, own_group: bool) -> None:
     if options.strategy is not None:
         from dectool.integrations.script import _sharding
 
-        _training.replace_ddp(options.strategy)
-        _sharding.install(options.strategy)
+        _training.replace_ddp()
+        _sharding.install()
     if options.simulated:
         _loaders.install()
     elif _state.rank is not None and _state.rank.comm._operations.survivors is not None:
@@ -125,7 +130,7 @@ def _patch_torch(options: Options, own_group: bool) -> None:
     if options.curve:
         from dectool.integrations.script import _curve
 
-        _curve.install(options.isolation.seed if options.isolation else 0)
+        _curve.install(shifts_seeds=options.isolation is not None)
 
 
 def _find_root(options: Options) -> str:

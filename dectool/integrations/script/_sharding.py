@@ -22,7 +22,6 @@ from dectool._utils._script_patches import DEEPSPEED, FSDP, FSDP_DIVIDE_FACTOR
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.integrations.script import _state
-from dectool.optim import Strategy
 from dectool.optim._ddp._sharded import ShardedTraining
 from dectool.optim._engine._workers import divide
 from dectool.topology import Schedule, Topology
@@ -39,8 +38,7 @@ _WITHIN = {"HYBRID_SHARD": "FULL_SHARD", "_HYBRID_SHARD_ZERO2": "SHARD_GRAD_OP"}
 class _Sharding:
     """The workers of this rank's script, which its first sharded module decides."""
 
-    def __init__(self, strategy: Strategy) -> None:
-        self._strategy = strategy
+    def __init__(self) -> None:
         self._training: ShardedTraining | None = None
         self._peers: list[int] = []
         self._meshes: dict[DeviceMesh, DeviceMesh] = {}
@@ -76,7 +74,7 @@ class _Sharding:
         if self._training is None:
             rank, self._peers = _state.current(), peers
             workers = divide(rank.comm, peers, _find_topology(rank, len(peers)))
-            self._training = ShardedTraining(self._strategy, workers)
+            self._training = ShardedTraining(rank.options.strategy, workers)
         if peers != self._peers:
             raise UnsupportedOperation(
                 f"FSDP got meshes under which the ranks {self._peers} and {peers} hold the same "
@@ -206,9 +204,9 @@ def _refuse_deepspeed(*args: object, **named: object) -> NoReturn:
     )
 
 
-def install(strategy: Strategy) -> None:
-    """Make FSDP train with a strategy, and refuse the kinds of sharding that cannot."""
-    sharding = _Sharding(strategy)
+def install() -> None:
+    """Make FSDP train with the rank's strategy, and refuse the kinds of sharding that cannot."""
+    sharding = _Sharding()
     when_imported("torch.distributed.fsdp", sharding.patch_fsdp1)
     when_imported("torch.distributed.fsdp", sharding.patch_fsdp2)
     when_imported(

@@ -6,10 +6,10 @@ import os
 import re
 import tempfile
 import time
-import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, final
 
@@ -19,12 +19,13 @@ from dectool._experiments.studies._arguments import filled, placeholders
 from dectool._experiments.studies._execution import Outcome, digest
 from dectool._experiments.studies._logs import RankLog, curves_of, records_of
 from dectool._experiments.studies._training import Trainable
+from dectool._utils._processes import start_method
 from dectool._utils._text import listing
+from dectool.backends._jobs._workers import Workers, call_in_new_process, record_runtime_warnings
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError, ContractError
 from dectool.integrations.script import _source
-from dectool.integrations.script._apart import call_in_new_process
-from dectool.integrations.script._launch import launch
+from dectool.integrations.script._launch import SIMULATED, launch, list_gpus
 from dectool.integrations.script._state import Options, RunIsolation
 from dectool.integrations.script._workspace import mirror_directory
 
@@ -36,6 +37,9 @@ _COLORS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _WARNINGS = 3
 _KEPT = 10_000
 """Characters that a comparison keeps of each end of a run's output."""
+
+_prepared: Options | None = None
+"""What this process is patched for, if it is a study's server or a single-use fork of it."""
 
 
 @final
@@ -71,6 +75,28 @@ class ScriptRunner(Trainable):
         """Return whether an argument has this placeholder."""
         return any(name in placeholders(text) for text in self.options.args)
 
+    def create_workers(self, settings: Mapping[str, Any]) -> Workers:
+        """Return workers whose server has patched and imported the script's frameworks."""
+        if (options := self._select_patches(settings)) is None:
+            return Workers("compare")
+        return Workers("compare", partial(_prepare, options), is_single_use=True)
+
+    def _select_patches(self, settings: Mapping[str, Any]) -> Options | None:
+        """Return the options that decide a run's patches, unless its ranks apply their own."""
+        if settings["backend"] not in SIMULATED or start_method() != "fork":
+            return None
+        has_gpus = bool(list_gpus(settings.get("compute"), settings["n"]))
+        # Patches depend on whether there are a strategy and an isolation, but not on which.
+        return Options(
+            self.options.target,
+            module=self.options.module,
+            strategy="any",
+            cuda_is_cpu=self.options.cuda_is_cpu or has_gpus,
+            compat=self.options.compat,
+            curve=True,
+            isolation=RunIsolation("", (), 0),
+        )
+
     def run(
         self,
         strategy: Any,
@@ -84,8 +110,9 @@ class ScriptRunner(Trainable):
             try:
                 with mirror_directory(self.origin, run / "files") as work:
                     options = self._options(strategy, values, settings["seed"], run, work)
-                    outcome: Outcome = call_in_new_process(_run, options, work, dict(settings))
-                    return outcome
+                    if _prepared is not None and _prepared == self._select_patches(settings):
+                        return _run(options, work, dict(settings))
+                    return call_in_new_process(_run, options, work, dict(settings))
             except Exception as error:
                 with suppress(OSError):
                     text = (run / "rank-0.log").read_text(errors="replace")
@@ -103,7 +130,8 @@ class ScriptRunner(Trainable):
             if path.startswith("../../"):  # beyond what the mirror has
                 path = os.path.abspath(self.origin / path)
             args.append(filled(option + path, {**values, "dir": work}))
-            roots += [filled(path, {**values, "dir": work})] * path.startswith(os.sep)
+            if path.startswith(os.sep):
+                roots.append(filled(path, {**values, "dir": work}))
         shift = 0 if self.uses("seed") else seed
         isolation = RunIsolation(str(run), tuple(filter(None, roots)), shift)
         return self.options._replace(
@@ -111,21 +139,25 @@ class ScriptRunner(Trainable):
         )
 
 
+def _prepare(options: Options) -> None:
+    from dectool.integrations.script._rank import prepare_simulated
+
+    global _prepared
+    if _prepared is None:
+        file = _source.locate(options.target, module=options.module)
+        compat = _source.library(_source.parse(file), options.compat)
+        prepare_simulated(options._replace(compat=compat), file)
+        _prepared = options
+
+
 def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
     """Run a script as the last thing that this process does."""
     os.chdir(work)
     os.environ["PWD"], start = str(work), time.time()
-    n, backend, warned, pid = settings.pop("n"), settings.pop("backend"), [], os.getpid()
-    show = warnings.showwarning
-
-    def note(message: Any, category: type[Warning], *where: Any, **more: Any) -> None:
-        if os.getpid() != pid:
-            show(message, category, *where, **more)
-        elif category is RuntimeWarning:
-            warned.append(" ".join(str(message).split()))
-
-    warnings.showwarning = note
-    ranks = [one for one in launch(options, n, backend, settings, last=True)._observed if one]
+    n, backend = settings.pop("n"), settings.pop("backend")
+    with record_runtime_warnings() as texts:
+        ranks = [one for one in launch(options, n, backend, settings, last=True)._observed if one]
+    warned = [" ".join(text.split()) for text in texts]
     if not (ranks := [one for one in ranks if one.log is not None]):
         raise ContractError("the script took no optimizer step after a backward pass")
     if written := sorted({path for one in ranks for path in one.written}):

@@ -24,7 +24,6 @@ import torch.distributed as dist
 
 from dectool._utils._script_patches import DDP_CLASS, TOKEN_COUNTS
 from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
-from dectool.algorithms import Algorithm
 from dectool.communicator import when_imported
 from dectool.communicator.operations._membership import Membership
 from dectool.errors import ArgumentError, ContractError
@@ -46,8 +45,8 @@ _FRAMEWORKS = {
 }
 
 
-def replace_ddp(chosen: Strategy | Algorithm) -> None:
-    """Make ``DistributedDataParallel`` train with a strategy."""
+def replace_ddp() -> None:
+    """Make ``DistributedDataParallel`` train with the rank's strategy."""
 
     class AcceptsWrapper(abc.ABCMeta):
         def __instancecheck__(cls, instance: object) -> bool:
@@ -61,9 +60,10 @@ def replace_ddp(chosen: Strategy | Algorithm) -> None:
         ) -> None:
             given = signature.bind(self, module, device_ids, *a, **k).arguments
             del given["self"], given["module"]
-            if _state.current().options.cuda_is_cpu:
+            options = _state.current().options
+            if options.cuda_is_cpu:
                 given["device_ids"] = None
-            super().__init__(module, chosen, **given)
+            super().__init__(module, options.strategy, **given)
 
         def register_comm_hook(self, state: object, hook: object) -> None:
             if _state.current().comm.rank == 0:
@@ -84,8 +84,7 @@ def replace_ddp(chosen: Strategy | Algorithm) -> None:
     Replacement.__module__ = parallel.distributed.__name__  # where pickle looks it up
     for module in (parallel, parallel.distributed):
         DDP_CLASS.set(module, "DistributedDataParallel", Replacement)
-    if not (isinstance(chosen, Strategy) and averages_gradients(chosen)):
-        when_imported("transformers.trainer", _keep_token_counts_local)
+    when_imported("transformers.trainer", _keep_token_counts_local)
 
 
 def _keep_token_counts_local(module: ModuleType) -> None:
@@ -95,7 +94,9 @@ def _keep_token_counts_local(module: ModuleType) -> None:
     @TOKEN_COUNTS.replace(module.Trainer, "__init__")
     def __init__(trainer: Any, *args: object, **named: object) -> None:  # noqa: N807
         construct(trainer, *args, **named)
-        trainer.args.average_tokens_across_devices = False
+        chosen = _state.current().options.strategy
+        if not (isinstance(chosen, Strategy) and averages_gradients(chosen)):
+            trainer.args.average_tokens_across_devices = False
 
 
 @final

@@ -1,7 +1,8 @@
-"""A process that has imported the libraries, and forks workers, so that a restart is fast.
+"""A process that has imported the libraries, and forks workers, so that they start fast.
 
-The launcher is not forked itself: it may have threads, or a GPU. The server kills its children
-when the launcher has gone. Where a fork is not safe, it starts each worker as a new interpreter.
+The caller is not forked itself: it may have threads or a GPU, and PyTorch cannot train in a fork of
+a process that has run a backward pass. The server kills its children when the caller has gone.
+Where a fork is not safe, it starts each worker as a new interpreter.
 
 Each worker leads a process group, which is killed when the worker ends. Otherwise its children,
 such as those of a ``DataLoader``, would keep its connections and its GPU memory.
@@ -12,6 +13,9 @@ from __future__ import annotations
 import gc
 import importlib
 import os
+import pickle
+import pkgutil
+import re
 import select
 import signal
 import socket
@@ -21,29 +25,50 @@ import threading
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from multiprocessing.connection import Connection
 from typing import final
 
-from dectool._utils._processes import build_command, start_method
+from dectool._utils._processes import ONE_THREAD, build_command, start_method
+from dectool.backends.devices import has_device
 
-_THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
+Preload = Callable[[], object]
+"""What the server does before a fork. It is pickled, and must do nothing the second time."""
+
 _MOST_DESCRIPTORS = 8
+_LIBRARIES = re.compile(
+    r"(numpy|scipy|networkx|dectool\.(algorithms|compression|optim|problems|sim|topology"
+    r"|integrations\.script))"
+)
 
 
-def build_environment(env: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of a worker; the default is one BLAS thread for each."""
-    return {**dict.fromkeys(_THREADS, "1"), **os.environ, **env}
+def preload_libraries(*modules: str) -> Preload:
+    """Return what imports some modules, and the libraries that this process has imported."""
+    names = [*modules, *filter(_LIBRARIES.match, [*sys.modules])]
+    if "torch" in sys.modules:
+        from dectool._utils._torch_compat import COMPILER
+
+        # Every optimizer imports the compiler, which may touch a GPU; after that, no fork works.
+        names += ["torch"] if has_device() else ["torch", COMPILER]
+    return partial(_import_modules, names)
+
+
+def _import_modules(names: Sequence[str]) -> None:
+    for name in names:
+        with suppress(Exception):  # the worker reports it, if it needs the module
+            importlib.import_module(name)
 
 
 @final
 class ForkServer:
-    """The launcher's handle of the server.
+    """The caller's handle of the server.
 
     Args:
         env: Additional environment variables.
+        defaults: Values of the variables that are not set.
     """
 
-    def __init__(self, env: Mapping[str, str]) -> None:
+    def __init__(self, env: Mapping[str, str], defaults: Mapping[str, str] = ONE_THREAD) -> None:
         self._env = dict(env)
         self._socket, theirs = socket.socketpair()
         self._connection = Connection(os.dup(self._socket.fileno()))
@@ -51,36 +76,46 @@ class ForkServer:
         self._pids: dict[int, int] = {}
         self._count, self._sending = 0, threading.Lock()  # runs in several threads may share it
         with theirs:
-            # In a session of its own, so that Ctrl-C reaches only the launcher.
+            # In a session of its own, so that Ctrl-C reaches only the caller.
             self._process = subprocess.Popen(
                 build_command(serve, theirs.fileno(), start_method() == "fork"),
                 stdin=subprocess.DEVNULL,
-                env=build_environment(env),
+                env={**defaults, **os.environ, **env},
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )
         self._reader = threading.Thread(target=self._read_exits, daemon=True)
         self._reader.start()
 
+    def is_alive(self) -> bool:
+        """Return whether the server is running."""
+        return self._reader.is_alive()
+
     def fits(self, env: Mapping[str, str]) -> bool:
         """Return whether it is alive, and has imported the libraries under these variables."""
-        return self._reader.is_alive() and env == self._env
+        return self.is_alive() and env == self._env
 
     def fork(
-        self, modules: Sequence[str], descriptors: Sequence[int], exited: Callable[[int], None]
+        self,
+        main: Callable[..., None],
+        preload: Preload | None,
+        descriptors: Sequence[int],
+        exited: Callable[[int], None],
     ) -> int:
         """Start a worker, and return its handle.
 
         Args:
-            modules: The server imports these first.
-            descriptors: The worker's connection to the launcher, its stdout, its stderr, and any
+            main: A module-level function, which gets the worker's connection and its files.
+            preload: The server does this first.
+            descriptors: The worker's connection to the caller, its stdout, its stderr, and any
                 files that it needs.
             exited: Called by another thread with its exit code, or the negated signal.
         """
+        request = f"{main.__module__}:{main.__name__}", preload and pickle.dumps(preload)
         with self._sending:
             self._count += 1
             self._exits[self._count] = exited
-            self._connection.send(("fork", self._count, modules))
+            self._connection.send(("fork", self._count, request))
             socket.send_fds(self._socket, [b"\0"], descriptors)
             return self._count
 
@@ -115,10 +150,10 @@ class ForkServer:
 
 
 def serve(channel: int, forks: bool) -> None:
-    """Start and signal workers until the launcher has gone."""
-    launcher = socket.socket(fileno=channel)
-    launcher.set_inheritable(False)
-    connection = Connection(os.dup(launcher.fileno()))
+    """Start and signal workers until the caller has gone."""
+    caller = socket.socket(fileno=channel)
+    caller.set_inheritable(False)
+    connection = Connection(os.dup(caller.fileno()))
     wake_read, wake_write = os.pipe()
     os.set_blocking(wake_write, False)
     signal.set_wakeup_fd(wake_write)
@@ -127,7 +162,7 @@ def serve(channel: int, forks: bool) -> None:
     children: dict[int, int] = {}
     with suppress(EOFError, OSError):
         while True:
-            if wake_read in select.select([launcher.fileno(), wake_read], [], [])[0]:
+            if wake_read in select.select([caller.fileno(), wake_read], [], [])[0]:
                 os.read(wake_read, 4096)
                 while children and (ended := os.waitpid(-1, os.WNOHANG))[0]:
                     if ended[0] in children:
@@ -140,24 +175,32 @@ def serve(channel: int, forks: bool) -> None:
                 for pid in (pid for pid, one in children.items() if one == handle):
                     os.kill(pid, argument)
                 continue
-            descriptors = socket.recv_fds(launcher, 1, _MOST_DESCRIPTORS)[1]
+            descriptors = socket.recv_fds(caller, 1, _MOST_DESCRIPTORS)[1]
+            main, preload = argument
             if forks:
-                _preload(argument)
+                if preload is not None:
+                    with suppress(Exception):  # the worker does what it needs, and reports errors
+                        pickle.loads(preload)()
+                gc.freeze()  # a collection in a worker would copy every page with an object
                 if (pid := os.fork()) == 0:
                     connection.close()
-                    launcher.close()
-                    _become_worker(*descriptors)
+                    caller.close()
+                    _become_worker(main, *descriptors)
                 with suppress(OSError):  # the worker does too, since either may run first
                     os.setpgid(pid, pid)
             else:  # it inherits the descriptors, as received ones are not closed on exec
-                command = build_command(_become_worker, *descriptors)
+                command = build_command(_become_worker, main, *descriptors)
                 pid = os.posix_spawn(sys.executable, command, os.environ, setpgroup=0)
             children[pid] = handle
             connection.send(("started", handle, pid))
             for descriptor in descriptors:
                 os.close(descriptor)
-    for group in (*children, 0):
-        _kill_group(group)
+    for pid in children:
+        _kill_group(pid)
+    for pid in children:  # so that they have ended when the server has
+        with suppress(OSError):
+            os.waitpid(pid, 0)
+    _kill_group(0)
 
 
 def _kill_group(group: int) -> None:
@@ -165,15 +208,7 @@ def _kill_group(group: int) -> None:
         os.killpg(group, signal.SIGKILL)
 
 
-def _preload(modules: Sequence[str]) -> None:
-    if new := [name for name in modules if name not in sys.modules]:
-        for name in new:
-            with suppress(Exception):  # the worker reports it, if it needs the module
-                importlib.import_module(name)
-        gc.freeze()  # a collection in a worker would copy every page with an object
-
-
-def _become_worker(connection: int, stdout: int, stderr: int, *files: int) -> None:
+def _become_worker(main: str, connection: int, stdout: int, stderr: int, *files: int) -> None:
     try:
         os.setpgid(0, 0)
         signal.set_wakeup_fd(-1)
@@ -185,9 +220,7 @@ def _become_worker(connection: int, stdout: int, stderr: int, *files: int) -> No
             os.dup2(descriptor, target)
             os.close(descriptor)
             stream.reconfigure(line_buffering=True, write_through=False)  # type: ignore[union-attr]
-        from dectool.backends.elastic._child import run_child
-
-        run_child(Connection(connection), *files)
+        pkgutil.resolve_name(main)(Connection(connection), *files)
     except BaseException:
         traceback.print_exc()
     finally:

@@ -1,0 +1,53 @@
+"""Copies the output of child processes to this one's streams, which a notebook may replace."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import select
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import TextIO
+
+_QUIET = 200
+"""Silence after which a pipe that a daemon keeps open is abandoned [ms]."""
+_GRACE = 5.0
+"""Longest wait for the rest of the output [s]."""
+
+
+@contextmanager
+def forward_output() -> Iterator[list[int]]:
+    """Yield descriptors for the standard output and the standard error of children."""
+    is_over, pipes = threading.Event(), [os.pipe(), os.pipe()]
+    threads = [
+        threading.Thread(target=_copy, args=(source, stream, is_over), daemon=True)
+        for (source, _), stream in zip(pipes, (sys.stdout, sys.stderr), strict=True)
+    ]
+    for thread in threads:
+        thread.start()
+    try:
+        yield [descriptor for _, descriptor in pipes]
+    finally:
+        is_over.set()
+        for (_, descriptor), thread in zip(pipes, threads, strict=True):
+            os.close(descriptor)
+            thread.join(_GRACE)
+
+
+def _copy(source: int, stream: TextIO, is_over: threading.Event) -> None:
+    decoder, poll = codecs.getincrementaldecoder("utf-8")("replace"), select.poll()
+    poll.register(source, select.POLLIN)
+    while True:
+        # Read first, or output between the timeout and the end of the context would be lost.
+        was_over = is_over.is_set()
+        if poll.poll(_QUIET):
+            if not (data := os.read(source, 1 << 16)):
+                break
+            with suppress(OSError, ValueError):  # children must not block on a closed stream
+                stream.write(decoder.decode(data))
+                stream.flush()
+        elif was_over:
+            break
+    os.close(source)

@@ -1,0 +1,269 @@
+"""Calls functions in worker processes, which are forked from a server.
+
+A worker has one job at a time, and stays until the caller closes its connection. So the end of a
+connection always means that the worker has died. No process outlives the caller.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import pickle
+import signal
+import socket
+import sys
+import threading
+import warnings
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
+from multiprocessing.connection import Connection, wait
+from typing import Any, NamedTuple, TypeVar, final
+
+import cloudpickle
+
+from dectool._display._tracebacks import UsersTraceback, chain
+from dectool._utils._cores import simulation_cores
+from dectool._utils._memory import available_bytes
+from dectool._utils._script_patches import RECORDED_WARNINGS
+from dectool.backends._jobs._forkserver import ForkServer, Preload
+from dectool.backends._jobs._output import forward_output
+from dectool.errors import BackendError
+
+Job = Callable[[], Any]
+Results = Generator[tuple[int, Job], None, None]
+"""The number of each job, and a function that returns its result or raises its exception."""
+
+_T = TypeVar("_T")
+_GRACE = 5.0
+"""Time that a worker gets to end its ranks and to run its exit handlers [s]."""
+_POLL = 0.1
+"""Time between two looks at the available memory [s]."""
+_RESERVE = 0.1
+"""Share of the initially available memory that concurrent jobs must leave."""
+
+
+class _Outcome(NamedTuple):
+    """What a job has returned or raised, and its warnings; pickle would drop an error's cause."""
+
+    value: Any = None
+    error: BaseException | None = None
+    cause: BaseException | None = None
+    warned: Sequence[str] = ()
+
+    def unwrap(self) -> Any:
+        for text in self.warned:
+            warnings.warn(text, RuntimeWarning, stacklevel=4)
+        if self.error is not None:
+            raise self.error from self.cause
+        return self.value
+
+
+@final
+class Workers:
+    """Runs batches of jobs in forks of one server, which starts with the first batch.
+
+    Args:
+        owner: What the jobs belong to, for messages.
+        preload: What the server does once, so that no worker has to.
+        is_single_use: Whether a job leaves its process unfit for another.
+    """
+
+    def __init__(
+        self, owner: str, preload: Preload | None = None, *, is_single_use: bool = False
+    ) -> None:
+        self._owner, self._preload, self.is_single_use = owner, preload, is_single_use
+        self._server: ForkServer | None = None
+
+    def close(self) -> None:
+        """End the server."""
+        if self._server is not None:
+            self._server.close()
+
+    def run(
+        self, jobs: Sequence[Job], count: int, pack: Callable[[Any], bytes] = cloudpickle.dumps
+    ) -> Results:
+        """Yield the results of jobs as they finish; closing the generator interrupts the rest.
+
+        When memory runs short, the latest job is interrupted and repeated later, and fewer run at a
+        time. The result of a job whose process died is a ``BackendError``.
+
+        Args:
+            jobs: What to do.
+            count: Most jobs at a time, which share the cores of simulations.
+            pack: Pickles the list of jobs.
+        """
+        packed, waiting = pack(list(jobs)), deque(range(len(jobs)))
+        idle, running = list[_Worker](), dict[_Worker, int]()
+        reserve = _RESERVE * available_bytes()
+
+        def postpone(worker: _Worker) -> None:
+            nonlocal count
+            waiting.appendleft(running.pop(worker))
+            count = max(1, len(running))
+            for one in (worker, *idle):
+                one.close()
+            idle.clear()
+            logging.getLogger("dectool").warning(
+                "memory is short, so %s continues with %d at a time", self._owner, count
+            )
+
+        with forward_output() as output, ExitStack() as stack:
+            while waiting or running:
+                while waiting and len(running) < count:
+                    worker = idle.pop() if idle else self._start(packed, output)
+                    stack.callback(worker.close)
+                    cores = simulation_cores() // min(count, len(waiting) + len(running))
+                    running[worker] = waiting.popleft()
+                    worker.submit(running[worker], max(1, cores))
+                ready = wait([one.connection for one in running], _POLL)
+                if not ready and len(running) > 1 and available_bytes() < reserve:
+                    postpone([*running][-1])
+                for worker in [one for one in running if one.connection in ready]:
+                    outcome = worker.receive(self._owner)
+                    if count > 1 and _lacks_memory(outcome.error):
+                        postpone(worker)
+                        continue
+                    if self.is_single_use or worker.has_ended.is_set():
+                        worker.close()
+                    else:
+                        idle.append(worker)
+                    yield running.pop(worker), outcome.unwrap
+
+    def _start(self, jobs: bytes, output: Sequence[int]) -> _Worker:
+        if self._server is None or not self._server.is_alive():
+            self.close()
+            self._server = ForkServer({}, defaults={})  # jobs see what the caller does
+        return _Worker(self._server, self._preload, jobs, output)
+
+
+def call_in_new_process(function: Callable[..., _T], *args: Any) -> _T:
+    """Return ``function(*args)`` from a new process, with its output, warnings and exception.
+
+    Raises:
+        BackendError: The process died.
+    """
+    with closing(Workers("the simulation")) as workers:
+        [(_, result)] = workers.run([partial(function, *args)], 1)
+    value: _T = result()
+    return value
+
+
+def _lacks_memory(error: BaseException | None) -> bool:
+    return isinstance(error, MemoryError) or hasattr(error, "bytes_needed")
+
+
+@final
+class _Worker:
+    """The caller's handle of a worker."""
+
+    def __init__(
+        self, server: ForkServer, preload: Preload | None, jobs: bytes, output: Sequence[int]
+    ) -> None:
+        self._server, self._is_busy, self._code = server, False, 0
+        self.has_ended = threading.Event()
+        self._socket, theirs = socket.socketpair()
+        self.connection = Connection(os.dup(self._socket.fileno()))
+        with theirs:
+            descriptors = [theirs.fileno(), *output]
+            self._handle = server.fork(_serve, preload, descriptors, self._record_exit)
+        self._setup: tuple[list[str], bytes] | None = sys.argv, jobs
+
+    def _record_exit(self, code: int) -> None:
+        self._code = code
+        self.has_ended.set()
+        self._disconnect()  # a process that the worker has forked may still have the other end
+
+    def _disconnect(self) -> None:
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def submit(self, number: int, cores: int) -> None:
+        self._is_busy, setup, self._setup = True, self._setup, None
+        with suppress(OSError):  # receive() reports its death
+            self.connection.send((number, cores, setup))
+
+    def receive(self, owner: str) -> _Outcome:
+        self._is_busy = False
+        try:
+            data = self.connection.recv_bytes()
+        except (EOFError, OSError):
+            self.has_ended.wait(_GRACE)
+            hint = ", possibly out of memory" if self._code == -signal.SIGKILL else ""
+            text = f"a worker process of {owner} died with exit code {self._code}{hint}"
+            return _Outcome(error=BackendError(text))
+        outcome: _Outcome = pickle.loads(data)
+        return outcome
+
+    def close(self) -> None:
+        if self._is_busy:  # so that it removes its files and ends its ranks
+            self._server.send_signal(self._handle, signal.SIGINT)
+        self._disconnect()
+        try:
+            self.has_ended.wait(_GRACE)
+        finally:
+            if not self.has_ended.is_set():
+                self._server.send_signal(self._handle, signal.SIGKILL)
+                self.has_ended.set()
+            self._is_busy = False
+            self.connection.close()
+            self._socket.close()
+
+
+# -- in the process of a worker --------------------------------------------------------------------
+
+
+@contextmanager
+def record_runtime_warnings() -> Iterator[list[str]]:
+    """Yield a list that gets these warnings instead of standard error; forks still show theirs."""
+    texts, pid, show = list[str](), os.getpid(), warnings.showwarning
+
+    def record(message: Warning | str, category: type[Warning], *where: Any, **more: Any) -> None:
+        if os.getpid() == pid and category is RuntimeWarning:
+            texts.append(str(message))
+        else:
+            show(message, category, *where, **more)
+
+    RECORDED_WARNINGS.set(warnings, "showwarning", record)
+    try:
+        yield texts
+    finally:
+        warnings.showwarning = show
+
+
+def _serve(caller: Connection) -> None:
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+    packed, jobs = b"", list[Job]()
+    with suppress(EOFError, OSError, KeyboardInterrupt):
+        while True:
+            number, cores, setup = caller.recv()
+            os.environ["DECTOOL_CORES"] = str(cores)
+            sys.argv, packed = setup or (sys.argv, packed)
+            with record_runtime_warnings() as warned:
+                try:
+                    with UsersTraceback():
+                        jobs, packed = jobs or pickle.loads(packed), b""
+                        data = cloudpickle.dumps(_Outcome(jobs[number](), warned=warned))
+                except (Exception, SystemExit) as error:
+                    data = _pack_error(error, warned)
+            sys.stdout.flush()
+            sys.stderr.flush()
+            caller.send_bytes(data)
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    os._exit(0)
+
+
+def _pack_error(error: BaseException, warned: Sequence[str]) -> bytes:
+    vars(error).pop("_render_traceback_", None)
+    cause = next((one for one in chain(error) if one is not error), None)
+    plain = BackendError(f"{type(error).__name__}: {error}")
+    for outcome in (_Outcome(None, error, cause, warned), _Outcome(None, error, None, warned)):
+        with suppress(Exception):
+            pickle.loads(data := cloudpickle.dumps(outcome))
+            return bytes(data)
+    for note in getattr(error, "__notes__", ()):
+        plain.add_note(note)
+    return pickle.dumps(_Outcome(None, plain, None, warned))
