@@ -191,8 +191,9 @@ class _Worker:
             data = self.connection.recv_bytes()
         except (EOFError, OSError):
             self.has_ended.wait(_GRACE)
-            hint = ", possibly out of memory" if self._code == -signal.SIGKILL else ""
-            text = f"a worker process of {owner} died with exit code {self._code}{hint}"
+            text = f"a worker process of {owner} died with exit code {self._code}"
+            if self._code == -signal.SIGKILL:
+                text += ", possibly out of memory; use fewer ranks, or DECTOOL_CORES=1"
             return _Outcome(error=BackendError(text))
         outcome: _Outcome = pickle.loads(data)
         return outcome

@@ -104,4 +104,4 @@ def new_figure(path: Path, width: float, height: float) -> Figure:
 def save_figure(figure: Figure, path: Path) -> None:
     """Save a figure atomically."""
     with written_whole(path) as temporary:
-        figure.savefig(temporary, dpi=140)
+        figure.savefig(temporary, dpi=140, bbox_inches="tight")  # a legend may be wider
