@@ -26,11 +26,24 @@ def test_a_speedup_is_split_into_steps_and_their_pace():
     ranking = rank(runs("fast", [1.0, 1.1, 0.9], 2.0), command=COMMAND)
     assert ranking.decision == "switch"
     assert ranking.verdict.splitlines() == [
-        "Switch to fast: it reaches val 2.1 in 16 s, 6.25 times sooner (6.2 to 6.2 over 3 seeds) "
-        "than ddp (best lr=0.3), with 0.8 times the steps, each 5 times as fast.",
+        "Switch to fast: it reaches val 2.1 in 16 s, 6.25 times sooner (6.25 to 6.25 over 3 "
+        "seeds) than ddp (best lr=0.3), with 0.8 times the steps, each 5 times as fast.",
         "Next: confirm it on your cluster (add --hosts): dectool compare t.py -n 4 --seeds 3 -o s "
         "--sweep lr=0.3 --backend mpi -- --seeds 1 --lr '{lr}'",
     ]
+
+
+@pytest.mark.parametrize(("seconds", "decision"), [(2.0, "switch"), (13.0, "cannot tell")])
+def test_a_dip_through_the_target_counts_only_if_the_lead_lasts(seconds, decision):
+    def dip(run):
+        values = run.records["val"].copy()
+        values[2] = 2.0  # and from step 8, against step 10 of 10 s each
+        return replace(run, records={**run.records, "val": values})
+
+    ranking = rank(map(dip, runs("other", [1.0, 1.1, 0.9], seconds)))
+    assert ranking.decision == decision
+    words = "stays there only from 104 s (ddp (best lr=0.3): 100 s)"
+    assert (words in ranking.verdict) == (decision == "cannot tell")
 
 
 def test_the_command_for_the_cluster_has_no_option_of_simulated_faults():

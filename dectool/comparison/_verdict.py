@@ -125,7 +125,12 @@ class Judge:
         return welch(ours, theirs, 1, LEVEL / tries / len(self._others))
 
     def _is_proven(self, one: Standing) -> bool:
-        return self._test(one) == BETTER and one.speedup > _WORTH
+        return self._test(one) == BETTER and one.speedup > _WORTH and not self._rests_on_dip(one)
+
+    def _rests_on_dip(self, one: Standing) -> bool:
+        """Return whether a strategy leaves the target again, until its lead is gone."""
+        ours, theirs = map(self._find_settling_time, (one, self._base))
+        return one.time_to_target * _WORTH < ours and ours * _WORTH > theirs
 
     def _is_quicker(self, one: Standing) -> bool:
         """Return whether a strategy's steps take less time than the baseline's."""
@@ -140,7 +145,7 @@ class Judge:
     def _judge_faster(self, one: Standing) -> Verdict:
         name, (steps, pace) = _describe(one), self._split(one)
         ratios = [self._base.time_to_target / time for time in one.times if time > 0.0]
-        spread = f" ({min(ratios):.2g} to {max(ratios):.2g} over {len(one.times)} seeds)"
+        spread = f" ({min(ratios):.3g} to {max(ratios):.3g} over {len(one.times)} seeds)"
         work = "as many steps" if f"{steps:.2g}" == "1" else f"{steps:.2g} times the steps"
         gain = (
             f"reaches {self._goal} in {duration(one.time_to_target)}, {one.speedup:.3g} times "
@@ -156,6 +161,14 @@ class Judge:
             )
         if self._is_proven(one):
             return Verdict(SWITCH, f"Switch to {name}: it {gain}.", (), self._confirm(one))
+        if self._rests_on_dip(one):
+            ours, theirs = (duration(self._find_settling_time(s)) for s in (one, self._base))
+            return Verdict(
+                UNCLEAR,
+                f"Cannot tell: {name} {gain}, but it misses the target again, and stays there "
+                f"only from {ours} ({self._name}: {theirs}).",
+                advice="train for longer, or evaluate on more data",
+            )
         if self._test(one) == UNKNOWN and self._seeds > 1:
             sentence = f"Cannot tell: {name} {gain}, but all seeds give the same values."
             return Verdict(UNCLEAR, sentence, advice="make the training depend on the seed")
@@ -222,6 +235,15 @@ class Judge:
     def _count_rounds(self, one: Standing) -> float:
         length, steps = self._get_round_length(one), _run.count_steps(one.runs)
         return steps // length if length and math.isfinite(one.final) else math.inf
+
+    def _find_settling_time(self, one: Standing) -> float:
+        """Return the median time from which a strategy's runs stay at the target [s]."""
+        ranking, times = self._ranking, []
+        for run in one.runs:
+            hits = _run.find_hits(run, ranking.metric, ranking.target, ranking._sign)
+            stays = np.logical_and.accumulate(hits[::-1])[::-1]
+            times.append(min(_run.curve(run, ranking.metric)["time"][stays], default=math.inf))
+        return float(np.median(times))
 
     def _list_caveats(self, best: Standing) -> Iterator[str]:
         if self._count_settings(self._base) == 1:

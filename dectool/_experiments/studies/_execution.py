@@ -132,7 +132,7 @@ class Execution:
                     if (place := places[number]) is not None:
                         _save(place, outcome)
                     runs[number] = finish(names[number], outcome)
-                tell(len(runs), runs[number])
+                tell(len(runs), runs[number], trials[number].detail)
         return [runs[number] for number in range(len(trials))]
 
     def _results(self, jobs: Sequence[Job], parts: Mapping[str, Any], workers: Workers) -> Results:
@@ -157,20 +157,23 @@ def _start(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome
 @contextmanager
 def _progress(
     show: bool | None, stored: int, trials: Sequence[Trial]
-) -> Iterator[Callable[[int, Run], None]]:
+) -> Iterator[Callable[[int, Run, str], None]]:
     """Yield a function that reports a finished run: on a bar, or for training in a log."""
     total = len(trials)
     if show and trials[0].run.training and not (sys.stderr.isatty() or _in_notebook()):
         say = partial(print, file=sys.stderr, flush=True)
         say(f"{total} runs, {stored} of them already stored")
-        yield lambda done, run: say(
-            f"[{done}/{total}] {label(run)}: {run.status} {run.error}".strip()
-        )
+
+        def report(done: int, run: Run, detail: str) -> None:
+            name = f"{label(run)}, {detail}" if detail else label(run)
+            say(f"[{done}/{total}] {name}: {run.status} {run.error}".strip())
+
+        yield report
         return
     with progress_bar(show, "compare", total, unit="runs") as advance:
         if stored:
             advance(stored)
-        yield lambda done, run: advance(done)
+        yield lambda done, run, detail: advance(done)
 
 
 def _pickle_jobs(parts: Mapping[str, Any], value: Any) -> bytes:
