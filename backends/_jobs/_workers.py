@@ -6,7 +6,6 @@ connection always means that the worker has died. No process outlives the caller
 
 from __future__ import annotations
 
-import atexit
 import logging
 import os
 import pickle
@@ -27,6 +26,7 @@ import cloudpickle
 from dectool._display._tracebacks import UsersTraceback, chain
 from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes
+from dectool._utils._processes import exit_like_an_interpreter
 from dectool._utils._script_patches import RECORDED_WARNINGS
 from dectool.backends._jobs._forkserver import ForkServer, Preload
 from dectool.backends._jobs._output import forward_output
@@ -237,7 +237,7 @@ def record_runtime_warnings() -> Iterator[list[str]]:
 def _serve(caller: Connection) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
     packed, jobs = b"", list[Job]()
-    with suppress(EOFError, OSError, KeyboardInterrupt):
+    with exit_like_an_interpreter(), suppress(EOFError, OSError, KeyboardInterrupt):
         while True:
             number, cores, setup = caller.recv()
             os.environ["DECTOOL_CORES"] = str(cores)
@@ -252,7 +252,6 @@ def _serve(caller: Connection) -> None:
             sys.stdout.flush()
             sys.stderr.flush()
             caller.send_bytes(data)
-    atexit._run_exitfuncs()
     sys.stdout.flush()
     os._exit(0)
 

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import _thread
+import atexit
 import ctypes
+import gc
+import io
 import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 from dectool.errors import ArgumentError
 
@@ -44,6 +48,18 @@ def build_command(function: Callable[..., object], *args: object) -> list[str]:
     path, name = [os.path.abspath(entry) for entry in sys.path], function.__name__
     call = f"from {function.__module__} import {name}; {name}(*{args!r})"
     return [sys.executable, "-c", f"import sys; sys.path[:] = {path!r}; {call}"]
+
+
+@contextmanager
+def exit_like_an_interpreter() -> Iterator[None]:
+    """End the life of a fork with its own exit handlers, and flush the files that it left open."""
+    atexit._clear()  # the parent's would remove what it and its other forks still use
+    yield
+    atexit._run_exitfuncs()
+    for found in gc.get_objects():
+        if type(found) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            with suppress(ValueError, OSError):
+                found.flush()
 
 
 def end_with_parent(parent: int) -> None:

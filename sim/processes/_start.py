@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import gc
-import io
 import itertools
 import multiprocessing
 import os
@@ -26,7 +24,7 @@ from typing import Any, cast, final
 
 from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes, resident_bytes
-from dectool._utils._processes import build_command, end_with_parent
+from dectool._utils._processes import build_command, end_with_parent, exit_like_an_interpreter
 from dectool._utils._text import format_size
 from dectool.communicator import (
     Clock,
@@ -298,14 +296,9 @@ def _serve_forked(
         other.close()
     os.setsid()  # Ctrl-C reaches only the simulator, which ends the whole group
     end_with_parent(parent)
-    atexit._clear()
     gc.freeze()  # a collection would copy the pages of all inherited objects
-    _serve(connection, job)
-    atexit._run_exitfuncs()
-    for found in gc.get_objects():  # a forked process ends without closing its files
-        if type(found) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-            with contextlib.suppress(ValueError, OSError):
-                found.flush()
+    with exit_like_an_interpreter():
+        _serve(connection, job)
 
 
 def _serve_spawned(channel: int, job_file: int, parent: int) -> None:

@@ -52,6 +52,15 @@ def test_an_error_that_cannot_be_unpickled_keeps_its_text():
         call_in_new_process(fail)
 
 
+def test_a_worker_flushes_the_files_that_a_job_left_open(tmp_path):
+    def log():
+        time.kept = (tmp_path / "log").open("w")
+        time.kept.write("last line")
+
+    call_in_new_process(log)
+    assert (tmp_path / "log").read_text() == "last line"
+
+
 def test_a_death_is_noticed_although_a_daemon_has_the_connection(tmp_path):
     def die():
         if os.fork() == 0:
