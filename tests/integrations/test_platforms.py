@@ -100,7 +100,8 @@ def test_ranks_that_are_not_forked_share_a_clock_and_end_with_a_killed_caller(tm
     with subprocess.Popen(command, env=env, stdout=subprocess.PIPE) as caller:
         try:
             first, second = (float(caller.stdout.readline()) for _ in range(2))
-            assert call("ps", "-ww", "-e", "-o", "args=").count(f"{tmp_path}/mark") == 3
+            # The server of workers, the simulator and two ranks.
+            assert call("ps", "-ww", "-e", "-o", "args=").count(f"{tmp_path}/mark") == 4
         finally:
             caller.kill()
     assert first == pytest.approx(second, abs=1e-4)
