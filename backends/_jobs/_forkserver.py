@@ -29,7 +29,7 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import final
 
-from dectool._utils._processes import ONE_THREAD, build_command, start_method
+from dectool._utils._processes import ONE_THREAD, build_command, kill_group, start_method
 from dectool.backends.devices import has_device
 
 Preload = Callable[[], object]
@@ -135,7 +135,7 @@ class ForkServer:
                     self._exits.pop(handle)(value)
         if self._exits:  # the server was killed, and has left its children behind
             for group in (self._process.pid, *self._pids.values()):
-                _kill_group(group)
+                kill_group(group)
         for exited in [*self._exits.values()]:
             exited(-signal.SIGKILL)
 
@@ -166,7 +166,7 @@ def serve(channel: int, forks: bool) -> None:
                 os.read(wake_read, 4096)
                 while children and (ended := os.waitpid(-1, os.WNOHANG))[0]:
                     if ended[0] in children:
-                        _kill_group(ended[0])
+                        kill_group(ended[0])
                         code = os.waitstatus_to_exitcode(ended[1])
                         connection.send(("ended", children.pop(ended[0]), code))
                 continue
@@ -196,16 +196,11 @@ def serve(channel: int, forks: bool) -> None:
             for descriptor in descriptors:
                 os.close(descriptor)
     for pid in children:
-        _kill_group(pid)
+        kill_group(pid)
     for pid in children:  # so that they have ended when the server has
         with suppress(OSError):
             os.waitpid(pid, 0)
-    _kill_group(0)
-
-
-def _kill_group(group: int) -> None:
-    with suppress(OSError):
-        os.killpg(group, signal.SIGKILL)
+    kill_group(0)
 
 
 def _become_worker(main: str, connection: int, stdout: int, stderr: int, *files: int) -> None:

@@ -252,7 +252,6 @@ def _serve(caller: Connection) -> None:
             sys.stdout.flush()
             sys.stderr.flush()
             caller.send_bytes(data)
-    sys.stdout.flush()
     os._exit(0)
 
 

@@ -8,7 +8,6 @@ It talks to its launcher in pickles over a socket pair, which no other process c
 
 from __future__ import annotations
 
-import atexit
 import gc
 import linecache
 import logging
@@ -21,8 +20,9 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
-from typing import NamedTuple, NoReturn, final
+from typing import Literal, NamedTuple, NoReturn, final
 
+from dectool._utils._processes import finalize_process
 from dectool.backends._jobs._failure import Failure, failure_of
 from dectool.backends._jobs._pack import dumps, pack_value, unpack_job
 from dectool.backends._jobs._trace import TraceRecorder
@@ -39,7 +39,16 @@ from dectool.errors import BackendError, DeadlockError
 PROGRESS = struct.Struct("qq")
 """A worker's number and steps, in a nameless file that the launcher reads after it has died."""
 
-_ENDINGS: dict[type, str] = {RunFinishedError: "late", StoreUnreachableError: "cut off"}
+Ending = Literal["returned", "failed", "refused", "late", "cut off", "left", "dismissed"]
+"""How a worker has ended.
+
+- "returned": with its program's result.
+- "failed", "refused": with an exception, after or before it became a member.
+- "late", "cut off": the run had finished already, or the store did not answer.
+- "left", "dismissed": it is out of the run, and its slot is or is not to be restarted.
+"""
+
+_ENDINGS: dict[type, Ending] = {RunFinishedError: "late", StoreUnreachableError: "cut off"}
 
 
 class Assignment(NamedTuple):
@@ -163,7 +172,10 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
         if worker is not None and is_member:
             worker.close_training(finished=False)
         launcher.send("saved")
-    _exit()
+    with suppress(BaseException):
+        finalize_process()
+        gc.collect()  # closes what a script has left open, such as a compressed log
+    os._exit(0)  # without the second that it takes to unload PyTorch
 
 
 def run_program(
@@ -211,14 +223,3 @@ def describe_failure(error: BaseException, worker: Worker | None) -> Failure:
         return Failure("stalled", None, line)
     is_effect = error is worker.mailbox.error and any(p.lost for p in worker.mailbox.peers.values())
     return failure._replace(kind="stopped", text=line) if is_effect else failure
-
-
-def _exit() -> NoReturn:
-    """End as Python would, but without the second that it takes to unload PyTorch."""
-    with suppress(BaseException):
-        threading._shutdown()  # type: ignore[attr-defined]
-        atexit._run_exitfuncs()
-        gc.collect()  # which closes the files that a script has left open
-        sys.stdout.flush()
-        sys.stderr.flush()
-    os._exit(0)

@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
-from typing import Any, final
+from typing import final
 
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends._jobs._failure import Failure, error_of
@@ -30,7 +30,7 @@ from dectool.backends._jobs._forkserver import ForkServer, preload_libraries
 from dectool.backends._jobs._pack import unpack_values
 from dectool.backends._jobs._records import StepRecord, observation
 from dectool.backends._jobs._trace import TraceRecorder, merged_trace
-from dectool.backends.elastic._child import PROGRESS, Assignment, RankResult, run_child
+from dectool.backends.elastic._child import PROGRESS, Assignment, Ending, RankResult, run_child
 from dectool.backends.elastic._departure import RECOVERED, RemainingRun
 from dectool.backends.elastic._events import VERDICTS, Journal, LogEntry, logger
 from dectool.backends.elastic._rendezvous import (
@@ -38,9 +38,7 @@ from dectool.backends.elastic._rendezvous import (
     name_ending,
     serve_remaining,
 )
-from dectool.backends.elastic._store import (
-    Keys,
-)
+from dectool.backends.elastic._store import Keys
 from dectool.communicator import Outcome, Settings
 from dectool.communicator.operations._membership import MembershipError
 from dectool.errors import BackendError, DectoolError
@@ -64,7 +62,8 @@ class _Process:
     """A worker, as its launcher sees it.
 
     Attributes:
-        ending: Its last message, such as "returned", and the value that came with it.
+        ending: How it has ended; ``None`` while it runs, and if it dies without a message.
+        outcome: The result or the failure that came with that message.
         records: What it has observed, by step, until the other ranks have too.
         is_observed: Whether observations wait for it.
         kill_at: When it is killed, once it has raised.
@@ -76,7 +75,8 @@ class _Process:
     records: dict[int, StepRecord]
     is_observed: bool
     handle: int = 0
-    ending: tuple[Any, ...] = ()
+    ending: Ending | None = None
+    outcome: RankResult | Failure | None = None
     began: float = field(default_factory=time.monotonic)
     kill_at: float | None = None
     remainder: RemainingRun | None = None
@@ -110,9 +110,7 @@ class Launcher:
         self._results: dict[int, RankResult] = {}
         self._failures: dict[int, Failure] = {}
         self._recoverable_failures: dict[int, Failure] = {}  # raised only if no worker finishes
-        self._raised: dict[
-            int, tuple[Failure, RemainingRun]
-        ] = {}  # until the slot has a member again
+        self._raised: dict[int, tuple[Failure, RemainingRun]] = {}  # until the slot has rejoined
         self._exceptions = dict.fromkeys(progress, 0)
         self._kill_at: float | None = None
         self._observed, self._stops = -1, False
@@ -155,8 +153,8 @@ class Launcher:
             self._start(rank)
         for process in self._processes.values():
             if (process.kill_at or self._kill_at or math.inf) <= now:
-                process.ending = process.ending or ("dismissed",)
-                if process.ending[0] != "returned":  # its exit handlers may upload results
+                process.ending = process.ending or "dismissed"
+                if process.ending != "returned":  # its exit handlers may upload results
                     self._server.send_signal(process.handle, signal.SIGKILL)
         with suppress(queue.Empty):
             self._actions.get(
@@ -227,10 +225,10 @@ class Launcher:
             case ("saved",):
                 process.kill_at = time.monotonic() + GRACE  # threads of its program may not end
             case "failed", failure, remainder:
-                process.ending = "failed", failure
+                process.ending, process.outcome = "failed", failure
                 self._handle_exception(process, failure, remainder)
-            case ending:
-                process.ending = ending
+            case ending, *values:
+                process.ending, process.outcome = ending, values[0] if values else None
 
     def _handle_event(self, event: LogEntry) -> None:
         self._journal.add(event)
@@ -322,11 +320,11 @@ class Launcher:
         rank = process.rank
         self._dead.append(self._processes.pop(rank))
         process.connection.close()
-        kind, value = (*process.ending, None)[:2] if process.ending else ("died", None)
+        kind, value = process.ending, process.outcome
         if event is not None and kind != "dismissed":
             self._journal.add(event)
         failure = value if isinstance(value, Failure) else Failure("ended", None, str(code))
-        if kind == "returned":
+        if isinstance(value, RankResult):
             self._results[rank] = value
             if value.steps is not None:  # all members have finished
                 self._stop(self._options.shutdown_timeout)
@@ -338,7 +336,7 @@ class Launcher:
             self._failures[rank] = failure
             self._stop(GRACE)
         elif kind == "refused" and not self._attempts[rank] and not self._has_members(rank):
-            self._failures[rank] = failure
+            self._failures[rank] = failure  # the site's first start fails, as with a bad argument
             self._stop(0.0)
         elif kind != "dismissed":
             self._recoverable_failures[rank] = failure
@@ -350,7 +348,7 @@ class Launcher:
     def _has_members(self, rank: int) -> bool:
         return any(self._read_progress(other)[1] for other in self._processes if other != rank)
 
-    def _restart(self, rank: int, kind: str, code: int, failure: Failure) -> None:
+    def _restart(self, rank: int, kind: Ending | None, code: int, failure: Failure) -> None:
         """Schedule the next worker of a slot, unless that would be of no use."""
         attempts, most = self._attempts[rank], self._options.max_restarts
         if kind == "failed":

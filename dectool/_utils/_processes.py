@@ -1,4 +1,4 @@
-"""How this system starts child processes, and ends them with their parent."""
+"""How child processes start and end, on every backend."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import io
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -52,14 +53,27 @@ def build_command(function: Callable[..., object], *args: object) -> list[str]:
 
 @contextmanager
 def exit_like_an_interpreter() -> Iterator[None]:
-    """End the life of a fork with its own exit handlers, and flush the files that it left open."""
+    """Run the body of a fork, then :func:`finalize_process` without the parent's exit handlers."""
     atexit._clear()  # the parent's would remove what it and its other forks still use
     yield
+    finalize_process()
+
+
+def finalize_process() -> None:
+    """Join threads, run exit handlers and flush files, as Python does and ``os._exit`` does not."""
+    threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
-    for found in gc.get_objects():
-        if type(found) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-            with suppress(ValueError, OSError):
-                found.flush()
+    buffered = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
+    # The standard streams are inherited, and gc.freeze() hides such objects.
+    for file in (sys.stdout, sys.stderr, *(x for x in gc.get_objects() if type(x) in buffered)):
+        with suppress(Exception):  # it may be closed, or a script's replacement of a stream
+            file.flush()
+
+
+def kill_group(group: int) -> None:
+    """Kill what is left of a process group; 0 is that of this process."""
+    with suppress(OSError):
+        os.killpg(group, signal.SIGKILL)
 
 
 def end_with_parent(parent: int) -> None:

@@ -8,7 +8,6 @@ import itertools
 import multiprocessing
 import os
 import pickle
-import signal
 import subprocess
 import sys
 import tempfile
@@ -24,7 +23,12 @@ from typing import Any, cast, final
 
 from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes, resident_bytes
-from dectool._utils._processes import build_command, end_with_parent, exit_like_an_interpreter
+from dectool._utils._processes import (
+    build_command,
+    end_with_parent,
+    exit_like_an_interpreter,
+    kill_group,
+)
 from dectool._utils._text import format_size
 from dectool.communicator import (
     Clock,
@@ -183,9 +187,8 @@ class _Process:
         """End the process, and those that it has started."""
         if not self._killed:
             self._killed = True
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(self._pid, signal.SIGKILL)
-            self._handle.kill()
+            kill_group(self._pid)
+            self._handle.kill()  # a fork may not lead its group yet
             self.wait()
             self.peer.connection.close()
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import shutil
 import signal
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -27,6 +30,22 @@ def run(backend, program, *args, n=3, **options):
 
 def fail():
     raise OSError("a read has failed")
+
+
+@pytest.mark.parametrize("backend", ["elastic", "sim-processes"])
+def test_a_rank_joins_its_threads_then_runs_exit_handlers_then_flushes(elastic, tmp_path, backend):
+    def program(comm):
+        def write_late():
+            threading.main_thread().join()
+            log.write("thread ")
+
+        atexit.unregister(gc.freeze)  # that of tests/startup would hide the file
+        log = time.kept = (tmp_path / "log").open("w")  # like a global of an imported module
+        atexit.register(log.write, "handler")
+        threading.Thread(target=write_late, daemon=False).start()
+
+    dectool.run(program, 1, backend=elastic() if backend == "elastic" else backend)
+    assert (tmp_path / "log").read_text() == "thread handler"
 
 
 def test_an_exception_restarts_its_worker_and_is_printed(elastic, caplog):

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from dectool._utils._processes import kill_group
 from dectool.backends._hosts import Host
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends._jobs._failure import Failure, error_of, line_of_stack
@@ -137,7 +138,7 @@ class Processes:
         started = len(self._pids) == self.n
         self._kill_at = time.monotonic() + (SAVE_TIMEOUT if started else 0.0)
         if started:
-            _signal(self._process.send_signal, sigterm_relay())
+            self._process.send_signal(sigterm_relay())
 
     def _await(self, run: _Run) -> Outcome | BaseException:
         """Print output until the job has completed, failed on all ranks, or run out of time."""
@@ -206,7 +207,7 @@ class Processes:
         if not run.failures or any(failure.kind == "ended" for failure in run.failures.values()):
             return
         self._streams.stacks.clear()
-        _signal(self._process.send_signal, signal.SIGUSR1)
+        self._process.send_signal(signal.SIGUSR1)
         limit = time.monotonic() + (_ANSWER if there else 0.0)
         quiet = False
         while time.monotonic() < limit and not (quiet and silent <= self._streams.stacks.keys()):
@@ -274,10 +275,10 @@ class Processes:
         try:
             if self._process.poll() is None:
                 # mpiexec forwards it to the guards, which terminate their ranks and exit.
-                _signal(self._process.send_signal, signal.SIGTERM)
+                self._process.send_signal(signal.SIGTERM)
                 self._await_end(GRACE, show=False)
         finally:
-            _signal(lambda number: os.killpg(self._process.pid, number), signal.SIGKILL)
+            kill_group(self._process.pid)
             self._process.wait()
             self._watch.release()
             if not self._planned:
@@ -355,10 +356,3 @@ def _await_end(pids: Iterable[int]) -> None:
                 # The process ID may have been reused by another user's process.
                 break
             time.sleep(1e-3)
-
-
-def _signal(send: Callable[[int], None], number: int) -> None:
-    try:
-        send(number)
-    except ProcessLookupError:
-        return
