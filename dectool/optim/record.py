@@ -16,7 +16,7 @@ from dectool._display._html import display, panel, picture_of
 from dectool._display._progress import progress_bar
 from dectool._io._archive import read_archive, write_archive
 from dectool.communicator import Communicator
-from dectool.communicator.operations._survivors import Survivors
+from dectool.communicator.operations._survivors import find_loop
 from dectool.errors import ArgumentError
 from dectool.optim._checkpoint._together import LiveRanks
 from dectool.optim._params._timing import costs_of
@@ -161,8 +161,7 @@ class Record:
     @property
     def _is_dry(self) -> bool:
         """Whether the loop is catching up after a restart, so its metrics are a later model's."""
-        survivors = self._comm._operations.survivors
-        trains = isinstance(survivors, Survivors) and survivors.loop is not None
+        trains = find_loop(self._comm._operations) is not None
         return trains and self._comm.rejoining
 
     def _numbers(self, values: Mapping[str, Any]) -> dict[str, float]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import abc
 from dataclasses import dataclass
-from typing import Any, final
+from typing import final
 
 from dectool._utils._checks import check_int, check_scalar
 from dectool.errors import ArgumentError
@@ -82,23 +82,19 @@ def check_durations(fault: Fault, *names: str) -> None:
         check_scalar(label, getattr(fault, name), above=0, unit="seconds")
 
 
-def check_period(fault: Any) -> None:
+def check_period(fault: Fault, start: float | Steps, stop: float | Steps) -> None:
     """Raise unless ``start`` is below ``stop``, as far as they can be compared."""
     check_time(fault, "start")
     check_time(fault, "stop", finite=False)
-    if isinstance(fault.start, Steps) != isinstance(fault.stop, Steps):
-        return
-    start, stop = (getattr(end, "count", end) for end in (fault.start, fault.stop))
-    if not start < stop:
-        raise ArgumentError(
-            f"{type(fault).__name__}: start={fault.start} must be below stop={fault.stop}"
-        )
+    first, last = (end.count if isinstance(end, Steps) else end for end in (start, stop))
+    if isinstance(start, Steps) == isinstance(stop, Steps) and not first < last:
+        raise ArgumentError(f"{type(fault).__name__}: start={start} must be below stop={stop}")
 
 
-def check_factor(fault: Any) -> None:
+def check_factor(fault: Fault, factor: float) -> None:
     """Raise unless ``factor`` is at least 1."""
     label = f"{type(fault).__name__}: factor"
-    check_scalar(label, fault.factor, least=1, hint="4 takes four times as long")
+    check_scalar(label, factor, least=1, hint="4 takes four times as long")
 
 
 def check_ranks(fault: Fault, *names: str, optional: bool = False) -> None:
@@ -109,10 +105,10 @@ def check_ranks(fault: Fault, *names: str, optional: bool = False) -> None:
             check_int(f"{type(fault).__name__}: {name}", getattr(fault, name), 0, expected=expected)
 
 
-def check_ends(fault: Any) -> None:
+def check_ends(fault: Fault, source: int | None, dest: int | None) -> None:
     """Raise if a link connects a rank to itself."""
-    if fault.source is not None and fault.source == fault.dest:
+    if source is not None and source == dest:
         raise ArgumentError(
-            f"{type(fault).__name__}: source and dest are both {fault.dest}; a link connects two "
+            f"{type(fault).__name__}: source and dest are both {dest}; a link connects two "
             "different ranks"
         )

@@ -56,7 +56,7 @@ class MessageLoss(Fault):
         if not 0.0 <= self.probability <= 1.0:
             raise ArgumentError(f"MessageLoss: probability={self.probability} must be from 0 to 1")
         check_ranks(self, "source", "dest", optional=True)
-        check_ends(self)
+        check_ends(self, self.source, self.dest)
 
 
 @final
@@ -87,8 +87,8 @@ class LinkDown(Fault):
 
     def _check(self) -> None:
         check_ranks(self, "source", "dest")
-        check_ends(self)
-        check_period(self)
+        check_ends(self, self.source, self.dest)
+        check_period(self, self.start, self.stop)
 
 
 @final
@@ -124,7 +124,7 @@ class Partition(Fault):
             object.__setattr__(self, "ranks", rank)
             check_ranks(self, "ranks")
         object.__setattr__(self, "ranks", tuple(sorted({*map(int, ranks)})))
-        check_period(self)
+        check_period(self, self.start, self.stop)
 
     def check_size(self, size: int) -> None:
         """Raise unless the ranks are some, but not all, of ``size`` ranks."""
@@ -164,7 +164,7 @@ class RandomLinkDown(Fault):
     def _check(self) -> None:
         check_durations(self, "mean_up", "mean_down")
         check_ranks(self, "source", "dest", optional=True)
-        check_ends(self)
+        check_ends(self, self.source, self.dest)
 
 
 @final
@@ -194,7 +194,7 @@ class SlowLink(Fault):
     stop: float | Steps = math.inf
 
     def _check(self) -> None:
-        check_factor(self)
+        check_factor(self, self.factor)
         check_ranks(self, "source", "dest", optional=True)
-        check_ends(self)
-        check_period(self)
+        check_ends(self, self.source, self.dest)
+        check_period(self, self.start, self.stop)

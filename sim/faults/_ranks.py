@@ -48,8 +48,8 @@ class SlowPeriod(Fault):
 
     def _check(self) -> None:
         check_ranks(self, "rank")
-        check_factor(self)
-        check_period(self)
+        check_factor(self, self.factor)
+        check_period(self, self.start, self.stop)
 
 
 @final
@@ -77,7 +77,7 @@ class RandomSlowPeriods(Fault):
     rank: int | None = None
 
     def _check(self) -> None:
-        check_factor(self)
+        check_factor(self, self.factor)
         check_durations(self, "mean_between", "mean_length")
         check_ranks(self, "rank", optional=True)
 

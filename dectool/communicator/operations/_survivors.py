@@ -34,6 +34,7 @@ from dectool.communicator.operations._missing import Missing
 from dectool.errors import MessageLostError, UnsupportedOperation
 
 if TYPE_CHECKING:
+    from dectool.communicator.operations._operations import Operations
     from dectool.communicator.operations._types import Channel, Pending
 
 _T = TypeVar("_T")
@@ -95,6 +96,10 @@ class Fallible(ByMessages, Membership):
 class Loop(Protocol):
     """What takes over :meth:`Communicator.steps` in a program that trains."""
 
+    @property
+    def can_skip_computing(self) -> bool:
+        """Whether a real process has so many dry steps left that it need not load or compute."""
+
     def steps(self, stop: int, start: int) -> Iterator[int]:
         """Yield the steps of a loop."""
 
@@ -103,6 +108,11 @@ class Loop(Protocol):
 
     def describe_checkpoint(self) -> tuple[int, float, str] | None:
         """Return the step, age [s] and path of the run's newest checkpoint at this site."""
+
+
+def find_loop(ops: Operations) -> Loop | None:
+    """Return a rank's loop, if ranks can fail and it has wrapped a model or an optimizer."""
+    return ops.survivors.loop if isinstance(ops.survivors, Survivors) else None
 
 
 class _View(NamedTuple):

@@ -21,6 +21,7 @@ import torch
 from dectool._utils import _torch_compat
 from dectool._utils._tensors import find_leaves
 from dectool._utils._training_events import subscribe_to_backward
+from dectool.communicator.operations._survivors import find_loop
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import is_in_source
 
@@ -34,8 +35,7 @@ def _count_pass(backward: object) -> None:
 
 
 def _is_behind() -> bool:
-    ops: Any = _state.rank and _state.rank.comm._operations
-    loop = ops and ops.survivors and ops.survivors.loop
+    loop = _state.rank and find_loop(_state.rank.comm._operations)
     return (
         bool(loop and loop.can_skip_computing)
         and threading.current_thread() is threading.main_thread()

@@ -23,7 +23,7 @@ from typing import IO, Any, final
 
 from dectool._utils._script_patches import FILES
 from dectool.communicator import _ambient, when_imported
-from dectool.communicator.operations._survivors import RETURNS
+from dectool.communicator.operations._survivors import RETURNS, Fallible, find_loop
 from dectool.integrations.script import _state, _workspace
 from dectool.integrations.script._dry_files import DryFiles, Phase
 from dectool.integrations.script._overlay import PathArg, Scan
@@ -293,8 +293,7 @@ def _save(
 
 
 def _has_wrapped() -> bool:
-    ops: Any = _state.rank and _state.rank.comm._operations
-    return bool(ops and ops.survivors.loop is not None)
+    return _state.rank is not None and find_loop(_state.rank.comm._operations) is not None
 
 
 _READS = {_read, _read_link, _load, _listdir, _scandir}
@@ -390,15 +389,14 @@ def routed(files: DryFiles) -> Iterator[None]:
 @contextmanager
 def protect_files(rank: _state.Rank) -> Iterator[None]:
     """Run a script within the block, whose dry steps then leave no trace in files."""
-    comm = rank.comm
-    ops: Any = comm._operations
+    comm, ops = rank.comm, rank.comm._operations
     # A real rank may become dry later, when it resumes from the run's checkpoint.
-    can_be_dry = ops.survivors is not None and not ops.hazards.isdisjoint(RETURNS)
+    can_be_dry = isinstance(ops, Fallible) and not ops.hazards.isdisjoint(RETURNS)
     if not can_be_dry or (rank.options.simulated and not comm.rejoining):
         yield
         return
     assert _ambient.script is not None
     _ambient.script.begin_pass = begin_pass
     # Both directories are removed even if this process is killed.
-    with routed(DryFiles(lambda: comm.rejoining, rank.directory or ops.worker.directory)):
+    with routed(DryFiles(lambda: comm.rejoining, rank.directory or rank.elastic_worker.directory)):
         yield

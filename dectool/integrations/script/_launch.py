@@ -39,7 +39,7 @@ def run_script(
     script: str | os.PathLike[str],
     n: int | None = None,
     *,
-    args: Sequence[Any] = (),
+    args: Sequence[object] = (),
     module: bool = False,
     strategy: Strategy | Algorithm | str | None = None,
     cuda_is_cpu: bool = False,
@@ -47,7 +47,7 @@ def run_script(
     backend: str | Elastic = "sim",
     curve: bool = False,
     ranks_per_worker: int | None = None,
-    worker_topology: Topology | Schedule | Callable[[int], Any] | None = None,
+    worker_topology: Topology | Schedule | Callable[[int], Topology | Schedule] | None = None,
     **settings: Any,
 ) -> ScriptReport:
     """Run an unchanged training script on ``n`` ranks, as ``dectool run`` does.
@@ -98,12 +98,12 @@ def run_script(
 
 def checked_options(
     script: str | os.PathLike[str],
-    args: Sequence[Any] = (),
+    args: Sequence[object] = (),
     module: bool = False,
     cuda_is_cpu: bool = False,
     compat: str | None = None,
     ranks_per_worker: int | None = None,
-    worker_topology: Any = None,
+    worker_topology: Topology | Schedule | Callable[[int], Topology | Schedule] | None = None,
 ) -> Options:
     """Return the options of these arguments of :func:`run_script`."""
     if isinstance(args, (str, bytes)):
@@ -169,7 +169,7 @@ def _launch_here(
     gpus = list_gpus(compute, size)
     options = options._replace(
         target=options.target if options.module else os.path.abspath(options.target),
-        strategy=_strategy(options.strategy, size, nodes),
+        strategy=_build_strategy(options.strategy, size, nodes),
         compat=_source.library(_source.parse(file), options.compat),
         simulated=simulated,
         cuda_is_cpu=options.cuda_is_cpu or bool(gpus),
@@ -177,7 +177,7 @@ def _launch_here(
         measured=compute is None or counts,
         counted=compute if counts else None,
     )
-    program: Any = run_rank
+    program: Callable[..., object] = run_rank
     if simulated:
         if nodes.count == 1 and not getattr(network, "node_sizes", None):
             settings["ranks_per_node"] = size
@@ -237,7 +237,9 @@ def _size(n: int | None, settings: dict[str, Any]) -> int:
     return checked_size(n, topology)
 
 
-def _strategy(strategy: Any, size: int, nodes: Nodes) -> Any:
+def _build_strategy(
+    strategy: Strategy | Algorithm | str | None, size: int, nodes: Nodes
+) -> Strategy | None:
     if strategy is None:
         return None
     from dectool import optim

@@ -6,7 +6,6 @@ Invariant: such a strategy still trains correctly, so this module only warns.
 from __future__ import annotations
 
 import warnings
-from typing import Any
 
 from dectool.communicator.arrays._devices import resident_with
 from dectool.compression import BlockTopK, get
@@ -26,7 +25,7 @@ _KERNELS = {
 """The compressors that may run on a GPU, each with an example."""
 
 
-def warn_of_host_copies(strategy: Any, r: Replica) -> None:
+def warn_of_host_copies(strategy: object, r: Replica) -> None:
     """Warn, on rank 0, if every exchange copies a model from its GPU to the host and back."""
     if r.comm.rank or not r.on_device:
         return

@@ -29,7 +29,7 @@ import torch
 
 from dectool.communicator import Communicator, Message, _ambient
 from dectool.communicator.operations._membership import MembershipError
-from dectool.communicator.operations._survivors import RETURNS, Fallible, Survivors
+from dectool.communicator.operations._survivors import RETURNS, Fallible, find_loop
 from dectool.errors import BackendError
 from dectool.optim._checkpoint._of_run import Notice, RunCheckpoint, logger
 from dectool.optim._engine import _founding, _health, _plain_optimizers, _snapshot
@@ -57,8 +57,7 @@ def register(comm: Communicator, objects: Mapping[str, object]) -> None:
 
 def find_recovery(comm: Communicator) -> Recovery | None:
     """Return the rank's recovery, if ranks can fail and it has wrapped a model or an optimizer."""
-    survivors = cast("Survivors | None", comm._operations.survivors)
-    return None if survivors is None else cast("Recovery | None", survivors.loop)
+    return cast("Recovery | None", find_loop(comm._operations))
 
 
 def get_recovery(

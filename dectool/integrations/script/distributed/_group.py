@@ -19,6 +19,7 @@ from torch import Tensor
 from dectool._utils._tensors import find_tensors
 from dectool._utils._torch_compat import at_end_of_backward, in_backward_node
 from dectool.communicator import Communicator, Request, _surviving
+from dectool.communicator.operations._survivors import Fallible
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.integrations.script import _clock, _state
 from dectool.integrations.script._lines import calling_line
@@ -42,8 +43,8 @@ _BITWISE = {"BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bi
 
 
 def _check_all_ranks_stay(comm: Communicator) -> None:
-    ops: Any = comm._operations
-    if ops.survives and ops.can_shrink:
+    ops = comm._operations
+    if isinstance(ops, Fallible) and ops.survives and ops.can_shrink:
         raise UnsupportedOperation(
             "PyTorch's DistributedDataParallel divides gradients by the world size and cannot take "
             "a rank back, so it does not survive these faults; pass --strategy allreduce, or "
