@@ -11,7 +11,7 @@ from dectool.problems import Problem
 from dectool.theory._evidence import Check, Evidence
 from dectool.theory._iteration import rate
 from dectool.theory.claims._given import resolve_quadratic, resolve_topology
-from dectool.theory.claims._linear import blocks, compare_run
+from dectool.theory.claims._linear import blocks, collect_evidence, compare_run
 from dectool.topology import Topology, ring
 
 
@@ -72,13 +72,11 @@ def admm_is_its_block_matrix(
         s = end + matrix @ (s - end)
         iterates.append(s[: len(b)])
     algorithm = DecentralizedADMM(penalty=c)
-    found = compare_run(algorithm, quadratic, graph, np.array(iterates), matrix, quadratic.dim)
-    return Evidence(
+    found = compare_run(algorithm, quadratic, graph, np.array(iterates), matrix)
+    return collect_evidence(
         f"D-ADMM on {graph.name} with penalty {c:g} is its block matrix (Shi, Ling, Yuan, Wu & Yin "
         "2014)",
-        found.checks,
-        (found.curve,),
-        y="distance from the optimum",
+        [found],
     )
 
 
@@ -142,15 +140,14 @@ def ssda_is_its_block_matrix(
         iterates.append(np.asarray(np.linalg.solve(H, z + b), np.float64))
         s = np.tile(dual, 2) + matrix @ (s - np.tile(dual, 2))
     algorithm = SSDA.for_problem(quadratic, graph)
-    found = compare_run(algorithm, quadratic, graph, np.array(iterates), matrix, quadratic.dim)
+    found = compare_run(algorithm, quadratic, graph, np.array(iterates), matrix)
     # A double root is accurate only to the square root of machine precision.
     bound = Check.at_most(
         "SSDA: rate", rate(algorithm, quadratic, graph), 1.0 - root, tolerance=1e-6
     )
-    return Evidence(
+    return collect_evidence(
         f"SSDA on {graph.name} is its block matrix, and contracts by 1 - sqrt(gamma/kappa) = "
         f"{1 - root:.9g} or faster (Scaman et al. 2017)",
-        (*found.checks, bound),
-        (found.curve,),
-        y="distance from the optimum",
+        [found],
+        bound,
     )

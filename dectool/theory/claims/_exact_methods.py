@@ -17,7 +17,15 @@ from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
 from dectool.theory._stability import largest_stable_lr
 from dectool.theory.claims._given import resolve_quadratic, resolve_topology
-from dectool.theory.claims._linear import BlockForm, blocks, compare_run, largest_step, radius
+from dectool.theory.claims._linear import (
+    BlockForm,
+    blocks,
+    collect_evidence,
+    compare_run,
+    largest_step,
+    predict_iterates,
+    radius,
+)
 from dectool.topology import Topology, from_matrix, ring
 
 NAMES = ("EXTRA", "ExactDiffusion", "NIDS", "D2")
@@ -77,19 +85,14 @@ def exact_methods_are_their_block_matrices(
     for name in NAMES:
         M = _companion(name, q, alpha)
         s = np.concatenate([first[name] - optimum, x0 - optimum])
-        iterates = [x0, first[name]]
-        for _ in range(steps - 1):
-            s = M @ s
-            iterates.append(optimum + s[: len(x0)])
+        iterates = [x0, first[name], *predict_iterates(M, s, optimum, steps - 1)]
         method = algorithms.get(name, lr=alpha)
-        found.append(compare_run(method, quadratic, graph, np.array(iterates), M, quadratic.dim))
-    return Evidence(
+        found.append(compare_run(method, quadratic, graph, np.array(iterates), M))
+    return collect_evidence(
         f"EXTRA, exact diffusion, NIDS and D² on {graph.name} with lr={alpha:g} are powers of "
         "their block matrices (Shi et al. 2015, Yuan et al. 2019, Li et al. 2019, Tang et al. "
         "2018)",
-        tuple(check for one in found for check in one.checks),
-        tuple(one.curve for one in found),
-        y="distance from the optimum",
+        found,
     )
 
 
@@ -147,18 +150,14 @@ def linearized_admm_is_its_block_matrix(
     matrix = np.block([[descend, -M], [c * laplacian @ descend, eye - c * laplacian @ M]])
     optimum = np.tile(quadratic.optimum, graph.size)
     x0 = np.asarray(quadratic.initial(quadratic.ranks)).ravel()
-    s, iterates = np.concatenate([x0 - optimum, q.H @ optimum - q.b]), [x0]
-    for _ in range(steps):
-        s = matrix @ s
-        iterates.append(optimum + s[:size])
+    s = np.concatenate([x0 - optimum, q.H @ optimum - q.b])
+    iterates = [x0, *predict_iterates(matrix, s, optimum, steps)]
     dlm = algorithms.DLM(lr=alpha, penalty=c)
-    found = compare_run(dlm, quadratic, graph, np.array(iterates), matrix, quadratic.dim)
-    return Evidence(
+    found = compare_run(dlm, quadratic, graph, np.array(iterates), matrix)
+    return collect_evidence(
         f"DLM on {graph.name} with lr={alpha:g} and penalty {c:g} is a power of its block matrix "
         "(Ling, Shi, Wu & Ribeiro 2015)",
-        found.checks,
-        (found.curve,),
-        y="distance from the optimum",
+        [found],
     )
 
 

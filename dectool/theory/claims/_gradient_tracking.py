@@ -13,7 +13,14 @@ from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import resolve_problem, resolve_quadratic, resolve_topology
-from dectool.theory.claims._linear import BlockForm, PowerChecks, blocks, compare_run
+from dectool.theory.claims._linear import (
+    BlockForm,
+    PowerChecks,
+    blocks,
+    collect_evidence,
+    compare_run,
+    predict_iterates,
+)
 from dectool.theory.claims._trajectories import states
 from dectool.topology import Topology, from_graph, random_digraph, ring
 
@@ -65,8 +72,8 @@ def gradient_tracking_is_its_block_matrix(
             "see push_pull_is_its_block_matrix for directed graphs"
         )
     quadratic = resolve_quadratic(problem, graph.size)
-    found = _compare(ON_ONE, graph, graph, graph, quadratic, check_positive("lr", lr), steps)
-    return _evidence(
+    found = _compare(ON_ONE, graph, graph, quadratic, check_positive("lr", lr), steps)
+    return collect_evidence(
         f"gradient tracking on {graph.name} with lr={lr:g} is a power of its block matrix (Nedić, "
         "Olshevsky & Shi 2017, Di Lorenzo & Scutari 2016, Xu et al. 2015)",
         found,
@@ -114,8 +121,8 @@ def push_pull_is_its_block_matrix(
         for weights in ("uniform", "uniform_push")
     )
     quadratic = resolve_quadratic(problem, graph.size)
-    found = _compare(ON_TWO, pull, pull, push, quadratic, check_positive("lr", lr), steps)
-    return _evidence(
+    found = _compare(ON_TWO, pull, push, quadratic, check_positive("lr", lr), steps)
+    return collect_evidence(
         f"AB and push-pull on {graph.name} with lr={lr:g} are powers of their block matrices (Xin "
         "& Khan 2018, Pu, Shi, Xu & Nedić 2021)",
         found,
@@ -178,8 +185,8 @@ def push_sum_tracking_tends_to_its_block_matrix(
             reached.append(optimum + s[: len(x)])
         matrix = _push_sum_form(name, q, limit, limit, alpha)
         method = algorithms.get(name, lr=alpha)
-        found.append(compare_run(method, quadratic, push, np.array(reached), matrix, quadratic.dim))
-    return _evidence(
+        found.append(compare_run(method, quadratic, push, np.array(reached), matrix))
+    return collect_evidence(
         f"Push-DIGing and ADD-OPT on {graph.name} with lr={lr:g} tend to powers of their block "
         "matrices (Nedić, Olshevsky & Shi 2017, Xi, Xin & Khan 2018)",
         found,
@@ -271,7 +278,6 @@ def _sum_of_gradients(problem: Problem, x: Floats) -> Floats:
 
 def _compare(
     names: Sequence[str],
-    graph: Topology,
     pull: Topology,
     push: Topology,
     quadratic: Quadratic,
@@ -284,14 +290,9 @@ def _compare(
     for name in names:
         matrix = _tracking_form(name, q, C, alpha)
         x, y, optimum = _start(quadratic, q)
-        s, reached = np.concatenate([x - optimum, y]), [x]
-        for _ in range(steps):
-            s = matrix @ s
-            reached.append(optimum + s[: len(x)])
+        reached = [x, *predict_iterates(matrix, np.concatenate([x - optimum, y]), optimum, steps)]
         method = algorithms.get(name, lr=alpha)
-        found.append(
-            compare_run(method, quadratic, graph, np.array(reached), matrix, quadratic.dim)
-        )
+        found.append(compare_run(method, quadratic, pull, np.array(reached), matrix))
     return found
 
 
@@ -319,12 +320,3 @@ def _push_sum_form(name: str, q: BlockForm, v: Floats, after: Floats, alpha: flo
     S, C, eye = np.diag(1.0 / after), q.W, np.eye(len(q.b))
     B = S @ C if name == "PushDIGing" else S
     return _form(S @ C @ np.diag(v), B, eye, C, q.H, alpha)
-
-
-def _evidence(claim: str, found: Sequence[PowerChecks]) -> Evidence:
-    return Evidence(
-        claim,
-        tuple(check for one in found for check in one.checks),
-        tuple(one.curve for one in found),
-        y="distance from the optimum",
-    )

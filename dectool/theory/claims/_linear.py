@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -13,7 +13,7 @@ from dectool._experiments.solving._solve import solve
 from dectool.algorithms import Algorithm
 from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats
-from dectool.theory._evidence import Check, Curve
+from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
 from dectool.topology import Topology
 
@@ -29,12 +29,7 @@ class PowerChecks(NamedTuple):
 
 
 def compare_run(
-    algorithm: Algorithm,
-    quadratic: Quadratic,
-    graph: Topology,
-    iterates: Floats,
-    matrix: Floats,
-    conserved: int,
+    algorithm: Algorithm, quadratic: Quadratic, graph: Topology, iterates: Floats, matrix: Floats
 ) -> PowerChecks:
     """Compare a run with predicted iterates, and its rate with a spectral radius.
 
@@ -43,8 +38,8 @@ def compare_run(
         quadratic: The n local functions.
         graph: The topology.
         iterates: Predicted iterates, shape (steps + 1, n d).
-        matrix: Iteration matrix, whose spectral radius is the predicted rate.
-        conserved: Number of unit eigenvalues that belong to conserved quantities.
+        matrix: Iteration matrix, whose spectral radius is the predicted rate. One unit eigenvalue
+            per variable belongs to a conserved quantity and is excluded.
     """
     with warnings.catch_warnings():
         # Divergent runs are valid here: their iterates must match the prediction too.
@@ -74,10 +69,25 @@ def compare_run(
                 scale=scale,
             ),
             # A double eigenvalue is accurate only to the square root of machine precision.
-            Check.equal(f"{name}: rate", found, radius(matrix, conserved), tolerance=1e-6),
+            Check.equal(f"{name}: rate", found, radius(matrix, quadratic.dim), tolerance=1e-6),
         ),
         Curve(name, np.arange(float(len(measured))), measured, distance[: len(measured)]),
     )
+
+
+def collect_evidence(claim: str, runs: Sequence[PowerChecks], *more: Check) -> Evidence:
+    """Return the checks and curves of some runs, followed by further checks."""
+    checks = (*(check for run in runs for check in run.checks), *more)
+    return Evidence(claim, checks, tuple(run.curve for run in runs), y="distance from the optimum")
+
+
+def predict_iterates(matrix: Floats, s: Floats, optimum: Floats, steps: int) -> list[Floats]:
+    """Return x after 1 to ``steps`` products with a state s, whose first block is x - x*."""
+    iterates: list[Floats] = []
+    for _ in range(steps):
+        s = matrix @ s
+        iterates.append(optimum + s[: len(optimum)])
+    return iterates
 
 
 def radius(matrix: Floats, conserved: int) -> float:
