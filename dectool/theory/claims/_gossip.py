@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
 
 import numpy as np
 from scipy.special import eval_chebyt, eval_chebyu
@@ -137,27 +136,12 @@ def chebyshev_gossip_follows_its_polynomial(
     polynomial = np.asarray(eval_chebyt(k, y) / eval_chebyt(k, outside), np.float64)
     q = 1.0 / (outside + math.sqrt(outside**2 - 1.0))
     bound = 2.0 * q**steps / (1.0 + q ** (2 * steps))
-    run = _run(ChebyshevGossip(interval), graph, steps)
-    return Evidence(
+    claim = (
         f"Chebyshev gossip on {graph.name} ({interval} interval) multiplies the mode of lambda by "
-        "T_k(y) / T_k(1/rho) (Scaman et al. 2017)",
-        (
-            *_polynomial_checks(run, polynomial, steps),
-            Check.at_most(
-                f"largest mode after {steps} steps",
-                float(np.abs(run.modes[-1]).max()),
-                bound + 1e-14,
-            ),
-        ),
-        (
-            Curve(
-                "Chebyshev gossip",
-                np.arange(steps + 1.0),
-                run.error,
-                np.linalg.norm(polynomial, axis=1),
-            ),
-        ),
-        y="consensus error",
+        "T_k(y) / T_k(1/rho) (Scaman et al. 2017)"
+    )
+    return _check_polynomial(
+        claim, "Chebyshev gossip", ChebyshevGossip(interval), graph, polynomial, bound
     )
 
 
@@ -201,27 +185,13 @@ def shift_register_gossip_follows_its_polynomial(
     k = np.arange(steps + 1)[:, None]
     before = np.where(k > 0, eval_chebyu(np.maximum(k - 1, 0), y), 0.0)
     polynomial = np.asarray(q**k * (eval_chebyt(k, y) + root * y * before), np.float64)
-    run = _run(ShiftRegisterGossip(), graph, steps)
-    return Evidence(
+    bound = q**steps * (1.0 + steps * root)
+    claim = (
         f"shift-register gossip on {graph.name} multiplies the mode of lambda by "
-        "q^k (T_k(y) + sqrt(1 - rho^2) y U_(k-1)(y)) (Liu & Morse 2011)",
-        (
-            *_polynomial_checks(run, polynomial, steps),
-            Check.at_most(
-                f"largest mode after {steps} steps",
-                float(np.abs(run.modes[-1]).max()),
-                q**steps * (1.0 + steps * root) + 1e-14,
-            ),
-        ),
-        (
-            Curve(
-                "shift-register gossip",
-                np.arange(steps + 1.0),
-                run.error,
-                np.linalg.norm(polynomial, axis=1),
-            ),
-        ),
-        y="consensus error",
+        "q^k (T_k(y) + sqrt(1 - rho^2) y U_(k-1)(y)) (Liu & Morse 2011)"
+    )
+    return _check_polynomial(
+        claim, "shift-register gossip", ShiftRegisterGossip(), graph, polynomial, bound
     )
 
 
@@ -296,44 +266,44 @@ def acceleration_takes_the_root_of_rounds(
     )
 
 
-class _ModeTrace(NamedTuple):
-    """Consensus error and mode amplitudes at each step, starting with all amplitudes at 1."""
+def _check_polynomial(
+    claim: str, label: str, algorithm: Algorithm, graph: Topology, polynomial: Floats, bound: float
+) -> Evidence:
+    """Check consensus error and mode amplitudes at each step, starting with all amplitudes at 1.
 
-    error: Floats
-    modes: Floats
-
-
-def _run(algorithm: Algorithm, graph: Topology, steps: int) -> _ModeTrace:
+    ``polynomial`` has the predicted amplitudes, (steps + 1, n - 1); ``bound`` limits the last ones.
+    """
+    steps = len(polynomial) - 1
     _, vectors = _modes(graph)
     start = Averaging(vectors.sum(axis=1)[:, None])
     history = solve(algorithm, start, topology=graph, steps=steps, progress=False)
-    return _ModeTrace(
-        history["consensus_error"], iterates(algorithm, start, graph, steps)[:, :, 0] @ vectors
-    )
-
-
-def _polynomial_checks(run: _ModeTrace, polynomial: Floats, steps: int) -> tuple[Check, ...]:
-    predicted = np.linalg.norm(polynomial, axis=1)
-    apart = np.abs(run.error - predicted)
+    modes = iterates(algorithm, start, graph, steps)[:, :, 0] @ vectors
+    error, predicted = history["consensus_error"], np.linalg.norm(polynomial, axis=1)
+    apart = np.abs(error - predicted)
     worst = int(np.argmax(apart))
-    off = np.abs(run.modes - polynomial)
+    off = np.abs(modes - polynomial)
     step, mode = np.unravel_index(int(np.argmax(off)), off.shape)
-    return (
+    checks = (
         Check.equal(
             f"error (worst of {steps} steps: {worst}; relative to the first)",
-            float(run.error[worst]),
+            float(error[worst]),
             float(predicted[worst]),
             tolerance=1e-11,
             scale=float(predicted[0]),
         ),
         Check.equal(
             f"mode (worst of {off.shape[1]} in {steps} steps: step {step}; relative to the first)",
-            float(run.modes[step, mode]),
+            float(modes[step, mode]),
             float(polynomial[step, mode]),
             tolerance=1e-11,
             scale=1.0,
         ),
+        Check.at_most(
+            f"largest mode after {steps} steps", float(np.abs(modes[-1]).max()), bound + 1e-14
+        ),
     )
+    curve = Curve(label, np.arange(steps + 1.0), error, predicted)
+    return Evidence(claim, checks, (curve,), y="consensus error")
 
 
 def _check_symmetric(topology: Topology | None) -> Topology:
