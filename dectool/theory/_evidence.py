@@ -263,6 +263,20 @@ class Evidence:
         return draw_evidence(self, ax)
 
 
+def check_worst(
+    quantity: str,
+    measured: Floats,
+    predicted: Floats | float,
+    tolerance: float,
+    scale: float | None = None,
+) -> Check:
+    """Return :meth:`Check.equal` of the entry that differs most; its index replaces "<k>"."""
+    expected = np.broadcast_to(predicted, measured.shape)
+    k = int(np.argmax(np.abs(measured - expected)))
+    name = quantity.replace("<k>", str(k))
+    return Check.equal(name, float(measured[k]), float(expected[k]), tolerance, scale)
+
+
 def mark(check: Check, conclusive: bool) -> str:
     """Return the word that precedes a check in a verdict."""
     return "ok" if check else "FAIL" if conclusive else "open"

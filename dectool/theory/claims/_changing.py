@@ -10,7 +10,7 @@ from dectool.algorithms import ATC, Gossip
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Averaging, Problem
 from dectool.theory._arguments import Floats
-from dectool.theory._evidence import Check, Curve, Evidence
+from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._iteration import rate
 from dectool.theory.claims._given import resolve_quadratic, resolve_topology
 from dectool.theory.claims._linear import blocks
@@ -240,16 +240,14 @@ def descent_on_a_cycle_follows_its_period_map(
     measured = history.x.ravel()
     target = np.tile(quadratic.optimum.ravel(), n)
     error = np.array([float(np.linalg.norm(x - target)) for x in predicted])
-    apart = np.abs(history["distance"] - error)
-    worst = int(np.argmax(apart))
     return Evidence(
         f"diffusion with step {lr:g} on {given.name} follows the map of a period of {period}",
         (
-            Check.equal(
-                f"distance to the optimum (worst of {periods} periods: {worst}; relative to the "
+            check_worst(
+                f"distance to the optimum (worst of {periods} periods: <k>; relative to the "
                 "largest)",
-                float(history["distance"][worst]),
-                float(error[worst]),
+                history["distance"],
+                error,
                 tolerance=1e-11,
                 scale=float(error.max()) or 1.0,
             ),

@@ -13,7 +13,7 @@ from dectool._utils._checks import check_count, check_positive
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats
-from dectool.theory._evidence import Check, Curve, Evidence
+from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._iteration import rate
 from dectool.theory._stability import largest_stable_lr
 from dectool.theory.claims._given import resolve_quadratic, resolve_topology
@@ -305,17 +305,8 @@ def d2_is_stable_above_minus_a_third(
             e.append(value * ((2.0 - a) * e[-1] - (1.0 - a) * e[-2]))
         predicted = math.sqrt(2.0) * np.abs(e[: steps + 1])
         measured = history["consensus_error"]
-        worst = int(np.argmax(np.abs(measured - predicted)))
-        checks.append(
-            Check.equal(
-                f"eigenvalue {value:g}: disagreement (worst step: {worst}; relative to the "
-                "largest)",
-                float(measured[worst]),
-                float(predicted[worst]),
-                tolerance=1e-11,
-                scale=float(predicted.max()),
-            )
-        )
+        name = f"eigenvalue {value:g}: disagreement (worst step: <k>; relative to the largest)"
+        checks.append(check_worst(name, measured, predicted, 1e-11, scale=float(predicted.max())))
         curves.append(Curve(f"eigenvalue {value:g}", np.arange(steps + 1.0), measured, predicted))
     return Evidence(
         "D² is stable for small steps iff the eigenvalues of W are above -1/3 (Tang et al. 2018)",

@@ -11,7 +11,7 @@ from dectool._utils._checks import check_count
 from dectool.algorithms import Gossip
 from dectool.problems import Averaging
 from dectool.theory._arguments import Floats
-from dectool.theory._evidence import Check, Curve, Evidence
+from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory.claims._given import resolve_topology
 from dectool.topology import (
     Schedule,
@@ -99,17 +99,8 @@ def one_peer_exponential_averages_exactly(n: int = 16, *, symmetric: bool = Fals
     left = np.abs(np.sin(np.pi * k * 2**period / n) / (2**period * np.sin(np.pi * k / n))).max()
     checks = []
     for cycles in (1, 2):
-        found, told = errors[:, cycles * period], float(left**cycles)
-        worst = int(np.argmax(np.abs(found - told)))
-        checks.append(
-            Check.equal(
-                f"error after {cycles * period} rounds, from each of {period} starts (worst: "
-                f"{worst})",
-                float(found[worst]),
-                told,
-                tolerance=1e-9,
-            )
-        )
+        name = f"error after {cycles * period} rounds, from each of {period} starts (worst: <k>)"
+        checks.append(check_worst(name, errors[:, cycles * period], float(left**cycles), 1e-9))
     return Evidence(
         f"{schedule.name} does not average exactly, since {n} is not a power of two (Ying et al. "
         "2021)",

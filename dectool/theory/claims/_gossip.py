@@ -13,7 +13,7 @@ from dectool.algorithms import Algorithm, ChebyshevGossip, Gossip, ShiftRegister
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Averaging
 from dectool.theory._arguments import Floats
-from dectool.theory._evidence import Check, Curve, Evidence
+from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory.claims._given import resolve_topology
 from dectool.theory.claims._trajectories import iterates
 from dectool.topology import Topology, ring
@@ -55,17 +55,14 @@ def gossip_contracts_at_rho(topology: Topology | None = None, *, steps: int = 50
         for name, x in starts.items()
     }
     shrunk = {name: error / error[0] for name, error in measured.items()}
-    apart = np.abs(shrunk["slowest mode"] - bound)
-    worst = int(np.argmax(apart))
     excess = int(np.argmax(shrunk["all modes"] / np.maximum(bound, 1e-14)))
     return Evidence(
         f"gossip on {graph.name} contracts by rho = {graph.rho:.9g} per step (Xiao & Boyd 2004)",
         (
-            Check.equal(
-                f"error from the slowest mode (worst of {steps} steps: {worst}; relative to the "
-                "first)",
-                float(shrunk["slowest mode"][worst]),
-                float(bound[worst]),
+            check_worst(
+                f"error from the slowest mode (worst of {steps} steps: <k>; relative to the first)",
+                shrunk["slowest mode"],
+                bound,
                 tolerance=1e-12,
                 scale=1.0,
             ),
@@ -279,15 +276,13 @@ def _check_polynomial(
     history = solve(algorithm, start, topology=graph, steps=steps, progress=False)
     modes = iterates(algorithm, start, graph, steps)[:, :, 0] @ vectors
     error, predicted = history["consensus_error"], np.linalg.norm(polynomial, axis=1)
-    apart = np.abs(error - predicted)
-    worst = int(np.argmax(apart))
     off = np.abs(modes - polynomial)
     step, mode = np.unravel_index(int(np.argmax(off)), off.shape)
     checks = (
-        Check.equal(
-            f"error (worst of {steps} steps: {worst}; relative to the first)",
-            float(error[worst]),
-            float(predicted[worst]),
+        check_worst(
+            f"error (worst of {steps} steps: <k>; relative to the first)",
+            error,
+            predicted,
             tolerance=1e-11,
             scale=float(predicted[0]),
         ),

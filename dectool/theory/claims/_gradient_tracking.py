@@ -11,7 +11,7 @@ from dectool._utils._checks import check_count, check_positive
 from dectool.errors import TopologyError
 from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats
-from dectool.theory._evidence import Check, Curve, Evidence
+from dectool.theory._evidence import Curve, Evidence, check_worst
 from dectool.theory.claims._given import resolve_problem, resolve_quadratic, resolve_topology
 from dectool.theory.claims._linear import (
     BlockForm,
@@ -240,17 +240,11 @@ def tracked_gradients_sum_to_the_gradients(
         gradients = np.array([_sum_of_gradients(functions, s["x"]) for s in run])
         scale = float(np.abs([s["y"] for s in run]).max()) * graph.size or 1.0
         apart = np.abs(tracked - gradients).max(axis=1)
-        worst = int(np.argmax(apart))
-        checks.append(
-            Check.equal(
-                f"{name}: sum of what tracks less that of gradients (worst step: {worst}; "
-                "relative to what is summed)",
-                float(apart[worst]),
-                0.0,
-                tolerance=1e-12,
-                scale=scale,
-            )
+        quantity = (
+            f"{name}: sum of what tracks less that of gradients (worst step: <k>; "
+            "relative to what is summed)"
         )
+        checks.append(check_worst(quantity, apart, 0.0, tolerance=1e-12, scale=scale))
         places = np.arange(steps + 1.0)
         curves.append(
             Curve(

@@ -13,7 +13,7 @@ from dectool.algorithms import Algorithm
 from dectool.errors import TopologyError
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats
-from dectool.theory._evidence import Check, Curve, Evidence
+from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory.claims._given import resolve_problem, resolve_topology
 from dectool.theory.claims._trajectories import iterates
 from dectool.topology import Topology, complete, exponential, path, ring
@@ -295,14 +295,8 @@ def _random_points(problem: Problem) -> Floats:
 def _check_iterates(name: str, of: str, found: Floats, expected: Floats) -> Check:
     scale = float(np.abs(expected).max()) or 1.0
     apart = np.abs(found - expected).max(axis=(1, 2))
-    worst = int(np.argmax(apart))
-    return Check.equal(
-        f"{name}: how far from {of} (worst step: {worst}; relative)",
-        float(apart[worst]),
-        0.0,
-        tolerance=TOLERANCE,
-        scale=scale,
-    )
+    quantity = f"{name}: how far from {of} (worst step: <k>; relative)"
+    return check_worst(quantity, apart, 0.0, tolerance=TOLERANCE, scale=scale)
 
 
 def _distances(label: str, problem: Problem, found: Floats, expected: Floats) -> Curve:

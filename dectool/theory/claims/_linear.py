@@ -13,7 +13,7 @@ from dectool._experiments.solving._solve import solve
 from dectool.algorithms import Algorithm
 from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats
-from dectool.theory._evidence import Check, Curve, Evidence
+from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._iteration import rate
 from dectool.topology import Topology
 
@@ -49,15 +49,14 @@ def compare_run(
     distance = np.linalg.norm(iterates - optimum, axis=1)
     measured = history["distance"]
     scale = float(distance.max()) or 1.0
-    worst = int(np.argmax(np.abs(measured - distance[: len(measured)])))
     name, found = algorithm.name, rate(algorithm, quadratic, graph)
     apart = float(np.abs(history.x.ravel() - iterates[history.step]).max())
     return PowerChecks(
         (
-            Check.equal(
-                f"{name}: distance from the optimum (worst step: {worst}; relative to the largest)",
-                float(measured[worst]),
-                float(distance[worst]),
+            check_worst(
+                f"{name}: distance from the optimum (worst step: <k>; relative to the largest)",
+                measured,
+                distance[: len(measured)],
                 tolerance=1e-11,
                 scale=scale,
             ),

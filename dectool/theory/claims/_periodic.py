@@ -12,7 +12,7 @@ from dectool.algorithms import ATC, Algorithm, GossipPGA, LocalSGD
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats
-from dectool.theory._evidence import Check, Curve, Evidence
+from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._iteration import rate
 from dectool.theory.claims._given import resolve_quadratic, resolve_topology
 from dectool.theory.claims._linear import blocks
@@ -145,17 +145,15 @@ def global_averages_follow_their_period_map(
         predicted.append(float(np.linalg.norm(x.reshape(n, d) - quadratic.optimum)))
         x, last = M @ x + c, x
     measured, expected = history["distance"], np.array(predicted)
-    worst = int(np.argmax(np.abs(measured - expected)))
     spectral = float(np.abs(np.linalg.eigvals(M)).max())
     return Evidence(
         f"rounds of {period} steps of Gossip-PGA on {graph.name} are their affine map (Chen et al. "
         "2021)",
         (
-            Check.equal(
-                f"distance from the optimum (worst of {rounds} rounds: {worst}; relative to the "
-                "first)",
-                float(measured[worst]),
-                predicted[worst],
+            check_worst(
+                f"distance from the optimum (worst of {rounds} rounds: <k>; relative to the first)",
+                measured,
+                expected,
                 tolerance=1e-12,
                 scale=predicted[0],
             ),

@@ -10,7 +10,7 @@ from dectool._utils._checks import check_count
 from dectool.algorithms import PushSum
 from dectool.errors import TopologyError
 from dectool.problems import Averaging
-from dectool.theory._evidence import Check, Curve, Evidence
+from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory.claims._given import resolve_topology
 from dectool.topology import Topology, from_graph
 
@@ -77,8 +77,6 @@ def push_sum_converges_at_the_second_eigenvalue(
         modes.append(float(np.linalg.norm(slowest[:, None] / w)))
         s, w = C @ s, C @ w
     measured, predicted = history["distance"], np.array(errors)
-    apart = np.abs(measured - predicted)
-    worst = int(np.argmax(apart))
     last = max(1, int(np.flatnonzero(measured > _ABOVE * measured[0])[-1]))
     weights = history.state["w"].ravel()
     # Expand the initial all-ones weights in the eigenbasis of C to bound each mode's contribution.
@@ -88,10 +86,10 @@ def push_sum_converges_at_the_second_eigenvalue(
         f"push-sum on {graph.name} converges at |lambda_2(C)| = {second:.9g} (Kempe, Dobra & "
         "Gehrke 2003)",
         (
-            Check.equal(
-                f"error (worst of {steps} steps: {worst}; relative to the first)",
-                float(measured[worst]),
-                float(predicted[worst]),
+            check_worst(
+                f"error (worst of {steps} steps: <k>; relative to the first)",
+                measured,
+                predicted,
                 tolerance=1e-11,
                 scale=float(predicted[0]),
             ),
