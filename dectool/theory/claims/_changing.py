@@ -14,6 +14,7 @@ from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._iteration import rate
 from dectool.theory.claims._given import resolve_quadratic, resolve_topology
 from dectool.theory.claims._linear import blocks
+from dectool.theory.claims._trajectories import measure_product
 from dectool.topology import (
     Schedule,
     Topology,
@@ -69,7 +70,7 @@ def products_contract_by_the_product_of_factors(
             )
     norms = np.cumprod(np.array([1.0, *(member.rho for member in members)]))
     spreads = np.cumprod(np.array([1.0, *(dobrushin(member) for member in members)]))
-    found = [_product(given, k) for k in range(steps + 1)]
+    found = [measure_product(given, k) for k in range(steps + 1)]
     n = given.size
     norm = np.array([float(np.linalg.norm(P - 1.0 / n, 2)) for P in found])
     spread = np.array([_row_distance(P) for P in found])
@@ -291,18 +292,6 @@ def _matchings_between_lazy_cliques() -> Schedule:
         period=None,
         name="random matchings of a ring of 8 and lazy cliques",
     )
-
-
-def _product(schedule: Schedule, steps: int) -> Floats:
-    """Return W_{K-1} ... W_0, computed by running gossip on unit vectors."""
-    units = np.eye(schedule.size)
-    if steps == 0:
-        return units
-    history = solve(
-        Gossip(), Averaging(units), topology=schedule, steps=steps, record_every=steps,
-        check=False, progress=False,
-    )  # fmt: skip
-    return np.asarray(history.x)
 
 
 def _row_distance(P: Floats) -> float:

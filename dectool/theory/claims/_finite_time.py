@@ -6,13 +6,11 @@ import math
 
 import numpy as np
 
-from dectool._experiments.solving._solve import solve
 from dectool._utils._checks import check_count
-from dectool.algorithms import Gossip
-from dectool.problems import Averaging
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory.claims._given import resolve_topology
+from dectool.theory.claims._trajectories import measure_product
 from dectool.topology import (
     Schedule,
     Topology,
@@ -225,15 +223,9 @@ def _count_rounds(schedule: Schedule, most: int) -> tuple[int, Floats]:
 def _measure(schedule: Schedule, rounds: int) -> Floats:
     """Return the norm of W_k ... W_1 - J after each round, by running gossip on unit vectors."""
     n = schedule.size
-    units = Averaging(np.eye(n))
-    found = [1.0 if n > 1 else 0.0]
-    for steps in range(1, rounds + 1):
-        history = solve(
-            Gossip(), units, topology=schedule, steps=steps, record_every=steps,
-            check=False, progress=False,
-        )  # fmt: skip
-        found.append(float(np.linalg.norm(history.x - 1.0 / n, 2)))
-    return np.array(found)
+    products = (measure_product(schedule, steps) for steps in range(1, rounds + 1))
+    norms = [float(np.linalg.norm(P - 1.0 / n, 2)) for P in products]
+    return np.array([1.0 if n > 1 else 0.0, *norms])
 
 
 def _shift(schedule: Schedule, start: int) -> Schedule:

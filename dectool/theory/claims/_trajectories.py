@@ -1,4 +1,4 @@
-"""All states of a run; a history keeps only the last one."""
+"""All states of a run (a history keeps only the last one), and the product of gossip's steps."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ from typing import Any
 
 import numpy as np
 
+from dectool._experiments.solving._solve import solve
 from dectool._runtime._run import run
-from dectool.algorithms import Algorithm, State
+from dectool.algorithms import Algorithm, Gossip, State
 from dectool.communicator import Communicator
-from dectool.problems import Problem
+from dectool.problems import Averaging, Problem
 from dectool.problems._oracle import Oracle
 from dectool.theory._arguments import Floats
-from dectool.topology import Topology
+from dectool.topology import Schedule, Topology
 
 
 def states(
@@ -46,3 +47,15 @@ def iterates(
 ) -> Floats:
     """Return x of each of the :func:`states`, shape (steps + 1, n, d)."""
     return np.array([s["x"] for s in states(algorithm, problem, graph, steps, x0)])
+
+
+def measure_product(schedule: Schedule, steps: int) -> Floats:
+    """Return W_{K-1} ... W_0, computed by running gossip on unit vectors."""
+    units = np.eye(schedule.size)
+    if steps == 0:
+        return units
+    history = solve(
+        Gossip(), Averaging(units), topology=schedule, steps=steps, record_every=steps,
+        check=False, progress=False,
+    )  # fmt: skip
+    return np.asarray(history.x)
