@@ -22,7 +22,7 @@ from dectool.algorithms import (
 )
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentTypeError, TopologyError
-from dectool.problems import Averaging, Quadratic
+from dectool.problems import Averaging, Problem, Quadratic
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Evidence
 from dectool.theory.claims._given import resolve_topology
@@ -78,7 +78,8 @@ def gossip_on_clocks_has_an_exponential_mean(
     start = np.random.default_rng(seed).standard_normal(graph.size)
     law = random_pair(graph).law
     runs = check_count("runs", runs, 2)
-    found = _simulate_runs(RandomizedGossip(), graph, start, time, runs, seed)
+    values = Averaging(np.tile(start, runs)[:, None])
+    found = _simulate_runs(RandomizedGossip(), values, graph, time, seed)
     ticks = float(graph.size * time)
     mean = scipy.linalg.expm(ticks * (law.mean.toarray() - np.eye(graph.size))) @ start
     second = _after_ticks(law, np.outer(start, start), ticks)
@@ -143,7 +144,8 @@ def broadcast_gossip_agrees_on_a_random_value(
     gossip, runs = BroadcastGossip(gamma=gamma), check_count("runs", runs, 2)
     schedule = random_broadcast(graph, gamma=gamma)
     law = schedule.law
-    found = _simulate_runs(gossip, graph, start, time, runs, seed)
+    values = Averaging(np.tile(start, runs)[:, None])
+    found = _simulate_runs(gossip, values, graph, time, seed)
     mean = scipy.linalg.expm(n * time * (law.mean.toarray() - np.eye(n))) @ start
     second = _after_ticks(law, np.outer(start, start), float(n * time))
     variance = float(second.mean() - start.mean() ** 2)
@@ -242,17 +244,12 @@ def adpsgd_mean_follows_a_linear_recursion(
         generator += rate * (event - np.eye(len(generator)))
     end = scipy.linalg.expm(time * generator)[:, -1][:-1].reshape(2, n, d)
     found = _run_until(ADPSGD(lr=lr), _tile(quadratic, runs), copies(graph, runs), time, seed)
+    found = found.reshape(runs, n, d)
     return Evidence(
         f"the mean of AD-PSGD on {graph.name}, step {lr:g}, follows the linear recursion of its "
         f"events for {time:g} s",
-        (
-            check_mean(
-                f"models that ranks have read last after {time:g} s",
-                found.reshape(runs, n, d),
-                end[1],
-            ),
-        ),
-        (rank_curve(f"mean of {runs} runs", found.reshape(runs, n, d), end[1]),),
+        (check_mean(f"models that ranks have read last after {time:g} s", found, end[1]),),
+        (rank_curve(f"mean of {runs} runs", found, end[1]),),
         x="rank (and coordinate)",
         y=f"model after {time:g} s",
         scale="linear",
@@ -316,19 +313,8 @@ def swarm_mean_follows_a_linear_recursion(
         event[x] = event[other] = 0.5 * (event[x] + event[other])
         generator += rate * (event - np.eye(len(generator)))
     end = scipy.linalg.expm(time * generator)[:, -1][:-1].reshape(n, d)
-    history = solve(
-        BlockingSwarmSGD(lr=lr, local_steps=local_steps),
-        _tile(quadratic, runs),
-        topology=copies(graph, runs),
-        steps=time,
-        x0=np.zeros(quadratic.shape),
-        backend="sim",
-        seed=seed,
-        record_every=time,
-        check=False,
-        progress=False,
-    )
-    found = history.x.reshape(runs, n, d)
+    swarm, x0 = BlockingSwarmSGD(lr=lr, local_steps=local_steps), np.zeros(quadratic.shape)
+    found = _simulate_runs(swarm, _tile(quadratic, runs), graph, time, seed, x0).reshape(runs, n, d)
     return Evidence(
         f"the mean of SwarmSGD on {graph.name}, step {lr:g}, {local_steps} local steps, follows "
         f"the linear recursion of its meetings for {time} units of time",
@@ -341,21 +327,28 @@ def swarm_mean_follows_a_linear_recursion(
 
 
 def _simulate_runs(
-    algorithm: Algorithm, graph: Topology, start: Floats, time: int, runs: int, seed: int
+    algorithm: Algorithm,
+    tiled: Problem,
+    graph: Topology,
+    time: int,
+    seed: int,
+    x0: Floats | None = None,
 ) -> Floats:
-    """Return the final values of many runs, (runs, n), by simulating disjoint copies at once."""
+    """Return the final values of many runs, (runs, n d), by simulating disjoint copies at once."""
+    runs = tiled.size // graph.size
     history = solve(
         algorithm,
-        Averaging(np.tile(start, runs)[:, None]),
+        tiled,
         topology=copies(graph, runs),
         steps=time,
+        x0=x0,
         record_every=time,
         backend="sim",
         seed=seed,
         check=False,
         progress=False,
     )
-    return np.asarray(history.x.reshape(runs, graph.size))
+    return np.asarray(history.x.reshape(runs, -1))
 
 
 def _run_until(
