@@ -201,7 +201,7 @@ def gossip_in_pairs_contracts_alike(n: int = 8, *, runs: int = 400, seed: int = 
     factor = 1.0 - 1.0 / (n - 1)
     exact = float(np.vdot(schedule.law.disagreement(), np.outer(start, start)) / squares(start))
     shrunk = squares(run_gossip(schedule, start, 1, runs)[:, 1]) / squares(start)
-    return Evidence(
+    return _build_step_evidence(
         f"a random pair of {n} ranks leaves 1 - 1/(n - 1) = {factor:.6g} of any squared error",
         (
             Check.equal("mean square of a step", exact, factor, tolerance=1e-12, scale=1.0),
@@ -210,10 +210,7 @@ def gossip_in_pairs_contracts_alike(n: int = 8, *, runs: int = 400, seed: int = 
             ),
             check_mean("squared error after a step, relative", shrunk, factor),
         ),
-        (running_mean("random pairs", shrunk, factor),),
-        x="steps drawn",
-        y="mean squared error left",
-        scale="linear",
+        running_mean("random pairs", shrunk, factor),
     )
 
 
@@ -259,13 +256,10 @@ def random_steps_contract_as_expected(
         modes = np.arange(1, n)[:, None]
         closed = float(np.square(np.cos(np.pi * modes * hops / n)).mean(axis=1).max())
         checks.append(Check.equal("largest eigenvalue", float(values[-1]), closed, 1e-12))
-    return Evidence(
+    return _build_step_evidence(
         f"a step of {given.name} leaves {values[-1]:.9g} of the squared error at worst",
         tuple(checks),
-        (running_mean(given.name, shrunk, float(values[-1])),),
-        x="steps drawn",
-        y="mean squared error left",
-        scale="linear",
+        running_mean(given.name, shrunk, float(values[-1])),
     )
 
 
@@ -303,7 +297,7 @@ def equidyn_contracts_alike_from_everywhere(
     shrunk = squares(run_gossip(schedule, start, 1, runs)[:, 1]) / squares(start)
     away = start - start.mean()
     exact = float(away @ schedule.law.disagreement() @ away / (away @ away))
-    return Evidence(
+    return _build_step_evidence(
         f"OD-EquiDyn of {n} leaves (n - 1)/(2n) = {factor:.6g} of any squared error (Song et al. "
         "2022)",
         (
@@ -311,10 +305,7 @@ def equidyn_contracts_alike_from_everywhere(
             Check.equal("factor in the long run", mean_square_rate(schedule), factor, 1e-12),
             check_mean("squared error after a step, relative", shrunk, factor),
         ),
-        (running_mean(schedule.name, shrunk, factor),),
-        x="steps drawn",
-        y="mean squared error left",
-        scale="linear",
+        running_mean(schedule.name, shrunk, factor),
     )
 
 
@@ -366,7 +357,7 @@ def matcha_contracts_as_planned(
         every += float(np.prod(chances)) * W.T @ W
     values, vectors = np.linalg.eigh(_center(every))
     shrunk = squares(run_gossip(plan.schedule(seed), vectors[:, -1], 1, runs)[:, 1])
-    return Evidence(
+    return _build_step_evidence(
         f"a step of MATCHA on {graph.name}, budget {budget:g}, leaves {values[-1]:.9g} of the "
         "squared error at worst (Wang et al. 2019)",
         (
@@ -379,11 +370,13 @@ def matcha_contracts_as_planned(
             Check.equal("factor of the plan", plan.rho, float(values[-1]), 1e-10, scale=1.0),
             check_mean("squared error after a step, from the worst start", shrunk, values[-1]),
         ),
-        (running_mean(plan.name, shrunk, float(values[-1])),),
-        x="steps drawn",
-        y="mean squared error left",
-        scale="linear",
+        running_mean(plan.name, shrunk, float(values[-1])),
     )
+
+
+def _build_step_evidence(claim: str, checks: tuple[Check, ...], mean: Curve) -> Evidence:
+    """Return the evidence on one random step, with the running mean of the error that it leaves."""
+    return Evidence(claim, checks, (mean,), "steps drawn", "mean squared error left", "linear")
 
 
 def _mean_of_pairs(graph: Topology) -> Floats:
