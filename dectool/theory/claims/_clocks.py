@@ -25,7 +25,7 @@ from dectool.errors import ArgumentTypeError, TopologyError
 from dectool.problems import Averaging, Problem, Quadratic
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Evidence
-from dectool.theory.claims._given import resolve_topology
+from dectool.theory.claims._given import check_three_ranks, resolve_topology
 from dectool.theory.claims._samples import check_mean, copies, rank_curve, squares
 from dectool.topology import (
     Law,
@@ -71,10 +71,7 @@ def gossip_on_clocks_has_an_exponential_mean(
         2006.
     """
     graph, time = _check_undirected(topology, ring(6)), check_count("time", time, 1)
-    if graph.size < 3:
-        raise TopologyError(
-            f"{graph.name} has {graph.size} ranks; a pair averages exactly, so use 3 or more"
-        )
+    check_three_ranks(graph)
     start = np.random.default_rng(seed).standard_normal(graph.size)
     law = random_pair(graph).law
     runs = check_count("runs", runs, 2)

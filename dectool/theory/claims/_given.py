@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.problems import Problem, Quadratic
 from dectool.topology import Topology
 
@@ -32,6 +32,27 @@ def resolve_topologies(
     if not isinstance(found, Sequence):
         raise ArgumentTypeError(f"topologies is {found!r}; expected a list of topologies")
     return [resolve_topology(one, one) for one in found]
+
+
+def check_three_ranks(graph: Topology) -> None:
+    """Raise TopologyError if the graph is too small for claims on gossip in random pairs."""
+    if graph.size < 3:
+        raise TopologyError(
+            f"{graph.name} has {graph.size} ranks; a pair averages exactly, so use 3 or more"
+        )
+
+
+def resolve_contracting(
+    topologies: Sequence[Topology] | None, default: Sequence[Topology]
+) -> list[Topology]:
+    """Like :func:`resolve_topologies`, for symmetric doubly stochastic weights with rho < 1."""
+    graphs = resolve_topologies(topologies, default)
+    for graph in graphs:
+        if not (graph.is_symmetric and graph.is_doubly_stochastic and graph.rho < 1.0 - 1e-12):
+            raise TopologyError(
+                f"{graph.name} must have symmetric doubly stochastic weights with rho < 1"
+            )
+    return graphs
 
 
 def resolve_problem(problem: Problem | None, size: int | None = None) -> Problem:

@@ -11,7 +11,7 @@ from dectool._utils._checks import check_count, check_float
 from dectool.errors import TopologyError
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
-from dectool.theory.claims._given import resolve_topology
+from dectool.theory.claims._given import check_three_ranks, resolve_topology
 from dectool.theory.claims._samples import check_mean, run_gossip, running_mean, squares
 from dectool.topology import (
     Schedule,
@@ -66,10 +66,7 @@ def randomized_gossip_contracts_in_mean_square(
     """
     graph = resolve_topology(topology, ring(8))
     steps, runs = check_count("steps", steps, 1), check_count("runs", runs, 2)
-    if graph.size < 3:
-        raise TopologyError(
-            f"{graph.name} has {graph.size} ranks; a pair averages exactly, so use 3 or more"
-        )
+    check_three_ranks(graph)
     schedule = random_pair(graph, seed=seed)
     mean = _mean_of_pairs(graph)
     values, vectors = np.linalg.eigh(mean)
@@ -145,10 +142,7 @@ def averaging_time_is_between_its_bounds(
     graph = resolve_topology(topology, ring(6))
     eps = check_float("eps", eps, above=0, most=0.25)
     runs = check_count("runs", runs, math.ceil(1.0 / eps))
-    if graph.size < 3:
-        raise TopologyError(
-            f"{graph.name} has {graph.size} ranks; a pair averages exactly, so use 3 or more"
-        )
+    check_three_ranks(graph)
     schedule = random_pair(graph, seed=seed)
     values, vectors = np.linalg.eigh(_mean_of_pairs(graph))
     time = math.log(1.0 / eps) / math.log(1.0 / float(values[-2]))

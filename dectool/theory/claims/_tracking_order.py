@@ -10,12 +10,12 @@ from scipy import optimize
 
 from dectool._utils._checks import check_float
 from dectool.algorithms import ATCGradientTracking
-from dectool.errors import ArgumentError, TopologyError
+from dectool.errors import ArgumentError
 from dectool.problems import Quadratic
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
-from dectool.theory.claims._given import resolve_topologies
+from dectool.theory.claims._given import resolve_contracting
 from dectool.topology import Topology, ring
 
 
@@ -84,12 +84,7 @@ def gradient_tracking_needs_one_over_p_steps(
 
 
 def _check_topologies(topologies: Sequence[Topology] | None) -> list[Topology]:
-    graphs = resolve_topologies(topologies, [ring(n) for n in (16, 32, 64, 128)])
-    for graph in graphs:
-        if not (graph.is_symmetric and graph.is_doubly_stochastic and graph.rho < 1.0 - 1e-12):
-            raise TopologyError(
-                f"{graph.name} must have symmetric doubly stochastic weights with rho < 1"
-            )
+    graphs = resolve_contracting(topologies, [ring(n) for n in (16, 32, 64, 128)])
     if len({round(graph.rho, 9) for graph in graphs}) < 3:
         raise ArgumentError(
             f"got {len(graphs)} topologies, but fitting an exponent needs at least three with "

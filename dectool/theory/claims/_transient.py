@@ -10,12 +10,12 @@ import numpy as np
 
 from dectool._utils._checks import check_float
 from dectool.algorithms import DGD, Algorithm, ExactDiffusion
-from dectool.errors import ArgumentError, TopologyError
+from dectool.errors import ArgumentError
 from dectool.problems import Quadratic
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._transient import transient_time
-from dectool.theory.claims._given import resolve_topologies
+from dectool.theory.claims._given import resolve_contracting
 from dectool.topology import Topology, hypercube, ring, torus
 
 _FACTOR = 2.0
@@ -151,12 +151,7 @@ def _check_arguments(topologies: Sequence[Topology] | None, heterogeneity: float
             *(torus(m, m) for m in (8, 12, 16)),
             *(hypercube(d) for d in (5, 6, 7, 8)),
         ]
-    graphs = resolve_topologies(topologies, ())
-    for graph in graphs:
-        if not (graph.is_symmetric and graph.is_doubly_stochastic and graph.rho < 1.0 - 1e-12):
-            raise TopologyError(
-                f"{graph.name} must have symmetric doubly stochastic weights with rho < 1"
-            )
+    graphs = resolve_contracting(topologies, ())
     different = {(graph.size, round(graph.rho, 9)) for graph in graphs}
     if len(different) < 4 or len({size for size, _ in different}) < 2:
         raise ArgumentError(
