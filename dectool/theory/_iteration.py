@@ -23,7 +23,7 @@ from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.theory._arguments import check_algorithm, check_problem
 from dectool.theory._probe import ProbedMap, read
-from dectool.theory._split import BasisChange, find_blocks
+from dectool.theory._split import BasisChange, find_blocks, split_fields
 from dectool.topology import Schedule, Topology, as_schedule
 
 _Array = np.ndarray[Any, np.dtype[np.float64]]
@@ -98,12 +98,7 @@ class Iteration:
 
     def unpack(self, s: _Array) -> dict[str, _Array]:
         """Split the vector s into the named arrays of a state."""
-        arrays, start = {}, 0
-        for name, shape in self.fields.items():
-            stop = start + math.prod(shape)
-            arrays[name] = s[start:stop].reshape(shape)
-            start = stop
-        return arrays
+        return split_fields(self.fields, s)
 
 
 def _core(matrix: _Array) -> _Array:

@@ -30,7 +30,7 @@ from dectool.problems import Problem, Quadratic
 from dectool.problems._oracle import Batch, Oracle
 from dectool.theory._arguments import Floats
 from dectool.theory._linearize import as_quadratic
-from dectool.theory._split import BasisChange, choose_basis
+from dectool.theory._split import BasisChange, choose_basis, split_fields
 from dectool.theory._stepper import Stepper
 from dectool.topology import Schedule
 
@@ -373,12 +373,10 @@ class _MapReader:
         return np.concatenate(parts, axis=1)
 
     def _apply_batch(self, columns: Floats) -> Floats:
-        arrays, start = {}, 0
-        for name, shape in self.fields.items():
-            stop = start + math.prod(shape)
-            block = columns[start:stop].reshape(*shape, -1)
-            arrays[name] = np.ascontiguousarray(np.moveaxis(block, -1, 1))
-            start = stop
+        arrays = {
+            name: np.ascontiguousarray(np.moveaxis(block, -1, 1))
+            for name, block in split_fields(self.fields, columns, -1).items()
+        }
         still = {
             name: np.repeat(self.shared[name][:, None], columns.shape[1], axis=1)
             for name in self.settled
@@ -392,11 +390,7 @@ class _MapReader:
         return np.concatenate(parts)
 
     def _apply_single(self, column: Floats, later: int = 0) -> Floats:
-        arrays, start = {}, 0
-        for name, shape in self.fields.items():
-            stop = start + math.prod(shape)
-            arrays[name] = column[start:stop, 0].reshape(shape).copy()
-            start = stop
+        arrays = {name: one.copy() for name, one in split_fields(self.fields, column).items()}
         *before, result = self._run_period(State(**arrays, **self.shared), later)
         blocks = [*(result[name] for name in self.fields), *(s["x"] for s in before)]
         return np.concatenate([np.ravel(block) for block in blocks])[:, None]

@@ -35,6 +35,18 @@ _LONG = 60.0
 Ints = np.ndarray[Any, np.dtype[np.int64]]
 
 
+def split_fields(
+    fields: Mapping[str, tuple[int, ...]], s: Floats, *batch: int
+) -> dict[str, Floats]:
+    """Split the rows of s into the named arrays of a state, with ``batch`` as trailing axes."""
+    arrays, start = {}, 0
+    for name, shape in fields.items():
+        stop = start + math.prod(shape)
+        arrays[name] = s[start:stop].reshape((*shape, *batch))
+        start = stop
+    return arrays
+
+
 def common_eigenvectors(quadratic: Quadratic) -> tuple[Floats, Floats] | None:
     """Return V and the diagonals of VᵀH_iV, (n, d), or None if the Hessians do not commute."""
     ranks = np.arange(quadratic.size)
@@ -79,16 +91,14 @@ class BasisChange:
     def _transform(self, columns: Floats, *, back: bool) -> Floats:
         if self.U is None and self.V is None:
             return columns
-        blocks, start = [], 0
-        for shape in self.fields.values():
-            size = math.prod(shape)
-            block = columns[start : start + size].reshape(*shape, -1)
+        blocks = []
+        for block in split_fields(self.fields, columns, -1).values():
+            shape = block.shape[:-1]
             for axis, basis in ((0, self.U), (len(shape) - 1, self.V)):
                 if basis is not None and len(shape) == 2 and shape[axis] == len(basis):
                     turn = basis if back else basis.T
                     block = np.moveaxis(np.tensordot(turn, block, (1, axis)), 0, axis)
-            blocks.append(block.reshape(size, *columns.shape[1:]))
-            start += size
+            blocks.append(block.reshape(-1, *columns.shape[1:]))
         return np.concatenate(blocks)
 
 
