@@ -12,8 +12,8 @@ from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats
-from dectool.theory._iteration import Iteration, nonconserved_basis, probe_algorithm
-from dectool.theory._probe import ProbedMap
+from dectool.theory._iteration import Iteration, nonconserved_basis
+from dectool.theory._probe import ProbedMap, probe_algorithm
 from dectool.topology import Schedule, Topology
 
 

@@ -8,7 +8,6 @@ of the algorithm and the schedule. Probing also gives the iterates within this p
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -17,14 +16,11 @@ from typing import Any, final
 import numpy as np
 import scipy.linalg
 
-from dectool._experiments.solving._solve import starting_points
 from dectool.algorithms import Algorithm
-from dectool.errors import ArgumentError
 from dectool.problems import Problem
-from dectool.theory._arguments import check_algorithm, check_problem
-from dectool.theory._probe import ProbedMap, read
+from dectool.theory._probe import ProbedMap, probe_algorithm
 from dectool.theory._split import BasisChange, find_blocks, split_fields
-from dectool.topology import Schedule, Topology, as_schedule
+from dectool.topology import Schedule, Topology
 
 _Array = np.ndarray[Any, np.dtype[np.float64]]
 _Indices = np.ndarray[Any, np.dtype[np.int64]]
@@ -169,28 +165,6 @@ def iteration(algorithm: Algorithm, problem: Problem, topology: Topology | Sched
     """
     found, period = probe_algorithm(algorithm, problem, topology)
     return Iteration.of(found, period)
-
-
-def probe_algorithm(
-    algorithm: Algorithm,
-    problem: Problem,
-    topology: Topology | Schedule,
-    x0: Any = None,
-    noise: bool = False,
-    within: bool = False,
-) -> tuple[ProbedMap, int]:
-    """Extract the affine map from an algorithm's code, and return it with its period."""
-    check_algorithm(algorithm)
-    check_problem(problem)
-    schedule = as_schedule(topology)
-    if schedule.period is None:
-        raise ArgumentError(
-            f"topology {schedule.name} is random and has no period; pass a topology or a periodic "
-            "schedule"
-        )
-    start = starting_points(problem, None) if x0 is None else x0
-    period = math.lcm(schedule.period, algorithm.period)
-    return read(algorithm, problem, schedule, period, start, noise, within), period
 
 
 def iteration_matrix(

@@ -12,9 +12,9 @@ from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats, as_floats
-from dectool.theory._iteration import Iteration, nonconserved_basis, probe_algorithm
+from dectool.theory._iteration import Iteration, nonconserved_basis
 from dectool.theory._linearize import noise_of
-from dectool.theory._probe import ProbedMap
+from dectool.theory._probe import ProbedMap, probe_algorithm
 from dectool.theory._split import warn_if_slow
 from dectool.topology import Schedule, Topology
 

@@ -15,9 +15,9 @@ from dectool.metrics import measure
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats
 from dectool.theory._fixed_point import FixedPoint, solve_fixed_point
-from dectool.theory._iteration import Iteration, probe_algorithm
+from dectool.theory._iteration import Iteration
 from dectool.theory._linearize import is_quadratic
-from dectool.theory._probe import ProbedMap
+from dectool.theory._probe import ProbedMap, probe_algorithm
 from dectool.topology import Schedule, Topology, as_schedule
 
 COLUMNS = ("distance", "consensus_error", "gap")

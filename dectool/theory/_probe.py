@@ -21,6 +21,7 @@ from typing import Any, NoReturn, final
 
 import numpy as np
 
+from dectool._experiments.solving._solve import starting_points
 from dectool._runtime._run import run
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm, State
@@ -28,11 +29,11 @@ from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Problem, Quadratic
 from dectool.problems._oracle import Batch, Oracle
-from dectool.theory._arguments import Floats
+from dectool.theory._arguments import Floats, check_algorithm, check_problem
 from dectool.theory._linearize import as_quadratic
 from dectool.theory._split import BasisChange, choose_basis, split_fields
 from dectool.theory._stepper import Stepper
-from dectool.topology import Schedule
+from dectool.topology import Schedule, Topology, as_schedule
 
 # Warm-up periods that take every algorithm past its initial steps, unless it keeps counts.
 WARM = 2
@@ -81,29 +82,37 @@ class ProbedMap:
     is_global: bool
 
 
-def read(
+def probe_algorithm(
     algorithm: Algorithm,
     problem: Problem,
-    schedule: Schedule,
-    period: int,
-    x0: Any,
+    topology: Topology | Schedule,
+    x0: Any = None,
     noise: bool = False,
     within: bool = False,
-) -> ProbedMap:
-    """Run the algorithm on unit states and return its affine map.
+) -> tuple[ProbedMap, int]:
+    """Run the algorithm on unit states; return its affine map and the steps that the map covers.
 
     Args:
         algorithm: The algorithm to probe.
         problem: The n local functions; they are linearized.
-        schedule: The topologies.
-        period: Steps that the map covers, a multiple of the periods of algorithm and schedule.
-        x0: Starting points.
+        topology: A topology, or a periodic schedule.
+        x0: Starting points; default: the problem's own.
         noise: Whether to also extract the noise input matrices.
         within: Whether to also extract the maps to the steps within a period.
 
     Raises:
         ArgumentError: The algorithm is not affine, is randomized, or is time-varying.
     """
+    check_algorithm(algorithm)
+    check_problem(problem)
+    schedule = as_schedule(topology)
+    if schedule.period is None:
+        raise ArgumentError(
+            f"topology {schedule.name} is random and has no period; pass a topology or a periodic "
+            "schedule"
+        )
+    x0 = starting_points(problem, None) if x0 is None else x0
+    period = math.lcm(schedule.period, algorithm.period)
     if algorithm.asynchronous:
         raise ArgumentError(
             f"{algorithm.name} is asynchronous, so its steps depend on clocks and no single "
@@ -149,7 +158,7 @@ def read(
         run(program, quadratic.size, backend="stacked", topology=schedule)
     except _NotAffineError as error:
         raise ArgumentError(str(error)) from None
-    return found[0]
+    return found[0], period
 
 
 class _NotAffineError(ArgumentError):
