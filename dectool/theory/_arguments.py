@@ -13,6 +13,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Problem
 
 Floats = np.ndarray[Any, np.dtype[np.float64]]
+Ints = np.ndarray[Any, np.dtype[np.int64]]
 
 
 def as_floats(name: str, value: Any) -> Floats:

@@ -18,8 +18,8 @@ from scipy.sparse import csgraph
 
 from dectool._utils._checks import check_count
 from dectool.errors import ArgumentError
-from dectool.theory._arguments import Floats, as_floats, check_seconds
-from dectool.theory._jump_chain import Ints, wait_edges
+from dectool.theory._arguments import Floats, Ints, as_floats, check_seconds
+from dectool.theory._jump_chain import wait_edges
 from dectool.topology import Schedule, Topology, as_schedule
 
 

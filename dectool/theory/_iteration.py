@@ -18,12 +18,11 @@ import scipy.linalg
 
 from dectool.algorithms import Algorithm
 from dectool.problems import Problem
+from dectool.theory._arguments import Floats, Ints
 from dectool.theory._probe import ProbedMap, probe_algorithm
 from dectool.theory._split import BasisChange, find_blocks, split_fields
 from dectool.topology import Schedule, Topology
 
-_Array = np.ndarray[Any, np.dtype[np.float64]]
-_Indices = np.ndarray[Any, np.dtype[np.int64]]
 _Complex = np.ndarray[Any, np.dtype[np.complex128]]
 
 
@@ -40,8 +39,8 @@ class Iteration:
             algorithm and the schedule, usually 1.
     """
 
-    matrix: _Array
-    constant: _Array
+    matrix: Floats
+    constant: Floats
     fields: Mapping[str, tuple[int, ...]]
     period: int
     _turn: BasisChange | None = field(default=None, repr=False)
@@ -52,7 +51,7 @@ class Iteration:
         return cls(found.matrix, found.constant, found.fields, period, found.turn)
 
     @cached_property
-    def blocks(self) -> list[tuple[_Indices, _Array]]:
+    def blocks(self) -> list[tuple[Ints, Floats]]:
         """The (indices, entries) of each block of M, in a basis that makes it block diagonal."""
         matrix = self.matrix
         if self._turn is not None:
@@ -63,7 +62,7 @@ class Iteration:
         return [(part, matrix[np.ix_(part, part)]) for part in parts]
 
     @cached_property
-    def _cores(self) -> list[_Array]:
+    def _cores(self) -> list[Floats]:
         return [_core(block) for _, block in self.blocks]
 
     @cached_property
@@ -88,32 +87,32 @@ class Iteration:
             return 0.0
         return float(np.abs(self.eigenvalues[0]) ** (1.0 / self.period))
 
-    def pack(self, state: Mapping[str, Any]) -> _Array:
+    def pack(self, state: Mapping[str, Any]) -> Floats:
         """Flatten a state into the vector s."""
         return np.concatenate([np.asarray(state[name]).ravel() for name in self.fields])
 
-    def unpack(self, s: _Array) -> dict[str, _Array]:
+    def unpack(self, s: Floats) -> dict[str, Floats]:
         """Split the vector s into the named arrays of a state."""
         return split_fields(self.fields, s)
 
 
-def _core(matrix: _Array) -> _Array:
+def _core(matrix: Floats) -> Floats:
     """Restrict M to its range, removing zero eigenvalues caused by stored past iterates."""
     Q, R, _ = scipy.linalg.qr(matrix, mode="economic", pivoting=True, check_finite=False)
     rank = len(R) - _count_near_zero(R, 1e-14)
     basis = Q[:, :rank]
-    core: _Array = basis.T @ (matrix @ basis)
+    core: Floats = basis.T @ (matrix @ basis)
     return core
 
 
-def _count_conserved(core: _Array) -> int:
+def _count_conserved(core: Floats) -> int:
     if not len(core):
         return 0
     R = scipy.linalg.qr(core - np.eye(len(core)), mode="r", pivoting=True, check_finite=False)[0]
     return _count_near_zero(R, 1e-11)
 
 
-def nonconserved_basis(matrix: _Array) -> _Array:
+def nonconserved_basis(matrix: Floats) -> Floats:
     """Return an orthonormal basis of the non-conserved subspace.
 
     This is the range of (M - I)^p for large p. One factor is not enough if one conserved quantity
@@ -169,7 +168,7 @@ def iteration(algorithm: Algorithm, problem: Problem, topology: Topology | Sched
 
 def iteration_matrix(
     algorithm: Algorithm, problem: Problem, topology: Topology | Schedule
-) -> _Array:
+) -> Floats:
     """Return the matrix M of :func:`iteration`, shape (N, N).
 
     Args:

@@ -12,10 +12,8 @@ from scipy.sparse import csgraph
 
 from dectool._utils._checks import check_count
 from dectool.errors import ArgumentError, TopologyError
-from dectool.theory._arguments import Floats, check_seconds
+from dectool.theory._arguments import Floats, Ints, check_seconds
 from dectool.topology import Schedule, Topology, as_schedule
-
-Ints = np.ndarray[Any, np.dtype[np.int64]]
 
 
 def wait_edges(topology: Topology | Schedule, staleness: int) -> list[tuple[Ints, Ints]]:

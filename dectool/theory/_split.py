@@ -13,12 +13,12 @@ import math
 import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, final
+from typing import final
 
 import numpy as np
 
 from dectool.problems import Quadratic
-from dectool.theory._arguments import Floats
+from dectool.theory._arguments import Floats, Ints
 from dectool.topology import Schedule
 
 WHOLE = 256
@@ -31,8 +31,6 @@ _SECONDS = 4e-9
 """Eigenvalue computation time in seconds per size cubed; measured at size 1,000 on one core."""
 
 _LONG = 60.0
-
-Ints = np.ndarray[Any, np.dtype[np.int64]]
 
 
 def split_fields(
