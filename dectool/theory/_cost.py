@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, final
@@ -195,28 +196,24 @@ class _Runs:
         self, problem: Problem, steps: int, x0: Any, stop: Callable[[_Record], bool] | None = None
     ) -> History:
         """Run the algorithm on "stacked", or on "sim" if "stacked" cannot time it."""
-        backends = ("sim",) if self.algorithm.asynchronous else ("stacked", "sim")
-        factor = 1.0 if self.nbytes is None else self.nbytes / (ITEM * problem.dim)
-        for backend in backends:
-            try:
-                return solve(
-                    self.algorithm,
-                    problem,
-                    topology=self.graph,
-                    steps=steps,
-                    backend=backend,
-                    network=self.network.scaled(factor),
-                    compute=self.compute,
-                    seed=self.seed,
-                    x0=x0,
-                    stop=stop,
-                    optimum=None if stop is None or problem._is_costly else True,
-                    progress=False,
-                )
-            except UnsupportedOperation:
-                if backend == backends[-1]:
-                    raise
-        raise AssertionError("the last backend returns or raises")
+        run = partial(
+            solve,
+            self.algorithm,
+            problem,
+            topology=self.graph,
+            steps=steps,
+            network=self.network.scaled(self._scale(problem.dim)),
+            compute=self.compute,
+            seed=self.seed,
+            x0=x0,
+            stop=stop,
+            optimum=None if stop is None or problem._is_costly else True,
+            progress=False,
+        )
+        if not self.algorithm.asynchronous:
+            with suppress(UnsupportedOperation):
+                return run(backend="stacked")
+        return run(backend="sim")
 
     def simulate_proxy(self, problem: Problem, steps: int) -> History:
         """Run a trivial problem with the same timing.
@@ -243,9 +240,12 @@ class _Runs:
             found.append(float(column[before + rest] + again * (column[end] - column[before])))
         seconds, sent, messages = found
         size = self.graph.size
-        dim = math.prod(history.x0.shape[1:])
-        factor = 1.0 if self.nbytes is None else self.nbytes / (ITEM * dim)
+        factor = self._scale(math.prod(history.x0.shape[1:]))
         return seconds, sent * factor / size, messages / size
+
+    def _scale(self, dim: int) -> float:
+        """Return the factor that scales a message of ``dim`` variables to ``nbytes``."""
+        return 1.0 if self.nbytes is None else self.nbytes / (ITEM * dim)
 
 
 def _resolve_problem(algorithm: Algorithm, problem: Problem | None, graph: Schedule) -> Problem:
