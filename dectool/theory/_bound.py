@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, final
 
 import numpy as np
@@ -174,7 +174,7 @@ class Bound:
             f"{int(history['step'][worst])})"
         )
         found = Check.at_most(text, float(measured[worst]), float(most[worst] + rounding))
-        return found if math.isfinite(measured[worst]) else _mark_failed(found)
+        return found if math.isfinite(measured[worst]) else replace(found, error=math.inf)
 
     def _check_step_size(self, lr: Any) -> None:
         if not isinstance(lr, (int, float)):
@@ -202,11 +202,6 @@ class Bound:
                 raise ArgumentError(
                     f"{self.source} gives no guarantee here: it needs {one.text}, but {one.value}"
                 )
-
-
-def _mark_failed(check: Check) -> Check:
-    """Return a check that fails, for a measured value that is not finite."""
-    return Check(check.quantity, check.measured, check.predicted, math.inf, check.tolerance, "<=")
 
 
 def check_run(history: History, algorithm: Algorithm, problem: Problem, topology: str) -> None:

@@ -84,9 +84,7 @@ def lead_bounds(f: Facts) -> Iterator[Bound]:
         math.sqrt(square) if square >= 0.0 else math.nan,
         _LIU,
         (
-            f.symmetric(),
-            f.stochastic(),
-            f.connected(),
+            *f.mixing(),
             f.lambda_above(-1.0),
             f.each_strongly_convex(),
             f.lr_at_most(2.0 / (mu + L), "2 / (mu_min + L_max)"),

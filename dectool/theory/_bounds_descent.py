@@ -23,7 +23,7 @@ def allreduce_bounds(f: Facts) -> Iterator[Bound]:
     """Yield step size and contraction of gradient descent on the mean function f."""
     L, mu = f.problem.L, f.problem.mu
     limit = 2.0 / L
-    factor = max(abs(1.0 - f.lr * mu), abs(1.0 - f.lr * L))
+    factor = f.descent_rate(mu, L)
 
     def envelope(history: History) -> Floats:
         if np.ptp(f.start(history), axis=0).max() > 0.0:
@@ -55,7 +55,7 @@ def dgd_bounds(f: Facts) -> Iterator[Bound]:
     """Yield step size, contraction and distance of decentralized gradient descent."""
     L, low = f.problem.L_max, f.lambda_min
     limit = (1.0 + low) / L
-    mixing = (f.symmetric(), f.stochastic(), f.connected(), f.lambda_above(-1.0))
+    mixing = (*f.mixing(), f.lambda_above(-1.0))
     yield f.bound(
         "step size",
         f"with lr < (1 + lambda_min) / L_max = {limit:.9g} the iterates converge, near the optimum",
@@ -118,7 +118,7 @@ def diffusion_bounds(f: Facts) -> Iterator[Bound]:
     """Yield step size and contraction of diffusion (ATC and CTA)."""
     L, mu = f.problem.L_max, f.problem.mu_min
     limit = 2.0 / L
-    factor = max(abs(1.0 - f.lr * mu), abs(1.0 - f.lr * L))
+    factor = f.descent_rate(mu, L)
     mixing = (f.stochastic(), f.nonexpansive(), f.each_strongly_convex())
     yield f.bound(
         "step size",

@@ -13,15 +13,12 @@ from dectool.history import History
 from dectool.theory._arguments import Floats
 from dectool.theory._bound import Assumption, Bound
 from dectool.theory._facts import Facts, steps_of
+from dectool.theory._linearize import local_gradients
 
 _SHI = "W. Shi, Q. Ling, G. Wu & W. Yin, SIAM J. Optim. 25(2), 2015"
 _LI_YAN = "Y. Li & M. Yan, J. Optim. Theory Appl. 189, 2021"
 _NIDS = "Z. Li, W. Shi & M. Yan, IEEE TSP 67(17), 2019"
 _TANG = "H. Tang, X. Lian, M. Yan, C. Zhang & J. Liu, ICML 2018"
-
-
-def _mixing(f: Facts) -> tuple[Assumption, ...]:
-    return (f.symmetric(), f.stochastic(), f.connected())
 
 
 def extra_bounds(f: Facts) -> Iterator[Bound]:
@@ -33,7 +30,7 @@ def extra_bounds(f: Facts) -> Iterator[Bound]:
         f"with lr < 2 lambda_min((I + W)/2) / L_max = {limit:.9g} it converges to an optimum",
         limit,
         f"{_SHI}, Theorem 3.3",
-        (*_mixing(f), f.lambda_above(-1.0), f.convex()),
+        (*f.mixing(), f.lambda_above(-1.0), f.convex()),
     )
     larger = (5.0 + 3.0 * low) / (4.0 * L)
     yield f.bound(
@@ -41,7 +38,7 @@ def extra_bounds(f: Facts) -> Iterator[Bound]:
         f"with lr < (5 + 3 lambda_min) / (4 L_max) = {larger:.9g} it converges linearly",
         larger,
         _LI_YAN,
-        (*_mixing(f), f.lambda_above(-5.0 / 3.0, "-5/3"), f.convex(), f.strongly_convex()),
+        (*f.mixing(), f.lambda_above(-5.0 / 3.0, "-5/3"), f.convex(), f.strongly_convex()),
     )
     yield _extra_contraction(f)
 
@@ -55,7 +52,7 @@ def _extra_contraction(f: Facts) -> Bound:
     factor = (1.0 + delta) ** -0.5
 
     def envelope(history: History) -> Floats:
-        X, g = f.start(history), f.local_gradients_at_optimum()
+        X, g = f.start(history), local_gradients(f.problem, f.problem.optimum.reshape(-1))
         values, U = np.linalg.eigh(f.topology.to_dense())
         # z = (q; x), where q is sqrt((I - W)/2) times the running sum of x. It has no component in
         # the eigenspace of the eigenvalue 1 of W, hence the pseudoinverse.
@@ -73,7 +70,7 @@ def _extra_contraction(f: Facts) -> Bound:
         factor,
         f"{_SHI}, Theorem 3.7",
         (
-            *_mixing(f),
+            *f.mixing(),
             f.lambda_above(-1.0),
             f.each_strongly_convex(),
             f.lr_below(limit, "2 mu_min lambda_min((I + W)/2) / L_max^2"),
@@ -113,7 +110,7 @@ def nids_bounds(f: Facts) -> Iterator[Bound]:
     """Yield step size and rate of NIDS; exact diffusion differs only in its initialization."""
     L, mu, lr = f.problem.L_max, f.problem.mu_min, f.lr
     limit = 2.0 / L
-    mixing = (*_mixing(f), f.lambda_above(-1.0))
+    mixing = (*f.mixing(), f.lambda_above(-1.0))
     yield f.bound(
         "step size",
         f"with lr < 2 / L_max = {limit:.9g}, whatever the network, it converges to an optimum",
@@ -142,7 +139,7 @@ def d2_bounds(f: Facts) -> Iterator[Bound]:
         limit,
         f"{_LI_YAN}, with 2 W - I in place of W; {_TANG}",
         (
-            *_mixing(f),
+            *f.mixing(),
             f.lambda_above(-1.0 / 3.0, "-1/3"),
             f.convex(),
             f.strongly_convex(),
@@ -154,7 +151,7 @@ def ssda_bounds(f: Facts) -> Iterator[Bound]:
     """Yield the rate of SSDA: the error of x scales as the square root of the dual gap."""
     assert isinstance(f.algorithm, SSDA)
     problem = f.problem
-    mixing = (*_mixing(f), f.each_strongly_convex())
+    mixing = (*f.mixing(), f.each_strongly_convex())
     factor, own = math.nan, (math.nan, math.nan)
     if all(mixing):
         alone = problem.size == 1

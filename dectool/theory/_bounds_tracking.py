@@ -48,7 +48,7 @@ def _three_errors(f: Facts) -> Iterator[Bound]:
     assert isinstance(f.algorithm, (DIGing, SemiATCGradientTracking, ATCGradientTracking))
     L, mu = f.problem.L_max, f.problem.mu
     limit = min(_largest_lr(s, t, f.rho, L, mu), 2.0 / (mu + f.problem.L))
-    G = _system(f.lr, s, t, f)
+    G = _system(s, t, f)
     factor = float(np.abs(np.linalg.eigvals(G)).max()) if np.isfinite(G).all() else math.nan
 
     def envelope(history: History) -> Floats:
@@ -89,8 +89,8 @@ def _three_errors(f: Facts) -> Iterator[Bound]:
     )
 
 
-def _system(lr: float, s: float, t: float, f: Facts) -> Floats:
-    L, descent = f.problem.L_max, max(abs(1.0 - lr * f.problem.mu), abs(1.0 - lr * f.problem.L))
+def _system(s: float, t: float, f: Facts) -> Floats:
+    lr, L, descent = f.lr, f.problem.L_max, f.descent_rate(f.problem.mu, f.problem.L)
     return np.array(
         [
             [f.rho + s * lr * L, s * L * (lr * L + 2.0), s * lr * L**2],

@@ -16,7 +16,6 @@ from dectool.history import History
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats
 from dectool.theory._bound import Assumption, Bound, BoundSetting, Kind
-from dectool.theory._linearize import local_gradients
 from dectool.topology import Schedule, Topology
 
 _SLACK = 1e-12
@@ -71,6 +70,10 @@ class Facts:
         """The second largest eigenvalue of W, or NaN if W is not symmetric."""
         return float(self.topology.lambda_2) if self.topology.is_symmetric else math.nan
 
+    def descent_rate(self, mu: float, L: float) -> float:
+        """Return the contraction of a gradient step, for curvatures from mu to L."""
+        return max(abs(1.0 - self.lr * mu), abs(1.0 - self.lr * L))
+
     # Conditions on W
 
     def _check_all(self, text: str, met: Callable[[Topology], bool]) -> Assumption:
@@ -105,6 +108,10 @@ class Facts:
         """1 is a simple eigenvalue of W."""
         value = self.lambda_2
         return Assumption("lambda_2 < 1", f"lambda_2 = {value:.6g}", value < 1.0 - _SLACK)
+
+    def mixing(self) -> tuple[Assumption, ...]:
+        """W is symmetric and doubly stochastic, and its graph is connected."""
+        return (self.symmetric(), self.stochastic(), self.connected())
 
     def lambda_above(self, least: float, text: str | None = None) -> Assumption:
         """The smallest eigenvalue of W is greater than ``least``."""
@@ -165,10 +172,6 @@ class Facts:
         """Return a bound for this algorithm, problem and schedule."""
         run = BoundSetting(self.algorithm, self.problem, self.schedule.name)
         return Bound(kind, statement, value, source, assumptions, column, run, envelope)
-
-    def local_gradients_at_optimum(self) -> Floats:
-        """Return the local gradients at x*, shape (n, d)."""
-        return local_gradients(self.problem, self.problem.optimum.reshape(-1))
 
     def start(self, history: History) -> Floats:
         """Return the starting points of a run, shape (n, d)."""
