@@ -33,6 +33,12 @@ class Needs(NamedTuple):
     tree: bool = False
 
 
+STATIC_CONTRACTING = Needs("symmetric doubly stochastic", contracts=True, time_varying=False)
+"""One symmetric W, whose powers converge to the averaging matrix."""
+STATIC_ABOVE_MINUS_ONE = Needs("symmetric doubly stochastic", lambda_min=-1.0, time_varying=False)
+"""One symmetric W, for which (I + W)/2 is positive definite."""
+
+
 def check_needs(name: str, needs: Needs, topology: Topology | Schedule) -> None:
     """Check that a topology meets an algorithm's conditions.
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
 from dectool.algorithms._algorithm import Algorithm, Curved, Gradient, State, StepSize
-from dectool.algorithms._needs import Needs
+from dectool.algorithms._needs import STATIC_CONTRACTING, Needs
 from dectool.algorithms._rounds import (
     chebyshev_spectrum,
     check_condition,
@@ -65,9 +65,7 @@ class Mudag(KeptGradient):
     condition: float = 100.0
     rounds: int | None = None
 
-    needs: ClassVar[Needs] = Needs(
-        "symmetric doubly stochastic", contracts=True, time_varying=False
-    )
+    needs: ClassVar[Needs] = STATIC_CONTRACTING
 
     def __post_init__(self) -> None:
         """Check the parameters."""

@@ -8,7 +8,7 @@ from typing import Any, ClassVar, final
 from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Gradient, State, StepSize
 from dectool.algorithms._compressed import CompressedAlgorithm, Compression, pull
-from dectool.algorithms._needs import Needs
+from dectool.algorithms._needs import STATIC_CONTRACTING, Needs
 from dectool.communicator import Communicator
 
 
@@ -52,9 +52,7 @@ class BEER(CompressedAlgorithm):
     gamma: float = 0.4
     compressor: Compression = "topk:0.25"
 
-    needs: ClassVar[Needs] = Needs(
-        "symmetric doubly stochastic", contracts=True, time_varying=False
-    )
+    needs: ClassVar[Needs] = STATIC_CONTRACTING
 
     def __post_init__(self) -> None:
         """Check the parameters."""

@@ -8,7 +8,7 @@ from typing import Any, ClassVar, final
 from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Gradient, State, StepSize
 from dectool.algorithms._compressed import CompressedAlgorithm, Compression, pull
-from dectool.algorithms._needs import Needs, find_violations
+from dectool.algorithms._needs import STATIC_CONTRACTING, Needs, find_violations
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology import Topology
@@ -19,9 +19,7 @@ from dectool.topology.spectra._guards import check_topology
 class _Choco(CompressedAlgorithm):
     """Base class: gossip on compressed differences. Replicas start at zero on all ranks."""
 
-    needs: ClassVar[Needs] = Needs(
-        "symmetric doubly stochastic", contracts=True, time_varying=False
-    )
+    needs: ClassVar[Needs] = STATIC_CONTRACTING
 
     def __post_init__(self) -> None:
         """Check the parameters."""

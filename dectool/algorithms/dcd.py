@@ -10,7 +10,7 @@ import numpy as np
 
 from dectool.algorithms._algorithm import Gradient, State, StepSize
 from dectool.algorithms._compressed import CompressedAlgorithm, Compression, pull
-from dectool.algorithms._needs import Needs
+from dectool.algorithms._needs import STATIC_CONTRACTING, Needs
 from dectool.communicator import Communicator
 from dectool.topology import Topology, from_matrix, ring
 
@@ -49,9 +49,7 @@ class DCD(CompressedAlgorithm):
     lr: StepSize
     compressor: Compression = "minmax8"
 
-    needs: ClassVar[Needs] = Needs(
-        "symmetric doubly stochastic", contracts=True, time_varying=False
-    )
+    needs: ClassVar[Needs] = STATIC_CONTRACTING
     exact: ClassVar[bool] = False
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
@@ -100,9 +98,7 @@ class ECD(CompressedAlgorithm):
     lr: StepSize
     compressor: Compression = "minmax8"
 
-    needs: ClassVar[Needs] = Needs(
-        "symmetric doubly stochastic", contracts=True, time_varying=False
-    )
+    needs: ClassVar[Needs] = STATIC_CONTRACTING
     exact: ClassVar[bool] = False
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
 from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
-from dectool.algorithms._needs import Needs
+from dectool.algorithms._needs import STATIC_ABOVE_MINUS_ONE, Needs
 from dectool.communicator import Communicator
 
 
@@ -40,9 +40,7 @@ class ExactDiffusion(Algorithm):
 
     lr: StepSize
 
-    needs: ClassVar[Needs] = Needs(
-        "symmetric doubly stochastic", lambda_min=-1.0, time_varying=False
-    )
+    needs: ClassVar[Needs] = STATIC_ABOVE_MINUS_ONE
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``."""
@@ -86,9 +84,7 @@ class NIDS(Algorithm):
 
     lr: StepSize
 
-    needs: ClassVar[Needs] = Needs(
-        "symmetric doubly stochastic", lambda_min=-1.0, time_varying=False
-    )
+    needs: ClassVar[Needs] = STATIC_ABOVE_MINUS_ONE
     composite: ClassVar[bool] = True
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:

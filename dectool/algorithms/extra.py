@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
 from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
-from dectool.algorithms._needs import Needs
+from dectool.algorithms._needs import STATIC_ABOVE_MINUS_ONE, Needs
 from dectool.communicator import Communicator
 
 
@@ -78,9 +78,7 @@ class EXTRA(KeptGradient):
         Theory Appl. 189, 2021 (the larger step).
     """
 
-    needs: ClassVar[Needs] = Needs(
-        "symmetric doubly stochastic", lambda_min=-1.0, time_varying=False
-    )
+    needs: ClassVar[Needs] = STATIC_ABOVE_MINUS_ONE
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, with previous values chosen to give the paper's first iterate."""

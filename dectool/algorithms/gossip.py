@@ -8,7 +8,7 @@ from typing import Any, ClassVar, final
 
 from dectool.algorithms._algorithm import Algorithm, Gradient, State
 from dectool.algorithms._edges import push
-from dectool.algorithms._needs import Needs
+from dectool.algorithms._needs import STATIC_CONTRACTING, Needs
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError
 
@@ -81,9 +81,7 @@ class ChebyshevGossip(Algorithm):
 
     interval: str | tuple[float, float] = "symmetric"
 
-    needs: ClassVar[Needs] = Needs(
-        "symmetric doubly stochastic", contracts=True, time_varying=False
-    )
+    needs: ClassVar[Needs] = STATIC_CONTRACTING
     uses_gradient: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
@@ -155,9 +153,7 @@ class ShiftRegisterGossip(Algorithm):
         J. Liu & A. S. Morse, Annual Reviews in Control 35(2), 2011.
     """
 
-    needs: ClassVar[Needs] = Needs(
-        "symmetric doubly stochastic", contracts=True, time_varying=False
-    )
+    needs: ClassVar[Needs] = STATIC_CONTRACTING
     uses_gradient: ClassVar[bool] = False
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
 from dectool.algorithms._algorithm import Gradient, State
-from dectool.algorithms._needs import Needs
+from dectool.algorithms._needs import STATIC_ABOVE_MINUS_ONE, Needs
 from dectool.algorithms.extra import KeptGradient
 from dectool.communicator import Communicator
 
@@ -41,9 +41,7 @@ class PGEXTRA(KeptGradient):
         optimization, IEEE TSP 63(22), 2015.
     """
 
-    needs: ClassVar[Needs] = Needs(
-        "symmetric doubly stochastic", lambda_min=-1.0, time_varying=False
-    )
+    needs: ClassVar[Needs] = STATIC_ABOVE_MINUS_ONE
     composite: ClassVar[bool] = True
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:

@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
 from dectool.algorithms._edges import InEdges
-from dectool.algorithms._needs import Needs
+from dectool.algorithms._needs import STATIC_CONTRACTING, Needs
 from dectool.communicator import Communicator
 from dectool.compression import LowRank
 from dectool.compression._lowrank import orthonormal
@@ -55,9 +55,7 @@ class PowerGossip(Algorithm):
     rank: int = 1
     shape: tuple[int, int] | None = None
 
-    needs: ClassVar[Needs] = Needs(
-        "symmetric doubly stochastic", contracts=True, time_varying=False
-    )
+    needs: ClassVar[Needs] = STATIC_CONTRACTING
     exact: ClassVar[bool] = False
     may_rest: ClassVar[bool] = True
 
