@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from dectool._utils._checks import check_index
-from dectool.topology._edges import ARRAYS, Edges, check_memory, directed, to_graph, undirected
+from dectool.topology._edges import ARRAYS, Edges, check_memory, directed, undirected
 from dectool.topology._topology import Topology
 from dectool.topology.weights._fastest import weigh_whole
 from dectool.topology.weights._rules import Weights
@@ -15,7 +15,7 @@ DEFAULT = "metropolis_hastings"
 
 def build(edges: Edges, weights: Weights, name: str) -> Topology:
     """Return the topology of ``edges``, weighted by rule, function or mapping."""
-    W, bound = weigh_whole(edges, weights, lambda: to_graph(edges))
+    W, bound = weigh_whole(edges, weights)
     rule = weights if isinstance(weights, str) else "given"
     return Topology(W, name=name, weights=rule, rho_bound=bound)
 

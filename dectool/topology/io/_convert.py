@@ -9,7 +9,7 @@ from scipy import sparse
 
 from dectool._utils._text import listing
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import Matrix, of_graph, to_graph
+from dectool.topology._edges import Matrix, of_graph
 from dectool.topology._repair import repair
 from dectool.topology._topology import Topology
 from dectool.topology._validation import as_csr, check_support
@@ -88,7 +88,7 @@ def from_graph(
         if weights is None:
             values = (value for *_, value in graph.edges(data="weight"))
             warn_if_weighted(values, "weight='weight' uses them as W_ij", stacklevel=2)
-        W, bound = weigh_whole(edges, weights or DEFAULT, lambda: to_graph(edges))
+        W, bound = weigh_whole(edges, weights or DEFAULT)
     topology = Topology(
         W,
         name=name,
@@ -164,7 +164,7 @@ def _from_adjacency(
     if weights is None:
         settle = "topology.from_matrix(W) takes a mixing matrix"
         warn_if_weighted(np.unique(matrix.data).tolist(), settle, stacklevel=3)
-    W, bound = weigh_whole(edges, weights or DEFAULT, lambda: to_graph(edges))
+    W, bound = weigh_whole(edges, weights or DEFAULT)
     return Topology(
         W,
         name=name or f"graph of {edges.size}",

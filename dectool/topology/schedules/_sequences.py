@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import Edges, Floats, to_graph
+from dectool.topology._edges import Edges, Floats
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import connected_base, from_graph
@@ -57,7 +57,7 @@ def b_connected(
     window, seed = check_index("window", window, 1), check_index("seed", seed, 0)
     if weights is None:
         weights = "uniform_push" if base.is_directed else "metropolis_hastings"
-    weigh(base.edges, weights, lambda: to_graph(base.edges))
+    weigh(base.edges, weights)
     name = f"{base.name} over {window} steps"
     make = _Shares(base.edges, window, seed, weights, base.is_directed, name)
     return Schedule(make, size=base.size, period=None, name=name, base=base)
@@ -129,7 +129,7 @@ class _Shares:
             turn = rng.integers(self.window, size=codes.size)[edge]
         now = turn == k % self.window
         share = Edges(n, receivers[now], senders[now])
-        W = weigh(share, self.weights, lambda: to_graph(share))
+        W = weigh(share, self.weights)
         name = f"{self.name}, step {k}"
         return Topology(W, name=name, weights=self.weights, require_connected=False)
 

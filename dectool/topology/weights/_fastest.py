@@ -5,8 +5,7 @@ No SDP solver is needed; tests compare the results with cvxpy (extra ``opt``).
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -16,9 +15,6 @@ from dectool.topology.weights._fastest_barrier import barrier
 from dectool.topology.weights._fastest_problem import Directed, Undirected, WeightProblem
 from dectool.topology.weights._fastest_smooth import smooth
 from dectool.topology.weights._rules import FASTEST, Weights, weigh
-
-if TYPE_CHECKING:
-    import networkx as nx
 
 EXACT = 500
 """Largest number of ranks, and of edges, for the barrier method."""
@@ -36,17 +32,16 @@ class Weighed(NamedTuple):
     bound: float | None
 
 
-def weigh_whole(edges: Edges, weights: Weights, graph: Callable[[], nx.Graph[Any]]) -> Weighed:
+def weigh_whole(edges: Edges, weights: Weights) -> Weighed:
     """Return the mixing matrix of a whole graph, by a simple rule or an optimal one.
 
     Args:
         edges: The graph.
         weights: A rule as for ``weigh``, or "fastest_mixing" or "fastest_averaging".
-        graph: Function that returns the networkx graph, for weights that are a function of it.
     """
     if isinstance(weights, str) and weights in FASTEST:
         return fastest(edges, weights)
-    return Weighed(weigh(edges, weights, graph), None)
+    return Weighed(weigh(edges, weights), None)
 
 
 def fastest(edges: Edges, weights: str) -> Weighed:

@@ -16,7 +16,7 @@ from scipy import sparse
 
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
-from dectool.topology._edges import Edges, Floats, Matrix
+from dectool.topology._edges import Edges, Floats, Matrix, to_graph
 from dectool.topology._validation import as_csr, check_support, row_sums
 from dectool.topology.spectra import _spectrum
 from dectool.topology.weights._sinkhorn import sinkhorn
@@ -100,14 +100,14 @@ FASTEST: tuple[str, ...] = ("fastest_mixing", "fastest_averaging")
 """Names of the optimal rules, which look at the whole graph."""
 
 
-def weigh(edges: Edges, weights: Weights, graph: Callable[[], nx.Graph[Any]]) -> Matrix:
-    """Return the mixing matrix for ``weights``; a function of the graph gets ``graph()``."""
+def weigh(edges: Edges, weights: Weights) -> Matrix:
+    """Return the mixing matrix for ``weights``; a function receives the networkx graph."""
     if isinstance(weights, str):
         return _get_rule(weights, edges)(edges)
     if isinstance(weights, Mapping):
         matrix = _from_mapping(edges, weights)
     elif callable(weights):
-        matrix = as_csr(weights(graph()))
+        matrix = as_csr(weights(to_graph(edges)))
     else:
         raise ArgumentTypeError(
             "weights must be a name, a function of the graph or a mapping {(i, j): weight}, "
