@@ -58,7 +58,18 @@ def undirected(size: int, first: Ints, second: Ints) -> Edges:
     keep = first != second
     low, high = np.minimum(first, second)[keep], np.maximum(first, second)[keep]
     low, high = np.divmod(_distinct(low * size + high), size)
-    return Edges(size, np.concatenate([low, high]), np.concatenate([high, low]))
+    return mirror_pairs(size, low, high)
+
+
+def mirror_pairs(size: int, first: Ints, second: Ints) -> Edges:
+    """Return the edges second -> first of distinct pairs, followed by their reverses."""
+    return Edges(size, np.concatenate([first, second]), np.concatenate([second, first]))
+
+
+def list_pairs(edges: Edges) -> tuple[Ints, Ints]:
+    """Return the lower and the higher end of each edge of an undirected graph."""
+    once = edges.receivers < edges.senders
+    return edges.receivers[once], edges.senders[once]
 
 
 def directed(size: int, senders: Ints, receivers: Ints) -> Edges:

@@ -10,7 +10,7 @@ from scipy import sparse
 
 from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import ARRAYS, NETWORKX, check_memory, of_graph, undirected
+from dectool.topology._edges import ARRAYS, NETWORKX, check_memory, list_pairs, of_graph, undirected
 from dectool.topology._topology import Topology
 from dectool.topology.graphs._random import DRAWS
 from dectool.topology.graphs._undirected import DEFAULT, build
@@ -126,8 +126,7 @@ def random_lift(
 
     base = undirected_base(graph, "random_lift")
     copies, seed = check_index("copies", copies, 1), check_index("seed", seed, 0)
-    once = base.edges.receivers < base.edges.senders
-    low, high = base.edges.receivers[once], base.edges.senders[once]
+    low, high = list_pairs(base.edges)
     size = base.size * copies
     name = f"lift of {base.name}, {copies} copies"
     check_memory(name, base.edges.senders.size * copies, ARRAYS, size)

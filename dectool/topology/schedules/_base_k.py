@@ -13,7 +13,7 @@ import numpy as np
 
 from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
-from dectool.topology._edges import ARRAYS, Edges, Floats, Ints, check_memory
+from dectool.topology._edges import ARRAYS, Floats, Ints, check_memory, mirror_pairs
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.schedules._steps import Cycle
@@ -232,6 +232,5 @@ def _make_schedule(n: int, steps: list[Links], name: str) -> Schedule:
 def _make_topology(n: int, links: Links, name: str) -> Topology:
     pairs: Ints = np.array([link[:2] for link in links], dtype=np.int64).reshape(-1, 2)
     weights: Floats = np.array([link[2] for link in links])
-    receivers, senders = np.concatenate([pairs, pairs[:, ::-1]]).T
-    W = fill(Edges(n, receivers, senders), np.tile(weights, 2))
+    W = fill(mirror_pairs(n, pairs[:, 0], pairs[:, 1]), np.tile(weights, 2))
     return Topology(W, name=name, weights="exact", require_connected=False)

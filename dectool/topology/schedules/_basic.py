@@ -10,7 +10,7 @@ import numpy as np
 
 from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
-from dectool.topology._edges import Ints
+from dectool.topology._edges import Ints, list_pairs
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import undirected_base
@@ -163,9 +163,8 @@ def random_matching(graph: nx.Graph[Any] | Topology, *, seed: int = 0) -> Schedu
     """
     base = undirected_base(graph, "random_matching")
     seed = check_index("seed", seed, 0)
-    once = base.edges.receivers < base.edges.senders
     name = f"random matching of {base.name}"
-    make = _Matching(base, base.edges.receivers[once], base.edges.senders[once], seed, name)
+    make = _Matching(base, *list_pairs(base.edges), seed, name)
     return Schedule(make, size=base.size, period=None, name=name, law=make.law, base=base)
 
 

@@ -11,7 +11,7 @@ from scipy import sparse
 
 from dectool._utils._checks import check_float, check_index
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import Edges, Floats, Matrix
+from dectool.topology._edges import Floats, Matrix, list_pairs, mirror_pairs
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import from_graph
@@ -125,8 +125,7 @@ def matcha_plan(graph: nx.Graph[Any] | Topology, budget: float) -> MatchaPlan:
     name = f"MATCHA of {base.name}, budget {budget:g}"
     if n == 1:
         return MatchaPlan(1, name, (), (), 0.0, 0.0)
-    once = base.edges.receivers < base.edges.senders
-    parts = color_edges(n, base.edges.receivers[once], base.edges.senders[once])
+    parts = color_edges(n, *list_pairs(base.edges))
     first, second, kind = np.array(
         [(i, j, color) for color, part in enumerate(parts) for i, j in part]
     ).T
@@ -173,9 +172,8 @@ class _Matcha:
         drawn = np.random.default_rng([self.seed, k]).random(len(plan.matchings))
         used = np.flatnonzero(drawn < np.array(plan.probabilities)).tolist()
         links = [edge for j in used for edge in plan.matchings[j]]
-        pairs = np.array(links, dtype=np.int64).reshape(-1, 2)
-        receivers, senders = np.concatenate([pairs, pairs[:, ::-1]]).T
-        W = fill(Edges(plan.size, receivers, senders), np.full(receivers.size, plan.alpha))
+        i, j = np.array(links, dtype=np.int64).reshape(-1, 2).T
+        W = fill(mirror_pairs(plan.size, i, j), np.full(2 * len(i), plan.alpha))
         name = f"{plan.name}, step {k}"
         return Topology(W, name=name, weights="matcha", require_connected=False)
 
@@ -189,10 +187,9 @@ class _Matcha:
         found = []
         for part in self.plan.matchings:
             i, j = np.array(part).T
-            ends, weights = np.concatenate([i, j]), np.full(2 * len(i), self.plan.alpha)
-            edges = Edges(self.plan.size, ends, np.concatenate([j, i]))
+            W = fill(mirror_pairs(self.plan.size, i, j), np.full(2 * len(i), self.plan.alpha))
             identity = sparse.eye_array(self.plan.size, format="csr")
-            found.append((identity - fill(edges, weights)).tocsr())
+            found.append((identity - W).tocsr())
         return tuple(found)
 
     @cached_property

@@ -11,7 +11,7 @@ import numpy as np
 from scipy import sparse
 
 from dectool.errors import TopologyError
-from dectool.topology._edges import Floats, Ints, Matrix
+from dectool.topology._edges import Floats, Ints, Matrix, list_pairs
 from dectool.topology._topology import Topology
 from dectool.topology.schedules._law import Few, Law
 from dectool.topology.schedules._steps import mix_half, partners
@@ -31,8 +31,7 @@ def matching_law(base: Topology, name: str) -> Law:
     if edges.senders.size == n * (n - 1):
         everyone = _Everyone(n)
         return Law(everyone.mean, everyone.forward, projections=True)
-    once = edges.receivers < edges.senders
-    first, second = edges.receivers[once], edges.senders[once]
+    first, second = list_pairs(edges)
     found = maximal_matchings(first, second)
     if found is None:
         raise TopologyError(

@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
-from dectool.topology._edges import ARRAYS, Floats, Ints, check_memory
+from dectool.topology._edges import ARRAYS, Floats, Ints, check_memory, list_pairs
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.graphs._random import draw_graph, geometric_draw
@@ -163,8 +163,7 @@ class _RandomPair:
 
     def law(self) -> Law:
         n, edges = self.base.size, self.base.edges
-        once = edges.receivers < edges.senders
-        first, second = edges.receivers[once], edges.senders[once]
+        first, second = list_pairs(edges)
         degrees = edges.in_degrees
         few = Few.pairs(n, first, second, (1.0 / degrees[first] + 1.0 / degrees[second]) / n)
         return Law(few.mean, few.forward, projections=True, rotations=is_circulant(edges))

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from dectool.errors import TopologyError
-from dectool.topology._edges import Edges, Floats, Matrix
+from dectool.topology._edges import Edges, Floats, Matrix, list_pairs
 from dectool.topology.weights._fastest_barrier import barrier
 from dectool.topology.weights._fastest_problem import Directed, Undirected, WeightProblem
 from dectool.topology.weights._fastest_smooth import smooth
@@ -97,8 +97,7 @@ def fastest(edges: Edges, weights: str) -> Weighed:
 def _make_problem(edges: Edges, mixing: bool) -> WeightProblem:
     if edges.one_way is not None:
         return Directed(edges.size, edges.receivers, edges.senders, mixing)
-    once = edges.receivers < edges.senders
-    return Undirected(edges.size, edges.receivers[once], edges.senders[once], mixing)
+    return Undirected(edges.size, *list_pairs(edges), mixing)
 
 
 def _check_connected(edges: Edges, weights: str) -> None:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, final
 import numpy as np
 from scipy import sparse
 
-from dectool.topology._edges import Edges, Floats, Ints, Matrix
+from dectool.topology._edges import Edges, Floats, Ints, Matrix, mirror_pairs
 from dectool.topology.spectra import _spectrum
 from dectool.topology.weights._rules import best_constant, fill
 from dectool.topology.weights._sinkhorn import sinkhorn
@@ -187,9 +187,7 @@ class Undirected(WeightProblem):
 
     def arcs(self, w: Floats) -> tuple[Edges, Floats]:
         """Return both directions of each edge."""
-        receivers = np.concatenate([self.first, self.second])
-        senders = np.concatenate([self.second, self.first])
-        return Edges(self.n, receivers, senders), np.concatenate([w, w])
+        return mirror_pairs(self.n, self.first, self.second), np.concatenate([w, w])
 
     def norm(self, w: Floats) -> float:
         """Return the larger of λ₂ and -λ_min."""

@@ -15,7 +15,7 @@ import numpy as np
 from dectool._utils._checks import check_float
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import Edges, Floats, Ints
+from dectool.topology._edges import Floats, Ints, list_pairs, mirror_pairs
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import undirected_base
 from dectool.topology.spectra._quantities import rounds_within
@@ -131,8 +131,7 @@ def fastest_consensus(
         raise ArgumentError(f"weights={weights!r} is not optimal; {nearest(weights, FASTEST)}")
     if port not in ("parallel", "serial"):
         raise ArgumentError(f"port={port!r} is unknown; use 'parallel' or 'serial'")
-    once = base.edges.receivers < base.edges.senders
-    first, second = base.edges.receivers[once], base.edges.senders[once]
+    first, second = list_pairs(base.edges)
     times = seconds_of_edges(graph, base, first, second, edge_seconds)
     search = _EdgeSearch(base, first, second, times, eps, port, weights)
     if not search.connected(np.isfinite(times)):
@@ -183,9 +182,8 @@ class _EdgeSearch:
     def solve(self, used: Any) -> tuple[Topology, float]:
         """Return the optimal weights on some edges, and the bound on their ρ; keep the best."""
         base = self.base
-        receivers = np.concatenate([self.first[used], self.second[used]])
-        senders = np.concatenate([self.second[used], self.first[used]])
-        W, bound = fastest(Edges(base.size, receivers, senders), self.weights)
+        edges = mirror_pairs(base.size, self.first[used], self.second[used])
+        W, bound = fastest(edges, self.weights)
         if used.any():
             used = used & (np.asarray(W[self.first, self.second]) != 0)
         gone = int(np.count_nonzero(~used))
