@@ -103,6 +103,14 @@ def to_graph(edges: Edges) -> nx.Graph[Any]:
     return graph
 
 
+def to_matrix(edges: Edges, weight: float, diagonal: float | Floats | Ints) -> Matrix:
+    """Return the matrix with the same weight on all edges, and the given diagonal."""
+    n, ranks = edges.size, np.arange(edges.size)
+    entries: Floats = np.concatenate([np.full(edges.senders.size, weight), np.full(n, diagonal)])
+    rows, columns = np.concatenate([edges.receivers, ranks]), np.concatenate([edges.senders, ranks])
+    return sparse.coo_array((entries, (rows, columns)), shape=(n, n)).tocsr()
+
+
 ARRAYS, NETWORKX = 90, 330
 """Peak bytes per edge during graph construction: with arrays, and with networkx."""
 

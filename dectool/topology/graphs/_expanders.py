@@ -10,7 +10,15 @@ from scipy import sparse
 
 from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import ARRAYS, NETWORKX, check_memory, list_pairs, of_graph, undirected
+from dectool.topology._edges import (
+    ARRAYS,
+    NETWORKX,
+    check_memory,
+    list_pairs,
+    of_graph,
+    to_matrix,
+    undirected,
+)
 from dectool.topology._topology import Topology
 from dectool.topology.graphs._random import DRAWS
 from dectool.topology.graphs._undirected import DEFAULT, build
@@ -136,10 +144,7 @@ def random_lift(
         crossed = np.array([rng.permutation(copies) for _ in low], dtype=np.int64).ravel()
         first = np.repeat(low * copies, copies) + np.tile(own, low.size)
         edges = undirected(size, first, np.repeat(high * copies, copies) + crossed)
-        joined = sparse.coo_array(
-            (np.ones(edges.senders.size), (edges.receivers, edges.senders)), shape=(size, size)
-        )
-        number, _ = connected_components(joined)
+        number, _ = connected_components(to_matrix(edges, 1.0, 1.0))
         if number == 1:
             return build(edges, weights, name)
     raise TopologyError(

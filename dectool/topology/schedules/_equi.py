@@ -10,7 +10,7 @@ from scipy import sparse
 
 from dectool._utils._checks import check_float, check_index
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.topology._edges import ARRAYS, Floats, Ints, Matrix, check_memory
+from dectool.topology._edges import ARRAYS, Edges, Floats, Ints, Matrix, check_memory, to_matrix
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.schedules._law import Few, Law
@@ -224,11 +224,7 @@ def _draw_hops(n: int, degree: int, directed: bool, seed: int) -> Ints:
             return hops
 
 
-def _mean_of_hops(n: int, hops: Ints) -> sparse.csr_array[np.float64, tuple[int, int]]:
+def _mean_of_hops(n: int, hops: Ints) -> Matrix:
     senders = np.repeat(np.arange(n), hops.size)
     receivers = (senders + np.tile(hops, n)) % n
-    weights: Floats = np.full(senders.size, (n - 1) / (n * hops.size))
-    ranks = np.arange(n)
-    entries = np.concatenate([weights, np.full(n, 1.0 / n)])
-    rows, columns = np.concatenate([receivers, ranks]), np.concatenate([senders, ranks])
-    return sparse.coo_array((entries, (rows, columns)), shape=(n, n)).tocsr()
+    return to_matrix(Edges(n, receivers, senders), (n - 1) / (n * hops.size), 1.0 / n)

@@ -7,10 +7,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from scipy import sparse
 
 from dectool._utils._checks import check_float, check_index
-from dectool.topology._edges import Floats
+from dectool.topology._edges import Edges, Floats, to_matrix
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import undirected_base
@@ -157,10 +156,7 @@ class _Broadcast:
         n, near = self.base.size, np.array(self.base.out_neighbors(rank), np.int64)
         weights = np.ones(n)
         weights[near] = self.gamma
-        entries = np.concatenate([weights, np.full(len(near), 1.0 - self.gamma)])
-        rows = np.concatenate([np.arange(n), near])
-        columns = np.concatenate([np.arange(n), np.full(len(near), rank)])
-        W = sparse.coo_array((entries, (rows, columns)), shape=(n, n))
+        W = to_matrix(Edges(n, near, np.full_like(near, rank)), 1.0 - self.gamma, weights)
         name = f"{self.name}, {rank} speaks"
         return Topology(W, name=name, weights="broadcast", require_connected=False)
 

@@ -6,10 +6,9 @@ from collections.abc import Sequence
 from typing import overload
 
 import numpy as np
-from scipy import sparse
 
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import Floats, Ints, Matrix
+from dectool.topology._edges import Floats, Ints, Matrix, to_matrix
 from dectool.topology._topology import Topology
 from dectool.topology.spectra._guards import check_size, check_undirected
 from dectool.topology.spectra._lanczos import Operator, cheap_to_factor, positive_factor
@@ -80,12 +79,7 @@ def effective_resistance(
 
 
 def _laplacian(topology: Topology) -> Matrix:
-    n, edges = topology.size, topology.edges
-    ranks = np.arange(n)
-    entries = np.concatenate([topology.in_degrees, np.full(len(edges.senders), -1.0)])
-    rows = np.concatenate([ranks, edges.receivers])
-    columns = np.concatenate([ranks, edges.senders])
-    return sparse.coo_array((entries, (rows, columns)), shape=(n, n)).tocsr()
+    return to_matrix(topology.edges, -1.0, topology.in_degrees)
 
 
 def _check_pairs(between: tuple[int, int] | Sequence[tuple[int, int]], n: int) -> Ints:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from dectool.errors import TopologyError
-from dectool.topology._edges import Edges, Floats, Matrix, list_pairs
+from dectool.topology._edges import Edges, Matrix, list_pairs, to_matrix
 from dectool.topology.weights._fastest_barrier import barrier
 from dectool.topology.weights._fastest_problem import Directed, Undirected, WeightProblem
 from dectool.topology.weights._fastest_smooth import smooth
@@ -101,13 +101,10 @@ def _make_problem(edges: Edges, mixing: bool) -> WeightProblem:
 
 
 def _check_connected(edges: Edges, weights: str) -> None:
-    from scipy import sparse
     from scipy.sparse.csgraph import connected_components
 
-    n = edges.size
-    ones: Floats = np.ones(edges.receivers.size)
-    links = sparse.coo_array((ones, (edges.receivers, edges.senders)), shape=(n, n))
-    parts, label = connected_components(links.tocsr(), directed=True, connection="strong")
+    links = to_matrix(edges, 1.0, 1.0)
+    parts, label = connected_components(links, directed=True, connection="strong")
     if parts > 1:
         other = int(np.flatnonzero(label != label[0])[0])
         strongly = "" if edges.one_way is None else "strongly "

@@ -6,7 +6,7 @@ import numpy as np
 from scipy import sparse
 
 from dectool.errors import TopologyError
-from dectool.topology._edges import Edges, Floats, Matrix
+from dectool.topology._edges import Edges, Floats, Matrix, to_matrix
 from dectool.topology._validation import column_sums, row_sums
 
 _SWEEPS = 300
@@ -23,11 +23,7 @@ def sinkhorn(edges: Edges) -> Matrix:
     Math. 21, 1967; where their alternation is slow, as on long directed graphs, Newton's method on
     its convex function, as in Knight & Ruiz, IMA J. Numer. Anal. 33, 2013.
     """
-    ranks = np.arange(edges.size)
-    rows = np.concatenate([edges.receivers, ranks])
-    columns = np.concatenate([edges.senders, ranks])
-    shape = (edges.size, edges.size)
-    A: Matrix = sparse.coo_array((np.ones(rows.size), (rows, columns)), shape=shape).tocsr()
+    A = to_matrix(edges, 1.0, 1.0)
     _check_circuits(A, edges)
     x, y, best = np.zeros(edges.size), np.zeros(edges.size), np.inf
     for _ in range(_SWEEPS):
@@ -43,8 +39,7 @@ def sinkhorn(edges: Edges) -> Matrix:
     if edges.one_way is None:
         # x and y differ by a constant; using one vector makes W bitwise symmetric.
         x = y = (x + y) / 2
-    W = _rescale(A, x, y)
-    return W
+    return _rescale(A, x, y)
 
 
 def _check_circuits(A: Matrix, edges: Edges) -> None:
