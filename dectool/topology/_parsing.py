@@ -128,17 +128,14 @@ def _parse_sides(text: str) -> tuple[int, int]:
     return int(rows), int(columns)
 
 
-def _build_from_size(make: Callable[..., Graph]) -> Callable[..., Graph]:
-    def build(n: int, weights: str | None, **own: Any) -> Graph:
-        return make(n, **own) if weights is None else make(n, weights=weights, **own)
-
-    return build
+def _build(make: Callable[..., Graph], weights: str | None = None, **own: Any) -> Graph:
+    """Call a constructor, which keeps its default weights unless a rule is given."""
+    return make(**own) if weights is None else make(weights=weights, **own)
 
 
 def _build_from_sides(make: Callable[..., Graph]) -> Callable[..., Graph]:
-    def build(n: int, weights: str | None, sides: tuple[int, int] | None = None) -> Graph:
-        rows, columns = _factor_near_square(n) if sides is None else sides
-        return _build_from_size(lambda r, **own: make(r, columns, **own))(rows, weights)
+    def build(n: int, sides: tuple[int, int] | None = None, **weights: str) -> Graph:
+        return make(*(_factor_near_square(n) if sides is None else sides), **weights)
 
     return build
 
@@ -148,14 +145,14 @@ def _factor_near_square(n: int) -> tuple[int, int]:
     return rows, n // rows
 
 
-def _hypercube(n: int, weights: str | None, dimension: int | None = None) -> Graph:
+def _hypercube(n: int, dimension: int | None = None, **weights: str) -> Graph:
     if dimension is None:
         dimension = max(n, 1).bit_length() - 1
         if n != 1 << dimension:
             raise ArgumentError(
                 f"a hypercube has 2^d ranks, but n={n}; use {1 << dimension} or {2 << dimension}"
             )
-    return _build_from_size(graphs.hypercube)(dimension, weights)
+    return graphs.hypercube(dimension, **weights)
 
 
 def _one_peer_hypercube(n: int) -> Graph:
@@ -176,37 +173,26 @@ def _build_from_graph(make: Callable[..., Graph], *, copies: bool = False) -> Ca
         base = parse_topology(graph, None, default=size)
         if not isinstance(base, graphs.Topology):
             raise ArgumentError(f"it needs a fixed graph, but {graph} is time-varying")
-        if own.get("weights", "") is None:
-            del own["weights"]
         return make(base, **own)
 
     return build
 
 
-def _build_from_levels(make: Callable[..., Graph]) -> Callable[..., Graph]:
-    def build(n: int, sides: tuple[int, int] | None = None) -> Graph:
-        return make(*(_factor_near_square(n) if sides is None else sides))
-
-    return build
-
-
-def _stochastic_block(n: int, weights: str | None, blocks: int = 2, **own: Any) -> Graph:
+def _stochastic_block(n: int, blocks: int = 2, **own: Any) -> Graph:
     sizes = [n * (b + 1) // blocks - n * b // blocks for b in range(max(1, blocks))]
-    return _build_from_size(graphs.stochastic_block)(sizes, weights, **own)
+    return graphs.stochastic_block(sizes, **own)
 
 
-def _margulis(n: int, weights: str | None, side: int | None = None) -> Graph:
+def _margulis(n: int, side: int | None = None, **weights: str) -> Graph:
     side = math.isqrt(max(n, 1)) if side is None else side
-    return _build_from_size(graphs.margulis)(side, weights)
+    return graphs.margulis(side, **weights)
 
 
-def _build_from_parameter(make: Callable[..., Graph], name: str) -> Callable[..., Graph]:
-    """Return a builder of topologies whose first parameter determines the size."""
-
-    def build(weights: str | None, **own: Any) -> Graph:
-        return _build_from_size(make)(own.pop(name), weights, **own)
-
-    return build
+def _make_sized_form(
+    make: Callable[..., Graph], example: str, *required: str, **parameters: Convert
+) -> Form:
+    """Return the syntax of a graph whose own parameters determine its size."""
+    return _make_graph_form(make, example, *required, **parameters)._replace(context=("weights",))
 
 
 def _make_graph_form(
@@ -245,7 +231,7 @@ def _derive_forms() -> dict[str, Form]:
         values += ["seed=1"] if "seed" in own else []
         read = {key: _READ[kind] for key, kind in own.items()}
         forms[name] = Form(
-            _build_from_size(make) if weighted else make,
+            make,
             {**read, "weights": plain} if weighted else read,
             f"{name}:{','.join(values)}" if values else name,
             required,
@@ -264,41 +250,25 @@ _FORMS = {
     "hypercube": _make_graph_form(_hypercube, "hypercube:4", dimension=parse_int),
     "one_peer_hypercube": Form(_one_peer_hypercube, {}, "one_peer_hypercube", context=("n",)),
     "inner_outer_ring": Form(
-        _build_from_levels(graphs.inner_outer_ring),
+        _build_from_sides(graphs.inner_outer_ring),
         {"sides": _parse_sides},
         "inner_outer_ring:4x4",
         (),
         ("n",),
     ),
     "inner_outer_exponential": Form(
-        _build_from_levels(graphs.inner_outer_exponential),
+        _build_from_sides(graphs.inner_outer_exponential),
         {"sides": _parse_sides},
         "inner_outer_exponential:4x4",
         context=("n",),
     ),
-    "named": Form(
-        _build_from_parameter(graphs.named, "name"),
-        {"name": plain, "weights": plain},
-        "named:moebius_kantor",
-        ("name",),
-        ("weights",),
-    ),
-    "paley": Form(
-        _build_from_parameter(graphs.paley, "p"),
-        {"p": parse_int, "weights": plain},
-        "paley:13",
-        ("p",),
-        ("weights",),
-    ),
+    "named": _make_sized_form(graphs.named, "named:moebius_kantor", "name", name=plain),
+    "paley": _make_sized_form(graphs.paley, "paley:13", "p", p=parse_int),
     "complete_bipartite": _make_graph_form(
         _build_from_sides(graphs.complete_bipartite), "complete_bipartite:8x8", sides=_parse_sides
     ),
-    "barbell": Form(
-        _build_from_parameter(graphs.barbell, "clique"),
-        {"clique": parse_int, "between": parse_int, "weights": plain},
-        "barbell:7,2",
-        ("clique",),
-        ("weights",),
+    "barbell": _make_sized_form(
+        graphs.barbell, "barbell:7,2", "clique", clique=parse_int, between=parse_int
     ),
     "margulis": _make_graph_form(_margulis, "margulis:4", side=parse_int),
     "stochastic_block": _make_graph_form(
@@ -343,7 +313,10 @@ _FORMS = {
         graphs.laplacian_sequence, "laplacian_sequence:torus"
     ),
 }
-TOPOLOGIES = {name: form._replace(keyword_only=("weights",)) for name, form in _FORMS.items()}
+TOPOLOGIES = {
+    name: form._replace(make=functools.partial(_build, form.make), keyword_only=("weights",))
+    for name, form in _FORMS.items()
+}
 """Syntax of each topology, by name."""
 
 
