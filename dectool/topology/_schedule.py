@@ -180,23 +180,15 @@ class Schedule:
         matrices = [self.at(k).W for k in range(start, start + length)]
         n = self.size
         if n <= _spectrum.DENSE:
-            product = np.eye(n)
-            for W in matrices:
-                product = np.asarray(W @ product)
+            product = _spectrum.apply_steps(matrices, np.eye(n))
             return float(np.linalg.norm(product - 1.0 / n, 2))
         transposed = [W.T.tocsr() for W in matrices]
 
         def forth(v: Floats) -> Floats:
-            out = v
-            for W in matrices:
-                out = np.asarray(W @ out)
-            return np.asarray(out - v.mean())
+            return np.asarray(_spectrum.apply_steps(matrices, v) - v.mean())
 
         def back(v: Floats) -> Floats:
-            out = v
-            for T in reversed(transposed):
-                out = np.asarray(T @ out)
-            return np.asarray(out - v.mean())
+            return np.asarray(_spectrum.apply_steps(reversed(transposed), v) - v.mean())
 
         return _spectrum.operator_norm(forth, back, n)
 

@@ -16,6 +16,7 @@ from dectool.topology._topology import Topology
 from dectool.topology.schedules._basic import as_schedule
 from dectool.topology.spectra._guards import check_type, period_of
 from dectool.topology.spectra._lanczos import generic, is_nilpotent
+from dectool.topology.spectra._spectrum import apply_steps
 
 _ROUNDING = 1e-12
 _PERIODS = 64
@@ -90,8 +91,7 @@ def _is_exact(steps: list[Matrix]) -> bool:
     n = steps[0].shape[0]
 
     def period(v: Floats) -> Floats:
-        for W in steps:
-            v = np.asarray(W @ v)
+        v = apply_steps(steps, v)
         return np.asarray(v - v.mean())
 
     v = generic(n)

@@ -134,9 +134,7 @@ def _periodic_rate(schedule: Schedule) -> float:
     steps = [schedule.at(k).W for k in range(period)]
 
     def product(v: Floats) -> Floats:
-        v = v - v.mean()
-        for W in steps:
-            v = np.asarray(W @ v)
+        v = _spectrum.apply_steps(steps, v - v.mean())
         return np.asarray(v - v.mean())
 
     found = _spectrum.radius(product, schedule.size)

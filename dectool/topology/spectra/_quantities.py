@@ -252,9 +252,7 @@ def _count_steps(
     n = topology.size
     if close(np.eye(n)):
         return 0
-    powers = [np.eye(n)]
-    for W in steps:
-        powers[0] = np.asarray(W @ powers[0])
+    powers = [_spectrum.apply_steps(steps, np.eye(n))]
     while not close(powers[-1]):
         if len(powers) > 50:
             raise TopologyError(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import numpy as np
@@ -124,6 +124,13 @@ def norm(W: Matrix, *, rows: bool, columns: bool) -> float:
 
     found = lanczos(square, n, restarts=LONG)
     return float(np.sqrt(max(found, 0.0))) if found is not None else _solve_dense(W, _dense_norm)
+
+
+def apply_steps(steps: Iterable[Matrix], x: Floats) -> Floats:
+    """Multiply a vector or a matrix from the left by each step in turn."""
+    for W in steps:
+        x = np.asarray(W @ x)
+    return x
 
 
 def operator_norm(
