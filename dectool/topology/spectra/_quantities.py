@@ -315,26 +315,21 @@ def _bisect_symmetric(topology: Topology, eps: float) -> int:
     """
     n = topology.size
     values, vectors = np.linalg.eigh(topology.to_dense())
+    high, slowest = -1, 0
 
     def distance(rows: Floats, k: int) -> Floats:
         places = (rows * values**k) @ vectors.T
         return np.asarray(0.5 * np.abs(places - 1.0 / n).sum(axis=1))
 
-    low, slowest = -1, 0
+    def far(k: int) -> bool:
+        return bool(distance(vectors[slowest : slowest + 1], k)[0] > eps + 1e-12)
+
     while True:
-        row = vectors[slowest : slowest + 1]
-        high = max(1, low + 1)
-        while distance(row, high)[0] > eps + 1e-12:
-            low, high = high, 2 * high
-        while high - low > 1:
-            middle = (low + high) // 2
-            near = distance(row, middle)[0] <= eps + 1e-12
-            low, high = (low, middle) if near else (middle, high)
+        high = _find_first_close(far, high)
         all_of_them = distance(vectors, high)
         slowest = int(all_of_them.argmax())
         if all_of_them[slowest] <= eps + 1e-12:
             return high
-        low = high
 
 
 def _bisect_circulant(values: NDArray[np.complexfloating[Any]], eps: float) -> int:
@@ -345,12 +340,14 @@ def _bisect_circulant(values: NDArray[np.complexfloating[Any]], eps: float) -> i
         place = np.fft.ifft(values**k).real
         return bool(0.5 * np.abs(place - 1.0 / n).sum() > eps + 1e-12)
 
-    if not far(0):
-        return 0
-    high = 1
+    return _find_first_close(far, 0) if far(0) else 0
+
+
+def _find_first_close(far: Callable[[int], bool], low: int) -> int:
+    """Return the least k above ``low`` that is not far, by doubling and then bisection."""
+    high = max(1, low + 1)
     while far(high):
-        high *= 2
-    low = high // 2
+        low, high = high, 2 * high
     while high - low > 1:
         middle = (low + high) // 2
         low, high = (middle, high) if far(middle) else (low, middle)

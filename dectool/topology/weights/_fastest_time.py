@@ -7,6 +7,7 @@ each edge through ``link_seconds``.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, final
 
@@ -219,14 +220,8 @@ class _EdgeSearch:
         if levels.size == 0:
             self.solve(np.ones(0, dtype=bool))
             return self.finish(0.0)
-        low, high = 0, levels.size - 1
-        while low < high:
-            middle = (low + high) // 2
-            if self.connected(self.times <= levels[middle]):
-                high = middle
-            else:
-                low = middle + 1
         last = int(levels.size) - 1
+        low = bisect_left(range(last), True, key=lambda k: self.connected(self.times <= levels[k]))
         _, rho = self.solve(self.times <= levels[last])
         bound = float(levels[last]) * self.rounds(rho)
         # Ranges of levels not yet solved, each with a lower bound on ρ there.
