@@ -10,7 +10,7 @@ import numpy as np
 from scipy import sparse
 
 from dectool._utils._checks import check_float, check_index
-from dectool.errors import ArgumentError, TopologyError
+from dectool.errors import ArgumentError
 from dectool.topology._edges import Floats, Matrix, list_pairs, mirror_pairs
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
@@ -19,6 +19,7 @@ from dectool.topology.schedules._activation import optimize_activation
 from dectool.topology.schedules._coloring import color_edges
 from dectool.topology.schedules._law import Law
 from dectool.topology.spectra import _spectrum
+from dectool.topology.spectra._guards import check_undirected
 from dectool.topology.weights._rules import fill
 
 if TYPE_CHECKING:
@@ -112,11 +113,7 @@ def matcha_plan(graph: nx.Graph[Any] | Topology, budget: float) -> MatchaPlan:
     """
     base = graph if isinstance(graph, Topology) else from_graph(graph, weights="uniform")
     budget, n = check_float("budget", budget, above=0, most=1, bools=True), base.size
-    if base.is_directed or not base.is_connected:
-        raise TopologyError(
-            f"matcha needs a connected undirected graph, but {base.name} is not; use "
-            "graph.to_undirected()"
-        )
+    check_undirected("matcha", base)
     if n > _spectrum.DENSE_RESCUE:
         raise ArgumentError(
             f"matcha of {base.name}: only graphs up to size {_spectrum.DENSE_RESCUE} are "

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool._utils._checks import check_index
-from dectool.errors import ArgumentError, TopologyError
+from dectool.errors import ArgumentError
 from dectool.topology._edges import Edges, Floats
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import connected_base, from_graph
 from dectool.topology.spectra import _spectrum
+from dectool.topology.spectra._guards import check_undirected
 from dectool.topology.weights._rules import fill, weigh
 
 if TYPE_CHECKING:
@@ -91,11 +92,7 @@ def laplacian_sequence(graph: nx.Graph[Any] | Topology) -> Schedule:
         points, BIT 30, 1990.
     """
     base = graph if isinstance(graph, Topology) else from_graph(graph, weights="uniform")
-    if base.is_directed or not base.is_connected:
-        raise TopologyError(
-            f"laplacian_sequence needs a connected undirected graph, but {base.name} is not; use "
-            f"base_k({base.size})"
-        )
+    check_undirected("laplacian_sequence", base, f"use base_k({base.size})")
     if base.size > _spectrum.DENSE_RESCUE:
         raise ArgumentError(
             f"laplacian_sequence of {base.name}: all eigenvalues are computed only up to size "

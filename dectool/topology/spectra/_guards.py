@@ -53,13 +53,12 @@ def check_markov(who: str, topology: Topology) -> None:
         )
 
 
-def check_undirected(who: str, topology: Topology) -> None:
+def check_undirected(who: str, topology: Topology, hint: str = "use graph.to_undirected()") -> None:
     """Reject graphs that are directed or not connected."""
     check_topology(who, topology)
     if topology.is_directed or not topology.is_connected:
         raise TopologyError(
-            f"{who} needs a connected undirected graph, but {topology.name} is not; use "
-            "graph.to_undirected()"
+            f"{who} needs a connected undirected graph, but {topology.name} is not; {hint}"
         )
 
 
