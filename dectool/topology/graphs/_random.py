@@ -114,17 +114,14 @@ def geometric(n: int, radius: float, *, seed: int = 0, weights: Weights = DEFAUL
         >>> geometric(16, 0.5).is_symmetric
         True
     """
-    make, seed, name, fix = geometric_draw(check_index("n", n, 1), radius, seed)
-    graph = draw_graph(make, seed, name, fix)
+    graph, name = draw_geometric(check_index("n", n, 1), radius, seed)
     topology = build(of_graph(graph), weights, name)
     topology.__dict__["positions"] = read_positions(graph, range(n))
     return topology
 
 
-def geometric_draw(
-    n: int, radius: float, seed: int
-) -> tuple[Callable[[int], nx.Graph[Any]], int, str, str]:
-    """Return the arguments of ``draw`` for a random geometric graph, whose nodes have a "pos"."""
+def draw_geometric(n: int, radius: float, seed: int) -> tuple[nx.Graph[Any], str]:
+    """Return a connected random geometric graph, whose nodes have a "pos", and its name."""
     import networkx as nx
 
     hint = "the unit square has side 1"
@@ -137,7 +134,7 @@ def geometric_draw(
         f"use a radius well above sqrt(ln(n)/(pi n)) = {threshold:.3g}, such as "
         f"{1.5 * threshold:.2g}"
     )
-    return lambda s: nx.random_geometric_graph(n, radius, seed=s), seed, name, fix
+    return draw_graph(lambda s: nx.random_geometric_graph(n, radius, seed=s), seed, name, fix), name
 
 
 def draw(make: Callable[[int], nx.Graph[Any]], seed: int, name: str, fix: str) -> Edges:

@@ -12,7 +12,7 @@ from dectool.errors import ArgumentError
 from dectool.topology._edges import ARRAYS, Floats, Ints, check_memory, list_pairs
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
-from dectool.topology.graphs._random import draw_graph, geometric_draw
+from dectool.topology.graphs._random import draw_geometric
 from dectool.topology.io._convert import from_graph, undirected_base
 from dectool.topology.schedules._basic import one_peer_exponential
 from dectool.topology.schedules._law import Few, Law
@@ -139,7 +139,7 @@ def geographic_gossip(n: int, radius: float, *, seed: int = 0) -> Schedule:
         networks, IEEE Trans. Signal Processing 56(3), 2008.
     """
     n, seed = check_index("n", n, 2), check_index("seed", seed, 0)
-    graph = draw_graph(*geometric_draw(n, radius, seed))
+    graph, _ = draw_geometric(n, radius, seed)
     places = np.array([graph.nodes[rank]["pos"] for rank in range(n)])
     name = f"geographic gossip of {n} (radius={radius:g})"
     make = _Geographic(from_graph(graph, weights="uniform"), places, seed, name)
