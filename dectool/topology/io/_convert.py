@@ -185,13 +185,12 @@ def _check_inside(W: Matrix, graph: nx.Graph[Any], names: tuple[Any, ...] | None
     size = range(len(labels))
     if set(labels) == set(names or size):
         check_support(W, of_graph(graph, {label: rank for rank, label in enumerate(names or size)}))
-        return
-    if names is not None:
+    elif names is not None:
         raise TopologyError(
             f"graph must have the nodes that W names, {listing(names, most=4)}, got "
             f"{listing(labels, most=4)}; relabel it: networkx.relabel_nodes(graph, names)"
         )
-    if labels != tuple(size):
+    else:
         raise TopologyError(
             f"graph must have the nodes 0 to {len(labels) - 1}, got {labels[0]!r}, ...; "
             "relabel it: networkx.convert_node_labels_to_integers(graph)"
