@@ -39,14 +39,19 @@ def real_array(values: ArrayLike, name: str) -> NDArray[np.float64]:
         raw = np.asarray(values)
     except ValueError as error:
         raise ArgumentError(f"{name} must be a rectangular array of numbers: {error}") from error
-    if raw.dtype.kind not in "fiu":
-        raise ArgumentTypeError(
-            f"{name} has dtype {raw.dtype}; it must contain real numbers, such as float64"
-        )
+    check_real_dtype(raw.dtype, name)
     result = np.array(raw, dtype=np.float64, order="C")
     check_finite(result, name)
     result.flags.writeable = False
     return result
+
+
+def check_real_dtype(dtype: np.dtype[Any], name: str) -> None:
+    """Raise an ``ArgumentTypeError`` unless a dtype is one of floats or integers."""
+    if dtype.kind not in "fiu":
+        raise ArgumentTypeError(
+            f"{name} has dtype {dtype}; it must contain real numbers, such as float64"
+        )
 
 
 def check_finite(values: NDArray[Any], name: str) -> None:

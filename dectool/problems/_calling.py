@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.problems._arrays import FloatArray, IndexArray, Rows
+from dectool.problems._arrays import FloatArray, IndexArray, Rows, check_real_dtype
 
 Rank: TypeAlias = int | IndexArray
 
@@ -49,15 +49,11 @@ def working_array(x: ArrayLike) -> tuple[FloatArray, np.dtype[Any]]:
         ArgumentTypeError: x does not hold real numbers.
     """
     raw = np.asarray(x)
-    kind = raw.dtype.kind
-    if kind == "f":
+    if raw.dtype.kind == "f":
         work = _SINGLE if raw.dtype == _HALF else raw.dtype.newbyteorder("=")
         return np.ascontiguousarray(raw, dtype=work), raw.dtype
-    if kind in "iu":
-        return np.ascontiguousarray(raw, dtype=_DOUBLE), _DOUBLE
-    raise ArgumentTypeError(
-        f"x has dtype {raw.dtype}; it must contain real numbers, such as float64"
-    )
+    check_real_dtype(raw.dtype, "x")
+    return np.ascontiguousarray(raw, dtype=_DOUBLE), _DOUBLE
 
 
 def select(rank: Rank | ArrayLike, ranks: IndexArray) -> tuple[Rows, int | None]:

@@ -8,8 +8,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 from scipy import sparse
 
-from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.problems._arrays import real_array
+from dectool.errors import ArgumentError
+from dectool.problems._arrays import check_real_dtype, real_array
 
 MatrixLike: TypeAlias = ArrayLike | sparse.sparray | sparse.spmatrix
 
@@ -38,10 +38,7 @@ def real_matrix(values: Any, name: str) -> Any:
 
 
 def _to_csr(values: Any, name: str) -> Any:
-    if values.dtype.kind not in "fiu":
-        raise ArgumentTypeError(
-            f"{name} has dtype {values.dtype}; it must contain real numbers, such as float64"
-        )
+    check_real_dtype(values.dtype, name)
     if values.ndim != 2:
         return values
     rows = values

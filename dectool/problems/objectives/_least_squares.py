@@ -13,6 +13,7 @@ from dectool.problems._arrays import FloatArray, Rows, real_array
 from dectool.problems._inverse import Spectra, spectral_inverse
 from dectool.problems._optimum import TOLERANCE
 from dectool.problems._problem import Curvature
+from dectool.problems.data._labels import label_array
 from dectool.problems.objectives._data_problem import DataProblem
 from dectool.problems.objectives._features import Features, clear_roundoff
 from dectool.problems.objectives._shards import Samples
@@ -43,12 +44,7 @@ class LeastSquares(DataProblem):
     """
 
     def _read_targets(self, y: ArrayLike, samples: int) -> NDArray[Any]:
-        targets = real_array(y, "y")
-        if targets.shape != (samples,):
-            raise ArgumentError(
-                f"y has shape {targets.shape}; A has {samples} rows, so it must be ({samples},)"
-            )
-        return targets
+        return label_array(real_array(y, "y"), samples)
 
     def _encode(self, A: Features, labels: NDArray[Any]) -> tuple[Features, FloatArray]:
         return A, labels
