@@ -21,6 +21,7 @@ Rank: TypeAlias = int | IndexArray
 _HALF = np.dtype(np.float16)
 _SINGLE = np.dtype(np.float32)
 _DOUBLE = np.dtype(np.float64)
+_ONE_RANK = np.arange(1)
 
 
 class ProblemCall(NamedTuple):
@@ -127,13 +128,7 @@ def enter_point(x: ArrayLike, shape: tuple[int, ...]) -> ProblemCall:
     Raises:
         ArgumentError: x has the wrong shape.
     """
-    flat, dtype = working_array(x)
-    got = np.shape(x)
-    lead = got[: len(got) - len(shape)]
-    if got[len(lead) :] != shape:
-        raise ArgumentError(_wrong_shape(got, shape, None))
-    X = flat.reshape(-1).reshape(1, math.prod(lead), math.prod(shape))
-    return ProblemCall(X, slice(0, 1), lead, dtype, True)
+    return enter(x, 0, _ONE_RANK, shape)
 
 
 def _check_range(rank: int, size: int) -> None:
