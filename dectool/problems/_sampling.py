@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -82,18 +81,12 @@ def _restricted(
     """Call an override while ``super().grad`` and ``super().value`` see only the minibatch."""
     found = []
     for j, rank in enumerate(problem.ranks[rows].tolist()):
-        with _restriction(problem, chosen[j : j + 1]):
+        token = _RESTRICTED.set((problem, chosen[j : j + 1]))
+        try:
             found.append(local(problem, X[j : j + 1], slice(rank, rank + 1)))
+        finally:
+            _RESTRICTED.reset(token)
     return np.concatenate(found)
-
-
-@contextmanager
-def _restriction(problem: Problem, chosen: IndexArray) -> Iterator[None]:
-    token = _RESTRICTED.set((problem, chosen))
-    try:
-        yield
-    finally:
-        _RESTRICTED.reset(token)
 
 
 def current_batch(problem: Problem) -> IndexArray | None:
