@@ -72,12 +72,6 @@ ManyWeights = Annotated[
         show_default=False,
     ),
 ]
-Backend = Annotated[
-    str,
-    typer.Option(
-        metavar="NAME", help="Backend: stacked, sim, sim-processes, mpi or elastic.", parser=plain
-    ),
-]
 Network = Annotated[
     str | None,
     typer.Option(
