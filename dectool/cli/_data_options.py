@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, NamedTuple
 
-import typer
-
+from dectool.cli._options import make_option
 from dectool.errors import ArgumentError
 from dectool.tables import DELIMITERS
 
@@ -15,50 +14,40 @@ _ANSWERS = {"yes": True, "true": True, "no": False, "false": False}
 
 Label = Annotated[
     str | None,
-    typer.Option(
-        metavar="NAME|first|last|N",
-        help="Label column; default: a column named label, target or similar, otherwise the last.",
-        show_default=False,
+    make_option(
+        "NAME|first|last|N",
+        "Label column; default: a column named label, target or similar, otherwise the last.",
     ),
 ]
 Features = Annotated[
     str | None,
-    typer.Option(
-        metavar="COLUMNS|N",
-        help="Feature columns, such as age,3,5-8; for sparse data, the number of features.",
-        show_default=False,
+    make_option(
+        "COLUMNS|N", "Feature columns, such as age,3,5-8; for sparse data, the number of features."
     ),
 ]
 Delimiter = Annotated[
     str | None,
-    typer.Option(
-        metavar="MARK",
-        help="comma, semicolon, tab, bar, spaces, or another character; default: auto-detected.",
-        show_default=False,
+    make_option(
+        "MARK", "comma, semicolon, tab, bar, spaces, or another character; default: auto-detected."
     ),
 ]
 Decimal = Annotated[
-    str | None,
-    typer.Option(metavar="MARK", help="Decimal mark ('.' or ','); default: auto-detected."),
+    str | None, make_option("MARK", "Decimal mark ('.' or ','); default: auto-detected.")
 ]
 Header = Annotated[
     str | None,
-    typer.Option(
-        metavar="yes|no",
-        help="Whether the first line contains column names; default: auto-detected.",
-        show_default=False,
-    ),
+    make_option("yes|no", "Whether the first line contains column names; default: auto-detected."),
 ]
 Gaps = Annotated[
     str,
-    typer.Option(
+    make_option(
+        "error|drop|mean|NUMBER",
+        "How to handle missing values: fail, drop the row, or impute the mean or a number.",
         "--gaps",
-        metavar="error|drop|mean|NUMBER",
-        help="How to handle missing values: fail, drop the row, or impute the mean or a number.",
     ),
 ]
 Categories = Annotated[
-    str, typer.Option(metavar="error|one-hot", help="How to handle categorical (string) features.")
+    str, make_option("error|one-hot", "How to handle categorical (string) features.")
 ]
 
 

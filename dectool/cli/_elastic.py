@@ -9,40 +9,33 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated, Any
 
-import typer
-
 from dectool._runtime._arguments import replay_outages
 from dectool._runtime._elastic import Elastic
 from dectool._utils._spec import Form, parse_bool, parse_int, parse_spec, plain
 from dectool._utils._units import seconds, size
+from dectool.cli._options import make_option
 from dectool.errors import ArgumentError
 from dectool.fault_report import FaultReport
 
 Backend = Annotated[
     str | None,
-    typer.Option(
-        metavar="SPEC",
-        help="Backend: sim (default), stacked, sim-processes, mpi or elastic. The last takes the "
+    make_option(
+        "SPEC",
+        "Backend: sim (default), stacked, sim-processes, mpi or elastic. The last takes the "
         "options of dectool.Elastic, as in elastic:collective_timeout=30s,max_restarts=3.",
-        show_default=False,
     ),
 ]
 Join = Annotated[
     str | None,
-    typer.Option(
-        metavar="ADDRESS",
-        help="Where the sites of an elastic run meet: HOST:PORT of the first, or "
+    make_option(
+        "ADDRESS",
+        "Where the sites of an elastic run meet: HOST:PORT of the first, or "
         "etcd://HOST:PORT/NAME (etcds:// for TLS). Implies --backend elastic.",
-        show_default=False,
     ),
 ]
 Slots = Annotated[
     str | None,
-    typer.Option(
-        metavar="RANKS",
-        help="The ranks that this site starts, such as 8-15 or 0,2; default: all.",
-        show_default=False,
-    ),
+    make_option("RANKS", "The ranks that this site starts, such as 8-15 or 0,2; default: all."),
 ]
 
 _TIMEOUTS = [f"{one}_timeout" for one in ("collective", "gossip", "progress", "store", "shutdown")]

@@ -5,13 +5,12 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
-import typer
-
 from dectool._utils._optional import require
 from dectool._utils._text import duration, format_rate, format_table
 from dectool.backends.elastic._ranges import format_ranges
 from dectool.cli._elastic import parse_backend
 from dectool.cli._errors import print_message
+from dectool.cli._options import make_option
 from dectool.cli._output import console
 from dectool.cli._tables import print_json
 
@@ -21,12 +20,11 @@ if TYPE_CHECKING:
 
 SiteBackend = Annotated[
     str | None,
-    typer.Option(
-        "--backend",
-        metavar="SPEC",
-        help="With --join, this machine's options as for dectool run, such as "
+    make_option(
+        "SPEC",
+        "With --join, this machine's options as for dectool run, such as "
         "elastic:address=203.0.113.4,ports=29401-29420.",
-        show_default=False,
+        "--backend",
     ),
 ]
 

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from dectool._utils._spec import parse_int, plain
+from dectool._utils._spec import Convert, parse_int, plain
 from dectool._utils._units import seconds, size
 from dectool.backends._hosts import checked_hosts, slots_of
 from dectool.errors import ArgumentError
@@ -19,7 +19,23 @@ from dectool.topology.weights._rules import FASTEST
 _RULES = ", ".join((*WEIGHTS, *FASTEST))
 
 
-def make_parser(convert: Callable[[str], Any]) -> Callable[[Any], Any]:
+def make_option(
+    metavar: str, text: str, *names: str, parse: Convert | None = None, **more: Any
+) -> Any:
+    """Return an option that takes a value.
+
+    Args:
+        metavar: Placeholder of the value in the help.
+        text: The help.
+        *names: Its flags; default: the name of the parameter.
+        parse: Converts the text, or raises an ArgumentError; default: by the annotated type.
+        **more: Other arguments of ``typer.Option``.
+    """
+    parser = None if parse is None else _make_parser(parse)
+    return typer.Option(*names, metavar=metavar, help=text, parser=parser, **more)
+
+
+def _make_parser(convert: Callable[[str], Any]) -> Callable[[Any], Any]:
     """Return a Typer parser that converts strings and passes other values through.
 
     Args:
@@ -38,154 +54,108 @@ def make_parser(convert: Callable[[str], Any]) -> Callable[[Any], Any]:
 
 
 Ranks = Annotated[
-    int | None,
-    typer.Option(
-        "-n",
-        "--ranks",
-        metavar="N",
-        help="Number of ranks (world size).",
-        parser=make_parser(parse_int),
-        show_default=False,
-    ),
+    int | None, make_option("N", "Number of ranks (world size).", "-n", "--ranks", parse=parse_int)
 ]
 Graph = Annotated[
     str,
-    typer.Option(
-        metavar="SPEC",
-        help="Communication graph, such as ring, torus:4x4, random_regular:4,seed=1, or a file "
+    make_option(
+        "SPEC",
+        "Communication graph, such as ring, torus:4x4, random_regular:4,seed=1, or a file "
         "with a graph or mixing matrix.",
     ),
 ]
-Weights = Annotated[
-    str | None,
-    typer.Option(
-        metavar="RULE", help=f"Mixing weights: {_RULES}.", parser=plain, show_default=False
-    ),
-]
+Weights = Annotated[str | None, make_option("RULE", f"Mixing weights: {_RULES}.", parse=plain)]
 ManyWeights = Annotated[
     list[str] | None,
-    typer.Option(
-        "--weights",
-        metavar="RULE",
-        help=f"Mixing weights (repeatable): {_RULES}.",
-        parser=plain,
-        show_default=False,
-    ),
+    make_option("RULE", f"Mixing weights (repeatable): {_RULES}.", "--weights", parse=plain),
 ]
 Network = Annotated[
     str | None,
-    typer.Option(
-        metavar="SPEC",
-        help="Network model: a cluster file (cluster.toml, cluster.toml:nodes=4), a preset "
+    make_option(
+        "SPEC",
+        "Network model: a cluster file (cluster.toml, cluster.toml:nodes=4), a preset "
         "(v100-ethernet, a100-infiniband, h100-infiniband, cloud-regions, home, ...), "
         "ethernet:10Gbps,latency=50us, alphabeta:latency=10us,bandwidth=1.25GB/s or "
         "loggp:L=10us,G=1ns/B. Numbers without a unit are Gbit/s for ethernet, otherwise seconds "
         "and bytes/s. Use a decimal point. Default: messages arrive instantly.",
-        show_default=False,
     ),
 ]
 Compute = Annotated[
     str | None,
-    typer.Option(
-        metavar="SPEC",
-        help="Compute-time model, such as exponential:mean=1ms or "
+    make_option(
+        "SPEC",
+        "Compute-time model, such as exponential:mean=1ms or "
         "per_rank:3=10,base=constant:1e-3 (seconds); default: no time, or the measured time for a "
         "script.",
-        show_default=False,
     ),
 ]
 Faults = Annotated[
     list[str] | None,
-    typer.Option(
-        "--fault",
-        metavar="SPEC",
-        help="Fault to inject (sim only; repeatable), at a simulated time or after a number of "
+    make_option(
+        "SPEC",
+        "Fault to inject (sim only; repeatable), at a simulated time or after a number of "
         "steps: crash:3,at=1.5, crash:3,at=40steps,restart_after=10steps, message_loss:0.1, "
         "partition:2-3,start=500ms,stop=2, slow_period:3,factor=4, late_join:3,at=20steps, ...",
-        show_default=False,
+        "--fault",
     ),
 ]
 Detection = Annotated[
     float,
-    typer.Option(
-        metavar="TIME",
-        help="Failure detection delay, such as 10ms; plain numbers are seconds.",
-        parser=make_parser(seconds),
+    make_option(
+        "TIME", "Failure detection delay, such as 10ms; plain numbers are seconds.", parse=seconds
     ),
 ]
 Timeout = Annotated[
     float | None,
-    typer.Option(
-        metavar="TIME",
-        help="Longest wait of a real rank for a message, for other sites or for --min-workers, "
+    make_option(
+        "TIME",
+        "Longest wait of a real rank for a message, for other sites or for --min-workers, "
         "such as 2h. Default: 30min for a script, and else that of dectool.run.",
-        parser=make_parser(seconds),
-        show_default=False,
+        parse=seconds,
     ),
 ]
 StallTimeout = Annotated[
     float | None,
-    typer.Option(
-        metavar="TIME",
-        help="Time after which a blocked rank reports which ranks it waits for.",
-        parser=make_parser(seconds),
-        show_default=False,
+    make_option(
+        "TIME", "Time after which a blocked rank reports which ranks it waits for.", parse=seconds
     ),
 ]
 Missing = Annotated[
     str,
-    typer.Option(
-        metavar="POLICY",
-        help="Policy for lost messages and ranks: error, renormalize or self.",
-        parser=plain,
+    make_option(
+        "POLICY", "Policy for lost messages and ranks: error, renormalize or self.", parse=plain
     ),
 ]
 Seed = Annotated[int, typer.Option(help="Random seed.")]
 RanksPerNode = Annotated[
     int | None,
-    typer.Option(
-        metavar="N",
-        help="Ranks per node; default: 1, all for a simulated script, or auto-detected on mpi.",
-        show_default=False,
+    make_option(
+        "N", "Ranks per node; default: 1, all for a simulated script, or auto-detected on mpi."
     ),
 ]
 RanksPerWorker = Annotated[
     int | None,
-    typer.Option(
-        metavar="N",
-        help="With a strategy, the ranks over which FSDP shards one replica; default: a row of the "
+    make_option(
+        "N",
+        "With a strategy, the ranks over which FSDP shards one replica; default: a row of the "
         "script's 2-D mesh, or a node.",
-        show_default=False,
     ),
 ]
 WorkerTopology = Annotated[
     str | None,
-    typer.Option(
-        metavar="SPEC",
-        help="With a strategy, the topology of FSDP's workers; default: a ring.",
-        show_default=False,
-    ),
+    make_option("SPEC", "With a strategy, the topology of FSDP's workers; default: a ring."),
 ]
 Hosts = Annotated[
     str | None,
-    typer.Option(
-        metavar="LIST",
-        help="Hosts of a multi-node mpi job, such as first:2,second:2; default: this machine.",
-        show_default=False,
+    make_option(
+        "LIST", "Hosts of a multi-node mpi job, such as first:2,second:2; default: this machine."
     ),
 ]
 Launcher = Annotated[
     str | None,
-    typer.Option(
-        metavar="COMMAND",
-        help="Remote shell command with ssh-compatible arguments; default: ssh.",
-        show_default=False,
-    ),
+    make_option("COMMAND", "Remote shell command with ssh-compatible arguments; default: ssh."),
 ]
-Plot = Annotated[
-    Path | None,
-    typer.Option(metavar="FILE", help="Save a plot (png, pdf, svg).", show_default=False),
-]
+Plot = Annotated[Path | None, make_option("FILE", "Save a plot (png, pdf, svg).")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON instead of tables.")]
 Debug = Annotated[bool, typer.Option("--debug", help="Show the full traceback on error.")]
 

@@ -8,9 +8,7 @@ import typer
 
 
 def _option(text: str, *names: str, metavar: str | None = None) -> Any:
-    return typer.Option(
-        *names, metavar=metavar, help=text, show_default=False, rich_help_panel="Recipe"
-    )
+    return typer.Option(*names, metavar=metavar, help=text, rich_help_panel="Recipe")
 
 
 Shard = Annotated[

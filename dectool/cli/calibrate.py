@@ -11,6 +11,7 @@ import dectool
 from dectool._utils._text import format_size
 from dectool.cli import _options as options
 from dectool.cli._job import run_on_cluster
+from dectool.cli._options import make_option
 from dectool.cli._output import check_distinct_files, check_target, console
 from dectool.cli._tables import print_json
 from dectool.planning.calibration._calibrate import check_combination
@@ -19,40 +20,30 @@ if TYPE_CHECKING:
     from dectool.sim import Fabric
 
 
-def _count_option(text: str) -> Any:
-    return typer.Option(metavar="N", min=1, help=text, show_default=False)
-
-
 def calibrate(
     logs: Annotated[
         list[Path] | None,
         typer.Argument(
             metavar="[LOG]...",
             help="Outputs of nccl-tests or of iperf3; without any, the cluster is measured.",
-            show_default=False,
         ),
     ] = None,
     output: Annotated[
-        Path | None,
-        typer.Option(
-            "-o", "--output", metavar="FILE", help="Cluster file to write.", show_default=False
-        ),
+        Path | None, make_option("FILE", "Cluster file to write.", "-o", "--output")
     ] = None,
     n: options.Ranks = None,
     hosts: options.Hosts = None,
     launcher: options.Launcher = None,
     max_size: Annotated[
         str | None,
-        typer.Option(
-            metavar="SIZE",
-            help="Largest message to measure; default: 64MiB, or 256MiB on GPUs.",
-            show_default=False,
-        ),
+        make_option("SIZE", "Largest message to measure; default: 64MiB, or 256MiB on GPUs."),
     ] = None,
     ranks_per_node: Annotated[
-        int | None, _count_option("Ranks per node, if the logs do not say.")
+        int | None, make_option("N", "Ranks per node, if the logs do not say.", min=1)
     ] = None,
-    nics_per_node: Annotated[int | None, _count_option("NICs per node; logs do not say.")] = None,
+    nics_per_node: Annotated[
+        int | None, make_option("N", "NICs per node; logs do not say.", min=1)
+    ] = None,
     as_json: options.Json = False,
     debug: options.Debug = False,
 ) -> None:

@@ -22,9 +22,10 @@ from dectool._utils._optional import require
 from dectool.cli import _options as options, _recipe, _specs as specs
 from dectool.cli._errors import FAILED, print_message
 from dectool.cli._faults import check_detection, parse_faults
+from dectool.cli._options import make_option
 from dectool.cli._output import check_target, new_figure, save_figure
 from dectool.cli._tables import print_json, save_table
-from dectool.cli.plan import _load_function, _option
+from dectool.cli.plan import _load_function
 from dectool.errors import ArgumentError
 from dectool.topology._parsing import parse_worker_topology
 
@@ -40,7 +41,7 @@ def compare(
     ],
     strategy: Annotated[
         list[str],
-        _option(
+        make_option(
             "SPEC",
             "A strategy (repeatable), such as ddp, diloco:every=50 or awc@one_peer_exponential. "
             "The first is the baseline.",
@@ -52,40 +53,38 @@ def compare(
             help="The script's arguments, after --. {seed}, {dir} and each swept {NAME} are "
             "replaced.",
             metavar="[-- ARGS]",
-            show_default=False,
         ),
     ] = None,
     n: options.Ranks = None,
     control: Annotated[
         bool, typer.Option("--control", help="Also train without any communication.")
     ] = False,
-    seeds: Annotated[int, typer.Option(metavar="N", min=1, help="Runs of each setting.")] = 3,
+    seeds: Annotated[int, make_option("N", "Runs of each setting.", min=1)] = 3,
     sweep: Annotated[
         list[str] | None,
-        _option("NAME=A,B", "Values of {NAME} in the arguments or a strategy (repeatable)."),
+        make_option("NAME=A,B", "Values of {NAME} in the arguments or a strategy (repeatable)."),
     ] = None,
     metric: Annotated[
         list[str] | None,
-        _option(
+        make_option(
             "REGEX",
             r"Finds a metric in the script's output (repeatable), as 'val loss (\S+)'; for a "
             "function, its name. The first is ranked. Default: the training loss.",
         ),
     ] = None,
     target: Annotated[
-        float | None, _option("VALUE", "The value to reach. Default: the baseline's final one.")
+        float | None, make_option("VALUE", "The value to reach. Default: the baseline's final one.")
     ] = None,
     maximize: Annotated[
         bool | None,
         typer.Option(
             "--maximize/--minimize",
             help="Whether higher values are better. Default: judged by the metric's name.",
-            show_default=False,
         ),
     ] = None,
     output: Annotated[
         Path | None,
-        _option(
+        make_option(
             "DIR",
             "Store the runs, the report and the tables here; the same command then resumes.",
             "-o",
@@ -95,32 +94,37 @@ def compare(
     network: options.Network = None,
     gpu: Annotated[
         str | None,
-        _option(
+        make_option(
             "SPEC", "Simulate this GPU (a100, h100, ..., or 'cluster'); implies --cuda-is-cpu."
         ),
     ] = None,
     compute: Annotated[
         str | None,
-        _option("SPEC", "Time of a pass, as constant:80ms. Default: a script's measured time."),
+        make_option("SPEC", "Time of a pass, as constant:80ms. Default: a script's measured time."),
     ] = None,
     as_model: Annotated[
         str | None,
-        _option("MODEL", "Charge the compute time and traffic of this model, such as llama-3-8b."),
+        make_option(
+            "MODEL", "Charge the compute time and traffic of this model, such as llama-3-8b."
+        ),
     ] = None,
     batch: Annotated[
-        str | None, _option("SIZE", "With --as-model, samples x tokens per GPU and pass: 2x4096.")
+        str | None,
+        make_option("SIZE", "With --as-model, samples x tokens per GPU and pass: 2x4096."),
     ] = None,
     backend: Annotated[
         list[str] | None,
-        _option("NAME", "sim (default) or mpi; give both for one table and one figure."),
+        make_option("NAME", "sim (default) or mpi; give both for one table and one figure."),
     ] = None,
     processes: Annotated[
         int | None,
-        _option("N", "Runs at a time. Default: one per core; on mpi, one.", "-j", "--processes"),
+        make_option(
+            "N", "Runs at a time. Default: one per core; on mpi, one.", "-j", "--processes"
+        ),
     ] = None,
     executor: Annotated[
         str | None,
-        _option(
+        make_option(
             "MODULE:NAME",
             "Function or class that returns a concurrent.futures executor, such as "
             "mpi4py.futures:MPIPoolExecutor or cluster.py:executor.",
@@ -145,11 +149,14 @@ def compare(
     json: options.Json = False,
     debug: options.Debug = False,
     steps: Annotated[
-        int | None, _option("N", "The baseline's steps, which replace {steps} in the arguments.")
+        int | None,
+        make_option("N", "The baseline's steps, which replace {steps} in the arguments."),
     ] = None,
     equal: Annotated[
         str | None,
-        _option("time|steps", "With --steps, what all strategies get the same of. Default: time."),
+        make_option(
+            "time|steps", "With --steps, what all strategies get the same of. Default: time."
+        ),
     ] = None,
     shard: _recipe.Shard = None,
     checkpointing: _recipe.Checkpointing = None,

@@ -23,6 +23,7 @@ from dectool.cli._cluster_check import check_cluster
 from dectool.cli._errors import FAILED, describe
 from dectool.cli._gpus import describe_gpus, describe_libfabric
 from dectool.cli._link_check import SiteBackend, check_site
+from dectool.cli._options import make_option
 from dectool.cli._output import console
 from dectool.cli._tables import print_json
 from dectool.errors import ArgumentError
@@ -88,30 +89,26 @@ def doctor(
     launcher: options.Launcher = None,
     join: Annotated[
         str | None,
-        typer.Option(
-            metavar="ADDRESS",
-            help="Check this machine's links to the other sites of an elastic run instead: token, "
+        make_option(
+            "ADDRESS",
+            "Check this machine's links to the other sites of an elastic run instead: token, "
             "store, ports in both directions, latency and rate. Without a run, start it at each.",
-            show_default=False,
         ),
     ] = None,
     backend: SiteBackend = None,
     sites: Annotated[
         int | None,
-        typer.Option(
-            metavar="N",
-            help=f"With --join and no run, the number of machines that run it; default: {_SITES}.",
-            show_default=False,
+        make_option(
+            "N", f"With --join and no run, the number of machines that run it; default: {_SITES}."
         ),
     ] = None,
     wait: Annotated[
         float | None,
-        typer.Option(
-            metavar="TIME",
-            help="With --join, the time for the store and the other sites to appear; default: "
+        make_option(
+            "TIME",
+            "With --join, the time for the store and the other sites to appear; default: "
             f"{_WAIT:g}s.",
-            parser=options.make_parser(seconds),
-            show_default=False,
+            parse=seconds,
         ),
     ] = None,
 ) -> None:

@@ -15,15 +15,12 @@ from dectool._utils._optional import require
 from dectool._utils._text import nearest
 from dectool._utils._units import seconds
 from dectool.cli import _options as options, _recipe, _specs as specs
+from dectool.cli._options import make_option
 from dectool.cli._output import check_distinct_files, check_target, new_figure, save_figure
 from dectool.cli._tables import print_json
 from dectool.cli.run import _extend_path, _import_file
 from dectool.errors import ArgumentError
 from dectool.integrations.script._source import parse
-
-
-def _option(metavar: str, text: str, *names: str, **more: Any) -> Any:
-    return typer.Option(*names, metavar=metavar, help=text, show_default=False, **more)
 
 
 def plan(
@@ -38,7 +35,7 @@ def plan(
     ],
     network: Annotated[
         str | None,
-        _option(
+        make_option(
             "SPEC",
             "A cluster file (cluster.toml, cluster.toml:nodes=64), a preset (v100-ethernet, "
             "a100-infiniband, ...) or ethernet:10Gbps,latency=50us with -n. Default: one GPU.",
@@ -46,35 +43,38 @@ def plan(
     ] = None,
     step_time: Annotated[
         float | None,
-        _option(
+        make_option(
             "TIME",
             "Step time on one GPU, such as 530ms. Default: derived from the GPU and the batch.",
-            parser=options.make_parser(seconds),
+            parse=seconds,
         ),
     ] = None,
     gpu: Annotated[
         str | None,
-        _option(
+        make_option(
             "SPEC", "A GPU (t4, a100, h100, rtx4090, a100:memory=40GiB). Default: the cluster's."
         ),
     ] = None,
     batch: Annotated[
         str | None,
-        _option("SIZE", "Samples per GPU and pass, or samples x tokens: 2x4096, max or max*4096."),
+        make_option(
+            "SIZE", "Samples per GPU and pass, or samples x tokens: 2x4096, max or max*4096."
+        ),
     ] = None,
     accumulate: _recipe.Accumulate = None,
     shard: _recipe.Shard = None,
     tokens: Annotated[
-        str | None, _option("N", "Tokens to train on, such as 100B; adds duration and GPU-hours.")
+        str | None,
+        make_option("N", "Tokens to train on, such as 100B; adds duration and GPU-hours."),
     ] = None,
-    samples: Annotated[str | None, _option("N", "The same in samples, such as 115M.")] = None,
+    samples: Annotated[str | None, make_option("N", "The same in samples, such as 115M.")] = None,
     optimizer: _recipe.Optimizer = None,
     autocast: _recipe.Autocast = None,
     ranks: options.Ranks = None,
-    ranks_per_node: Annotated[int | None, _option("N", "Ranks per node.")] = None,
+    ranks_per_node: Annotated[int | None, make_option("N", "Ranks per node.")] = None,
     strategy: Annotated[
         list[str] | None,
-        _option(
+        make_option(
             "SPEC",
             "A candidate (repeatable), such as allreduce:compressor=minmax8 or diloco:every=50; "
             "append a topology as in awc@ring. Default: those that suit the network.",
@@ -82,49 +82,53 @@ def plan(
     ] = None,
     dtype: _recipe.Dtype = None,
     straggler: Annotated[
-        list[str] | None, _option("RANK=FACTOR", "A persistently slow rank (repeatable): 3=1.5.")
+        list[str] | None,
+        make_option("RANK=FACTOR", "A persistently slow rank (repeatable): 3=1.5."),
     ] = None,
     jitter: Annotated[
-        float | None, _option("SIGMA", "Log-normal variation of the step time, such as 0.1.")
+        float | None, make_option("SIGMA", "Log-normal variation of the step time, such as 0.1.")
     ] = None,
     mtbf: Annotated[
         str | None,
-        _option("TIME", "Mean time between failures in the cluster, such as 3h; adds goodput."),
+        make_option("TIME", "Mean time between failures in the cluster, such as 3h; adds goodput."),
     ] = None,
     restart_time: Annotated[
-        str | None, _option("TIME", "Time until a failed node runs again, such as 5min.")
+        str | None, make_option("TIME", "Time until a failed node runs again, such as 5min.")
     ] = None,
     detection: Annotated[
-        str | None, _option("TIME", "Time until a failure is noticed. Default: 1s.")
+        str | None, make_option("TIME", "Time until a failure is noticed. Default: 1s.")
     ] = None,
     checkpoint_time: Annotated[
-        str | None, _option("TIME", "Time to write or read a checkpoint. Default: over one link.")
+        str | None,
+        make_option("TIME", "Time to write or read a checkpoint. Default: over one link."),
     ] = None,
     train: Annotated[
         str | None,
-        _option(
+        make_option(
             "FILE:FUNCTION",
             "A function train(comm, strategy) that trains a small model and yields its losses; "
             "ranks the finalists by their time to --target.",
         ),
     ] = None,
-    target: Annotated[float | None, _option("LOSS", "The loss that --train is to reach.")] = None,
-    seeds: Annotated[int, typer.Option(metavar="N", help="Training runs per finalist.")] = 3,
-    steps: Annotated[int | None, _option("N", "Least number of measured steps.")] = None,
+    target: Annotated[
+        float | None, make_option("LOSS", "The loss that --train is to reach.")
+    ] = None,
+    seeds: Annotated[int, make_option("N", "Training runs per finalist.")] = 3,
+    steps: Annotated[int | None, make_option("N", "Least number of measured steps.")] = None,
     all_ranks: Annotated[
         bool, typer.Option("--all-ranks", help="Never let one node stand for all.")
     ] = False,
     plot_scaling: Annotated[
-        Path | None, _option("FILE", "Save the finalists' scaling curves (png, pdf, svg).")
+        Path | None, make_option("FILE", "Save the finalists' scaling curves (png, pdf, svg).")
     ] = None,
     plot_winners: Annotated[
-        Path | None, _option("FILE", "Save a map of the winner over bandwidth and latency.")
+        Path | None, make_option("FILE", "Save a map of the winner over bandwidth and latency.")
     ] = None,
     json: options.Json = False,
     debug: options.Debug = False,
     measured: Annotated[
         str | None,
-        _option(
+        make_option(
             "TIME[@BATCH]",
             "A step timed on one worker, which narrows the ranges: 1.21s@1x4096. Add what else "
             "differed, as in 1.21s@1x4096,n=8,model=llama-3.2-1b,checkpointing=none.",

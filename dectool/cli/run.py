@@ -22,6 +22,7 @@ from dectool._utils._spec import plain
 from dectool._utils._text import nearest
 from dectool.cli import _elastic, _options as options, _script, _specs as specs
 from dectool.cli._faults import check_detection, parse_faults
+from dectool.cli._options import make_option
 from dectool.cli._output import check_distinct_files, check_target, console, format_number
 from dectool.cli._tables import print_json
 from dectool.errors import ArgumentError, DataError, DectoolError
@@ -38,23 +39,21 @@ _WIDTH = 72
 def run(
     file: Annotated[Path, typer.Argument(help="A script, or a file that defines program(comm).")],
     arguments: Annotated[
-        list[str] | None,
-        typer.Argument(help="Its arguments, after --.", metavar="[-- ARGS]", show_default=False),
+        list[str] | None, typer.Argument(help="Its arguments, after --.", metavar="[-- ARGS]")
     ] = None,
     n: options.Ranks = None,
     module: Annotated[
         bool, typer.Option("--module", "-m", help="FILE is the name of a module, as for python -m.")
     ] = False,
     function: Annotated[
-        str, typer.Option(metavar="NAME", help="Function to run; it receives the communicator.")
+        str, make_option("NAME", "Function to run; it receives the communicator.")
     ] = "program",
     strategy: Annotated[
         str | None,
-        typer.Option(
-            metavar="SPEC",
-            help="Strategy that replaces a script's DDP, or runs between FSDP's workers, "
+        make_option(
+            "SPEC",
+            "Strategy that replaces a script's DDP, or runs between FSDP's workers, "
             "such as allreduce, awc or diloco:every=50.",
-            show_default=False,
         ),
     ] = None,
     cuda_is_cpu: Annotated[
@@ -65,11 +64,7 @@ def run(
     ] = False,
     compat: Annotated[
         str | None,
-        typer.Option(
-            metavar="NAME",
-            help="Provide the library that a script imports: bluefog or bagua.",
-            show_default=False,
-        ),
+        make_option("NAME", "Provide the library that a script imports: bluefog or bagua."),
     ] = None,
     topology: options.Graph = "ring",
     weights: options.Weights = None,
@@ -78,27 +73,25 @@ def run(
     compute: options.Compute = None,
     gpu: Annotated[
         str | None,
-        typer.Option(
-            metavar="SPEC",
-            help="Simulate this GPU (a100, h100, rtx4090, ...), or with 'cluster' those of the "
+        make_option(
+            "SPEC",
+            "Simulate this GPU (a100, h100, rtx4090, ...), or with 'cluster' those of the "
             "network: it times a script's operators. Implies --cuda-is-cpu.",
-            show_default=False,
         ),
     ] = None,
     fault: options.Faults = None,
     detection: options.Detection = DETECTION,
     missing: Annotated[
         str | None,
-        typer.Option(
-            metavar="POLICY",
-            help="Policy for lost messages and ranks: error, renormalize or self. Default: error; "
+        make_option(
+            "POLICY",
+            "Policy for lost messages and ranks: error, renormalize or self. Default: error; "
             "on elastic, self, except for a script with PyTorch's own DDP.",
-            parser=plain,
-            show_default=False,
+            parse=plain,
         ),
     ] = None,
     min_workers: Annotated[
-        int, typer.Option(help="Pause training while fewer ranks are alive.", metavar="N")
+        int, make_option("N", "Pause training while fewer ranks are alive.")
     ] = 1,
     seed: options.Seed = 0,
     ranks_per_node: options.RanksPerNode = None,
@@ -107,19 +100,12 @@ def run(
     hosts: options.Hosts = None,
     launcher: options.Launcher = None,
     trace: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE",
-            help="Save a timeline trace for Perfetto (not on stacked).",
-            show_default=False,
-        ),
+        Path | None, make_option("FILE", "Save a timeline trace for Perfetto (not on stacked).")
     ] = None,
     curve: Annotated[
         Path | None,
-        typer.Option(
-            metavar="FILE",
-            help="Save the training loss by step, time and bytes (csv, json, npz, png, svg).",
-            show_default=False,
+        make_option(
+            "FILE", "Save the training loss by step, time and bytes (csv, json, npz, png, svg)."
         ),
     ] = None,
     as_json: options.Json = False,

@@ -21,6 +21,7 @@ from dectool.cli import (
 )
 from dectool.cli._errors import FAILED
 from dectool.cli._faults import check_detection, parse_faults
+from dectool.cli._options import make_option
 from dectool.cli._output import (
     check_distinct_files,
     check_target,
@@ -46,28 +47,23 @@ def solve(
     ],
     lr: Annotated[
         float | None,
-        typer.Option(
-            metavar="NUMBER",
-            help="Learning rate (step size); default: 1 / (2 L_max), or the algorithm's "
-            "suggestion.",
-            parser=options.make_parser(specs.parse_float),
-            show_default=False,
+        make_option(
+            "NUMBER",
+            "Learning rate (step size); default: 1 / (2 L_max), or the algorithm's suggestion.",
+            parse=specs.parse_float,
         ),
     ] = None,
     settings: Annotated[
         list[str] | None,
-        typer.Option(
-            "--set", metavar="NAME=VALUE", help="Set an algorithm hyperparameter (repeatable)."
-        ),
+        make_option("NAME=VALUE", "Set an algorithm hyperparameter (repeatable).", "--set"),
     ] = None,
     problem: Annotated[
         str | None,
-        typer.Option(
-            metavar="NAME|FILE",
-            help="breast_cancer, digits, quadratic:d=10,kappa=10, averaging:d=10, or a FILE of "
+        make_option(
+            "NAME|FILE",
+            "breast_cancer, digits, quadratic:d=10,kappa=10, averaging:d=10, or a FILE of "
             "tabular or sparse data; default: breast_cancer, or averaging for algorithms without "
             "gradients.",
-            show_default=False,
         ),
     ] = None,
     label: data_options.Label = None,
@@ -80,34 +76,29 @@ def solve(
     topology: options.Graph = "ring",
     weights: options.Weights = None,
     n: options.Ranks = None,
-    steps: Annotated[
-        int | None,
-        typer.Option(metavar="N", help="Steps per rank; default: 500.", show_default=False),
-    ] = None,
+    steps: Annotated[int | None, make_option("N", "Steps per rank; default: 500.")] = None,
     duration: Annotated[
         float | None,
-        typer.Option(
-            metavar="TIME",
-            help="Run time, such as 500ms or 2 (seconds), instead of --steps (asynchronous "
+        make_option(
+            "TIME",
+            "Run time, such as 500ms or 2 (seconds), instead of --steps (asynchronous "
             "algorithms only).",
-            parser=options.make_parser(seconds),
-            show_default=False,
+            parse=seconds,
         ),
     ] = None,
     stop: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="METRIC=LIMIT",
-            help="Stop early when all listed metrics reach their thresholds (repeatable).",
+        make_option(
+            "METRIC=LIMIT",
+            "Stop early when all listed metrics reach their thresholds (repeatable).",
         ),
     ] = None,
     backend: Annotated[
         str | None,
-        typer.Option(
-            metavar="NAME",
-            help="stacked, sim or mpi; default: stacked, or sim with a cluster file or preset.",
-            parser=specs.plain,
-            show_default=False,
+        make_option(
+            "NAME",
+            "stacked, sim or mpi; default: stacked, or sim with a cluster file or preset.",
+            parse=specs.plain,
         ),
     ] = None,
     network: options.Network = None,
@@ -118,42 +109,37 @@ def solve(
     seed: options.Seed = 0,
     loss: Annotated[
         str,
-        typer.Option(
-            metavar="NAME",
-            help="Loss: logistic, softmax, least_squares, or auto (inferred from the labels).",
-            parser=specs.plain,
+        make_option(
+            "NAME",
+            "Loss: logistic, softmax, least_squares, or auto (inferred from the labels).",
+            parse=specs.plain,
         ),
     ] = _UNSAID.loss,
     l2: Annotated[
-        float,
-        typer.Option(
-            metavar="NUMBER",
-            help="L2 regularization coefficient.",
-            parser=options.make_parser(specs.parse_float),
-        ),
+        float, make_option("NUMBER", "L2 regularization coefficient.", parse=specs.parse_float)
     ] = _UNSAID.l2,
     l1: Annotated[
         float,
-        typer.Option(
-            metavar="NUMBER",
-            help="L1 regularization coefficient (supported by PGEXTRA and NIDS).",
-            parser=options.make_parser(specs.parse_float),
+        make_option(
+            "NUMBER",
+            "L1 regularization coefficient (supported by PGEXTRA and NIDS).",
+            parse=specs.parse_float,
         ),
     ] = 0.0,
     partition: Annotated[
         str,
-        typer.Option(
-            metavar="SPEC",
-            help="How to shard the data: contiguous, shuffled (IID), by_class:2 or dirichlet:0.1 "
+        make_option(
+            "SPEC",
+            "How to shard the data: contiguous, shuffled (IID), by_class:2 or dirichlet:0.1 "
             "(non-IID).",
         ),
     ] = _UNSAID.partition,
     objective: Annotated[
         str,
-        typer.Option(
-            metavar="NAME",
-            help="How to combine shards of unequal size: mean_of_means or weighted.",
-            parser=specs.plain,
+        make_option(
+            "NAME",
+            "How to combine shards of unequal size: mean_of_means or weighted.",
+            parse=specs.plain,
         ),
     ] = _UNSAID.objective,
     bias: Annotated[bool, typer.Option(help="Add a constant (bias) feature.")] = _UNSAID.bias,
@@ -161,26 +147,17 @@ def solve(
         bool, typer.Option(help="Scale features to zero mean and unit variance.")
     ] = _UNSAID.standardize,
     batch_size: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            help="Minibatch size per rank; default: the whole shard.",
-            show_default=False,
-        ),
+        int | None, make_option("N", "Minibatch size per rank; default: the whole shard.")
     ] = None,
     record_every: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N", help="Logging interval in steps; default: 1.", show_default=False
-        ),
+        int | None, make_option("N", "Logging interval in steps; default: 1.")
     ] = None,
     record_interval: Annotated[
         float | None,
-        typer.Option(
-            metavar="TIME",
-            help="Logging interval for --duration; default: 1/100 of the duration.",
-            parser=options.make_parser(seconds),
-            show_default=False,
+        make_option(
+            "TIME",
+            "Logging interval for --duration; default: 1/100 of the duration.",
+            parse=seconds,
         ),
     ] = None,
     ranks_per_node: options.RanksPerNode = None,
@@ -190,35 +167,25 @@ def solve(
         bool, typer.Option(help="Reject a topology that violates the algorithm's assumptions.")
     ] = True,
     resume: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE", help="Resume from a saved history or a checkpoint.", show_default=False
-        ),
+        Path | None, make_option("FILE", "Resume from a saved history or a checkpoint.")
     ] = None,
     checkpoint: Annotated[
         Path | None,
-        typer.Option(
-            metavar="FILE",
-            help="Write checkpoints to this file during the run, for use with --resume.",
-            show_default=False,
+        make_option(
+            "FILE", "Write checkpoints to this file during the run, for use with --resume."
         ),
     ] = None,
-    checkpoint_every: Annotated[
-        int | None,
-        typer.Option(metavar="N", help="Steps between checkpoints.", show_default=False),
-    ] = None,
+    checkpoint_every: Annotated[int | None, make_option("N", "Steps between checkpoints.")] = None,
     save: Annotated[
         Path | None,
-        typer.Option(
-            metavar="FILE",
-            help="Save the history: a table of metrics (csv, json, md), or the full history (npz).",
-            show_default=False,
+        make_option(
+            "FILE",
+            "Save the history: a table of metrics (csv, json, md), or the full history (npz).",
         ),
     ] = None,
     plot: options.Plot = None,
     progress: Annotated[
-        bool | None,
-        typer.Option(help="Show a progress bar; default: on a terminal.", show_default=False),
+        bool | None, typer.Option(help="Show a progress bar; default: on a terminal.")
     ] = None,
     as_json: options.Json = False,
     debug: options.Debug = False,

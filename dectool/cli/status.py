@@ -15,6 +15,7 @@ from dectool.backends.elastic._ranges import format_ranges
 from dectool.cli import _options as options
 from dectool.cli._errors import FAILED
 from dectool.cli._link_check import SiteBackend, parse_site
+from dectool.cli._options import make_option
 from dectool.cli._output import console
 from dectool.cli._tables import print_json
 
@@ -29,20 +30,15 @@ _PAUSE = 10.0
 
 def status(
     join: Annotated[
-        str,
-        typer.Option(
-            metavar="ADDRESS",
-            help="Where the sites of the run meet, as given to dectool run.",
-            show_default=False,
-        ),
+        str, make_option("ADDRESS", "Where the sites of the run meet, as given to dectool run.")
     ],
     backend: SiteBackend = None,
     timeout: Annotated[
         float,
-        typer.Option(
-            metavar="TIME",
-            help="Longest wait for an answer of the store or a worker, such as 10s.",
-            parser=options.make_parser(seconds),
+        make_option(
+            "TIME",
+            "Longest wait for an answer of the store or a worker, such as 10s.",
+            parse=seconds,
         ),
     ] = 3.0,
     as_json: options.Json = False,

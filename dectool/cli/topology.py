@@ -13,6 +13,7 @@ from dectool._utils._text import format_size, nearest
 from dectool.cli import _options as options, _specs as specs
 from dectool.cli._errors import print_message
 from dectool.cli._measures import ITEM, Row, measure, weights_of
+from dectool.cli._options import make_option
 from dectool.cli._output import check_target, console, format_number, save_figure
 from dectool.cli._tables import check_table, print_json, save_table
 from dectool.cli._topology_picture import draw, new_picture
@@ -65,29 +66,20 @@ def topology(
     weights: options.ManyWeights = None,
     numbers: Annotated[
         int,
-        typer.Option(
+        make_option(
+            "D",
+            "Message size: a count of float64 elements, or a size such as 8MB.",
             "-d",
             "--numbers",
-            metavar="D",
-            help="Message size: a count of float64 elements, or a size such as 8MB.",
-            parser=options.make_parser(options.parse_element_count),
+            parse=options.parse_element_count,
         ),
     ] = 1000,
     network: options.Network = None,
     to: Annotated[
-        float,
-        typer.Option(
-            "--to", metavar="E", help="Target consensus error, relative to the initial error."
-        ),
+        float, make_option("E", "Target consensus error, relative to the initial error.", "--to")
     ] = 1e-6,
-    sort: Annotated[
-        str | None,
-        typer.Option(metavar="COLUMN", help="Sort by a column, best first.", show_default=False),
-    ] = None,
-    table: Annotated[
-        Path | None,
-        typer.Option(metavar="FILE", help="Save the table (csv, json, md).", show_default=False),
-    ] = None,
+    sort: Annotated[str | None, make_option("COLUMN", "Sort by a column, best first.")] = None,
+    table: Annotated[Path | None, make_option("FILE", "Save the table (csv, json, md).")] = None,
     plot: options.Plot = None,
     as_json: options.Json = False,
     debug: options.Debug = False,
