@@ -7,8 +7,15 @@ from collections.abc import Sequence
 
 from dectool import sim
 from dectool._runtime._run import DETECTION
+from dectool._utils._spec import (
+    Convert,
+    derive_form,
+    parse_bool,
+    parse_float,
+    parse_int,
+    parse_spec,
+)
 from dectool._utils._units import seconds
-from dectool.cli._specs import Form, parse_bool, parse_float, parse_int, parse_spec
 from dectool.errors import ArgumentError
 from dectool.sim import Fault
 
@@ -71,79 +78,30 @@ def _parse_mean(text: str) -> float:
     return seconds(text)
 
 
-_ENDS = {"source": parse_int, "dest": parse_int}
-_PERIOD = {"start": _parse_time, "stop": _parse_time}
+_PARSERS: dict[str, Convert] = {
+    **dict.fromkeys(("rank", "source", "dest", "most"), parse_int),
+    **dict.fromkeys(("probability", "factor"), parse_float),
+    "ranks": _parse_ranks,
+    "both": parse_bool,
+}
+"""Parsers of the fields that are not times."""
+
+_KINDS: list[tuple[type[Fault], Convert, str]] = [
+    (sim.MessageLoss, _parse_time, "message_loss:0.1"),
+    (sim.LinkDown, _parse_time, "link_down:0,1,start=1,stop=2"),
+    (sim.Partition, _parse_time, "partition:2-3,start=1,stop=2"),
+    (sim.RandomLinkDown, _parse_mean, "random_link_down:mean_up=10,mean_down=0.5"),
+    (sim.SlowLink, _parse_time, "slow_link:10,source=0"),
+    (sim.SlowPeriod, _parse_time, "slow_period:3,factor=4,start=1,stop=2"),
+    (sim.RandomSlowPeriods, _parse_mean, "random_slow_periods:5,mean_between=10,mean_length=1"),
+    (sim.Crash, _parse_time, "crash:3,at=40steps,restart_after=1.5s"),
+    (sim.RandomCrashes, _parse_mean, "random_crashes:100,restart_after=5"),
+    (sim.LateJoin, _parse_time, "late_join:3,at=40steps"),
+]
+"""Each fault, the parser of its times, and an example, which begins with its name."""
 
 FAULTS = {
-    "message_loss": Form(
-        sim.MessageLoss,
-        {"probability": parse_float, **_ENDS, "both": parse_bool},
-        "message_loss:0.1",
-        ("probability",),
-    ),
-    "link_down": Form(
-        sim.LinkDown,
-        {**_ENDS, **_PERIOD, "both": parse_bool},
-        "link_down:0,1,start=1,stop=2",
-        ("source", "dest"),
-    ),
-    "partition": Form(
-        sim.Partition,
-        {"ranks": _parse_ranks, **_PERIOD},
-        "partition:2-3,start=1,stop=2",
-        ("ranks",),
-    ),
-    "random_link_down": Form(
-        sim.RandomLinkDown,
-        {"mean_up": _parse_mean, "mean_down": _parse_mean, **_ENDS},
-        "random_link_down:mean_up=10,mean_down=0.5",
-        ("mean_up", "mean_down"),
-    ),
-    "slow_link": Form(
-        sim.SlowLink,
-        {"factor": parse_float, **_ENDS, **_PERIOD},
-        "slow_link:10,source=0",
-        ("factor",),
-    ),
-    "slow_period": Form(
-        sim.SlowPeriod,
-        {"rank": parse_int, "factor": parse_float, **_PERIOD},
-        "slow_period:3,factor=4,start=1,stop=2",
-        ("rank", "factor"),
-    ),
-    "random_slow_periods": Form(
-        sim.RandomSlowPeriods,
-        {
-            "factor": parse_float,
-            "mean_between": _parse_mean,
-            "mean_length": _parse_mean,
-            "rank": parse_int,
-        },
-        "random_slow_periods:5,mean_between=10,mean_length=1",
-        ("factor", "mean_between", "mean_length"),
-    ),
-    "crash": Form(
-        sim.Crash,
-        {"rank": parse_int, "at": _parse_time, "restart_after": _parse_time},
-        "crash:3,at=40steps,restart_after=1.5s",
-        ("rank", "at"),
-    ),
-    "random_crashes": Form(
-        sim.RandomCrashes,
-        {
-            "mean_uptime": _parse_mean,
-            "restart_after": _parse_mean,
-            "most": parse_int,
-            "rank": parse_int,
-        },
-        "random_crashes:100,restart_after=5",
-        ("mean_uptime",),
-    ),
-    "late_join": Form(
-        sim.LateJoin,
-        {"rank": parse_int, "at": _parse_time},
-        "late_join:3,at=40steps",
-        ("rank", "at"),
-    ),
+    example.partition(":")[0]: derive_form(kind, parse_time, example, **_PARSERS)
+    for kind, parse_time, example in _KINDS
 }
 """Syntax of each of the simulator's faults, by name."""
