@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 import dectool
-from dectool.cli import _errors, _script
+from dectool.cli import _errors, _options as options, _script
 from dectool.cli.calibrate import calibrate
 from dectool.cli.compare import compare
 from dectool.cli.data import data
@@ -57,9 +57,7 @@ def _entry(
             "--version", callback=_print_version, is_eager=True, help="Print the version."
         ),
     ] = False,
-    debug: Annotated[
-        bool, typer.Option("--debug", help="Show the full traceback on error.")
-    ] = False,
+    debug: options.Debug = False,
 ) -> None:
     """Data parallel training and decentralized optimization, simulated or on real processes."""
     del version

@@ -156,6 +156,9 @@ Launcher = Annotated[
     make_option("COMMAND", "Remote shell command with ssh-compatible arguments; default: ssh."),
 ]
 Plot = Annotated[Path | None, make_option("FILE", "Save a plot (png, pdf, svg).")]
+Module = Annotated[
+    bool, typer.Option("--module", "-m", help="FILE is the name of a module, as for python -m.")
+]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON instead of tables.")]
 Debug = Annotated[bool, typer.Option("--debug", help="Show the full traceback on error.")]
 

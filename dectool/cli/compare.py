@@ -130,9 +130,7 @@ def compare(
             "mpi4py.futures:MPIPoolExecutor or cluster.py:executor.",
         ),
     ] = None,
-    module: Annotated[
-        bool, typer.Option("--module", "-m", help="FILE is the name of a module, as for python -m.")
-    ] = False,
+    module: options.Module = False,
     cuda_is_cpu: Annotated[
         bool, typer.Option("--cuda-is-cpu", help="Show a script one virtual GPU per rank.")
     ] = False,

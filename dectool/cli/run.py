@@ -42,9 +42,7 @@ def run(
         list[str] | None, typer.Argument(help="Its arguments, after --.", metavar="[-- ARGS]")
     ] = None,
     n: options.Ranks = None,
-    module: Annotated[
-        bool, typer.Option("--module", "-m", help="FILE is the name of a module, as for python -m.")
-    ] = False,
+    module: options.Module = False,
     function: Annotated[
         str, make_option("NAME", "Function to run; it receives the communicator.")
     ] = "program",
