@@ -150,21 +150,13 @@ def _measure_random_contraction(
         # Fall back on the bound if there are too many ranks for the exact rate.
         (expected_contraction, "bound"),
     )
-    for squared, factor in known if _has_law(schedule) else ():
+    for squared, factor in known:
         try:
             rho = math.sqrt(_round_to_zero(squared(schedule)))
-        except DectoolError:
+        except DectoolError:  # too many ranks, or an unknown distribution
             continue
         return rho, _count_rounds_at_rate(rho, accuracy), factor
     return *_estimate_from_sample(schedule, members, accuracy), "sample"
-
-
-def _has_law(schedule: Schedule) -> bool:
-    """Return whether the distribution of a random schedule is known."""
-    try:
-        return bool(schedule.law.size)
-    except DectoolError:
-        return False
 
 
 def _count_rounds_at_rate(rho: float, accuracy: float) -> float:
