@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import math
 from collections.abc import Callable
 from typing import Literal, NamedTuple
@@ -200,10 +201,9 @@ def _count_rounds_by_bisection(schedule: Schedule, accuracy: float) -> float:
         if high >= _MOST_ROUNDS:
             return math.inf if left >= 1.0 else math.ceil(high * math.log(accuracy, left))
         low, high = high, 2 * high
-    while high - low > 1:
-        middle = (low + high) // 2
-        low, high = (low, middle) if schedule.contraction(0, middle) <= accuracy else (middle, high)
-    return high
+    return bisect.bisect_left(
+        range(high), True, low + 1, key=lambda k: schedule.contraction(0, k) <= accuracy
+    )
 
 
 def _estimate_from_sample(
