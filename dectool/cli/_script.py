@@ -13,7 +13,7 @@ import typer
 from dectool._utils._text import format_size, format_table
 from dectool.cli._errors import FAILED, print_message
 from dectool.cli._output import check_target, console, format_number, new_figure, save_figure
-from dectool.cli._tables import TABLES, save_table
+from dectool.cli._tables import TABLES, save_records
 from dectool.errors import ArgumentError, ContractError
 from dectool.integrations.script import ScriptReport
 
@@ -46,7 +46,7 @@ def save_curve(curves: Any, path: Path, strategy: str | None) -> None:
         curves.plot([*records][3], x, ax=figure.add_subplot())  # the first metric
         save_figure(figure, path)
     elif path.suffix.lower() in TABLES:
-        save_table([{k: v[i].item() for k, v in records.items()} for i in range(len(curves))], path)
+        save_records(records, path)
     else:
         curves.save(path)
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import typer
 
+from dectool._display._column_table import Column
 from dectool._io._atomic import written_whole
 from dectool._io._csv import write_csv
 from dectool.cli._output import check_target, format_number
@@ -50,6 +51,12 @@ def save_table(rows: Sequence[Row], path: Path) -> None:
     """
     with written_whole(path) as temporary:
         _WRITERS[path.suffix.lower()](rows, temporary)
+
+
+def save_records(records: Mapping[str, Column], path: Path) -> None:
+    """Like :func:`save_table`, for the columns of a history or of curves."""
+    rows = zip(*(column.tolist() for column in records.values()), strict=True)
+    save_table([dict(zip(records, row, strict=True)) for row in rows], path)
 
 
 def _write_json(rows: Sequence[Row], path: Path) -> None:

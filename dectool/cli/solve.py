@@ -30,7 +30,7 @@ from dectool.cli._output import (
     new_figure,
     save_figure,
 )
-from dectool.cli._tables import TABLES, print_json, save_table
+from dectool.cli._tables import TABLES, print_json, save_records
 from dectool.errors import ArgumentError
 from dectool.plotting import literal
 from dectool.problems import L1, Averaging, Composite, Problem
@@ -238,10 +238,10 @@ def solve(
     )
     title = f"{chosen} on {graph.name}"
     if save is not None:
-        if _stores_full_history(save):
-            history.save(save)
+        if save.suffix.lower() in TABLES:
+            save_records(history.records, save)
         else:
-            save_table(_records(history), save)
+            history.save(save)
     if plot is not None and figure is not None:
         axes = figure.subplots()
         for metric in _DRAWN:
@@ -264,16 +264,6 @@ def solve(
             console().print(line, soft_wrap=True)
     if history.status == "diverged":
         raise typer.Exit(FAILED)
-
-
-def _stores_full_history(save: Path | None) -> bool:
-    """Return whether a path stores the full history rather than a table of its metrics."""
-    return save is None or save.suffix.lower() not in TABLES
-
-
-def _records(history: dectool.History) -> list[dict[str, Any]]:
-    columns = [column.tolist() for column in history.records.values()]
-    return [dict(zip(history.records, row, strict=True)) for row in zip(*columns, strict=True)]
 
 
 def _find_algorithm(name: str) -> type[algorithms.Algorithm]:
