@@ -20,7 +20,7 @@ from dectool.backends.mpi.job import _libfabric
 from dectool.cli._errors import describe
 from dectool.cli._gpus import diagnose_installation, find_usable_libraries
 from dectool.cli._job import is_first, run_on_cluster
-from dectool.cli._output import console
+from dectool.cli._output import console, print_verdict
 from dectool.cli._tables import print_json
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import ON_DEVICE, device_arrays, on_device
@@ -241,6 +241,4 @@ def _show(report: dict[str, Any]) -> None:
     lines += format_table(rows)
     lines += [f"fix: {fix}" for fix in report["fixes"]]
     console().print("\n".join(lines), soft_wrap=True, markup=False)
-    works = report["works"]
-    verdict = "The cluster works." if works else "The cluster has problems."
-    console().print(verdict, style="bold green" if works else "bold red")
+    print_verdict(report["works"], "The cluster works.", "The cluster has problems.")

@@ -11,7 +11,7 @@ from dectool.backends.elastic._ranges import format_ranges
 from dectool.cli._elastic import parse_backend
 from dectool.cli._errors import print_message
 from dectool.cli._options import make_option
-from dectool.cli._output import console
+from dectool.cli._output import console, print_verdict
 from dectool.cli._tables import print_json
 
 if TYPE_CHECKING:
@@ -72,10 +72,7 @@ def _show(report: LinkReport) -> None:
         lines += format_table([_HEADINGS, *rows], "<<<<<>>>")
     lines += [f"fix: {fix}" for fix in report.fixes]
     console().print("\n".join(lines), soft_wrap=True)
-    if report.fixes:
-        console().print("The links have problems.", style="bold red")
-    else:
-        console().print("The links work.", style="bold green")
+    print_verdict(not report.fixes, "The links work.", "The links have problems.")
 
 
 def _format_link(link: Link, own_ports: int) -> list[str]:

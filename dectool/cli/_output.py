@@ -30,6 +30,11 @@ def console() -> Console:
     return Console(width=width, highlight=False, markup=False, emoji=False)
 
 
+def print_verdict(works: bool, good: str, bad: str) -> None:
+    """Print the last line of a check, in green or red."""
+    console().print(good if works else bad, style="bold green" if works else "bold red")
+
+
 def format_number(value: float) -> str:
     """Format a float with six significant digits, or an integer with thousands separators.
 

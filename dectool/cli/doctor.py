@@ -24,7 +24,7 @@ from dectool.cli._errors import FAILED, describe
 from dectool.cli._gpus import describe_gpus, describe_libfabric
 from dectool.cli._link_check import SiteBackend, check_site
 from dectool.cli._options import make_option
-from dectool.cli._output import console
+from dectool.cli._output import console, print_verdict
 from dectool.cli._tables import print_json
 from dectool.errors import ArgumentError
 
@@ -197,10 +197,7 @@ def _show(faults: _Faults, backends: dict[str, str | None], works: bool) -> None
     for remedy in dict.fromkeys(package.remedy for package in broken):
         brings = ", ".join(p.name for p in broken if p.remedy == remedy)
         out.print(f"{remedy}    # {brings}", soft_wrap=True)
-    if works:
-        out.print("The core works.", style="bold green")
-    else:
-        out.print("The core is broken.", style="bold red")
+    print_verdict(works, "The core works.", "The core is broken.")
 
 
 def version(name: str) -> str | None:
