@@ -120,8 +120,7 @@ def load(text: str, options: FileOptions) -> problems.Dataset:
         DataError: The file is malformed.
     """
     if text in _BUNDLED:
-        if options != FileOptions():
-            _reject_data_options(text, Choices(file=options))
+        _reject_data_options(text, Choices(file=options))
         return _BUNDLED[text](standardize=False)
     path = Path(text)
     if text != "-" and not path.exists() and not path.suffix and path.name == text:

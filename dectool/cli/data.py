@@ -75,8 +75,6 @@ def _summarize_dataset(found: problems.Dataset) -> dict[str, Any]:
 
 def _ranges(X: Any) -> tuple[Any, Any, Any]:
     """Return the minimum, mean and maximum of each column, dense or sparse."""
-    if isinstance(X, np.ndarray):
-        return X.min(axis=0), X.mean(axis=0), X.max(axis=0)
     sides = (X.min(axis=0), X.mean(axis=0), X.max(axis=0))
     least, mean, most = (
         np.asarray(side.todense() if hasattr(side, "todense") else side).ravel() for side in sides
