@@ -5,9 +5,11 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from html import escape
 from typing import Any
+
+from dectool._display._tracebacks import shell
 
 _Advance = Callable[..., None]
 """Takes the step reached, and what to say of it if anything."""
@@ -35,19 +37,13 @@ def progress_bar(
     """
     notebook = _in_notebook()
     if not (notebook or sys.stderr.isatty() if show is None else show):
-        return _hidden()
+        return nullcontext(lambda step, note="": None)
     return (_notebook_bar if notebook else _terminal_bar)(label, total, unit)
 
 
 def _in_notebook() -> bool:
     """Return whether this is the process of a notebook, without importing IPython."""
-    found = sys.modules.get("IPython")
-    return found is not None and getattr(found.get_ipython(), "kernel", None) is not None
-
-
-@contextmanager
-def _hidden() -> Iterator[_Advance]:
-    yield lambda step, note="": None
+    return getattr(shell(), "kernel", None) is not None
 
 
 @contextmanager
