@@ -13,6 +13,7 @@ import sys
 import zipfile
 import zlib
 from collections.abc import Callable
+from functools import cached_property
 from pathlib import PurePath
 from typing import IO, Any, TypeAlias, cast
 
@@ -97,7 +98,6 @@ class Source:
         if first.startswith(b"PK\x03\x04"):
             self.compression, self._member = "zip", self._only_member()
         self._given = encoding
-        self._encoding: str | None = None
 
     @property
     def plain(self) -> str | None:
@@ -151,18 +151,13 @@ class Source:
                 return archive.open(self._member)
         return self._raw() if self._open is None else cast(IO[bytes], self._open(place))
 
-    @property
+    @cached_property
     def encoding(self) -> str:
         """Encoding of the text: by its byte order mark, else UTF-8 if valid, else Windows' own.
 
         Raises:
             DataError: It is no text.
         """
-        if self._encoding is None:
-            self._encoding = self._find_encoding()
-        return self._encoding
-
-    def _find_encoding(self) -> str:
         try:
             with self.binary() as stream:
                 block = stream.read(_BLOCK)
