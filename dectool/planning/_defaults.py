@@ -10,7 +10,7 @@ import torch
 from dectool import optim, topology
 from dectool.optim._params._spans import LARGEST
 from dectool.planning import _memory
-from dectool.planning._candidates import Candidate, named, workers
+from dectool.planning._candidates import Candidate, Graph, named, workers
 from dectool.planning._convergence import PUBLISHED_PERIOD, find_published_factor
 from dectool.planning._model import ModelSpec, Tensor
 from dectool.planning._recipe import Recipe
@@ -72,7 +72,9 @@ def best_collective(scenario: Scenario) -> tuple[dict[str, Any], float]:
     return (choices[best], times[0] / times[best]) if times[0] > 1.1 * times[best] else ({}, 1.0)
 
 
-def defaults(scenario: Scenario, exact: dict[str, Any]) -> list[Candidate]:
+def defaults(
+    scenario: Scenario, exact: dict[str, Any]
+) -> list[optim.Strategy | tuple[optim.Strategy, Graph]]:
     """Return candidates of every group; ``exact`` is the result of :func:`best_collective`."""
     fabric, model = scenario.simulated, scenario.model
     nodes, ranks = workers(fabric), fabric.size
@@ -80,7 +82,7 @@ def defaults(scenario: Scenario, exact: dict[str, Any]) -> list[Candidate]:
     one_peer, mean = topology.one_peer_exponential, exact.get("compressor")
     found = [optim.AllReduce(**exact), optim.AllReduce(bucket_bytes=bucket, **exact)]
     if ranks == 1:
-        return [Candidate(found[0])]
+        return [found[0]]
     # Where latency favors all pairs, it also favors few buckets.
     large: dict[str, Any] = (
         {"bucket_bytes": bucket} if "compressor" in exact and bucket > LARGEST else {}
@@ -98,7 +100,7 @@ def defaults(scenario: Scenario, exact: dict[str, Any]) -> list[Candidate]:
             optim.DiLoCo(100, compressor="minmax8"),
             optim.EagerDiLoCo(100),
         ]
-        return _candidates(strategies)
+        return strategies
     strategies += [optim.PowerSGD(rank=4), gossip]
     if 1 < nodes < ranks:
         strategies += [
@@ -118,8 +120,4 @@ def defaults(scenario: Scenario, exact: dict[str, Any]) -> list[Candidate]:
     if scenario.stragglers or len(set(fabric._gpus())) > 1:
         quorum = optim.DecoupledDiLoCo(quorum=max(1, 3 * ranks // 4))
         strategies += [optim.AsynchronousLocalSGD(8), quorum, optim.WindowAverage()]
-    return _candidates(strategies)
-
-
-def _candidates(entries: list[Any]) -> list[Candidate]:
-    return [Candidate(*one) if isinstance(one, tuple) else Candidate(one) for one in entries]
+    return strategies
