@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, final
 
@@ -45,6 +46,7 @@ class Report(NamedTuple):
 
 
 @final
+@dataclass(eq=False, repr=False)
 class HistoryRecorder:
     """Collects the metrics of recorded steps; a single process has it.
 
@@ -61,38 +63,28 @@ class HistoryRecorder:
         interval: Time between records [s], if the run has a duration.
     """
 
-    def __init__(
-        self,
-        problem: Problem,
-        steps: int,
-        start: _Array,
-        about: Mapping[str, Any],
-        *,
-        metrics: Metrics,
-        optimum: bool,
-        stop: Callable[[dict[str, float]], bool] | None,
-        resume: History | None,
-        checkpoint: Checkpoint | None,
-        interval: float | None = None,
-    ) -> None:
-        self._problem = problem
-        self._steps = steps
-        self._start = start
-        self.about = dict(about)
-        self._metrics = metrics
-        self._streams = SideStreams(about["seed"], problem.size)
-        self._optimum = optimum
-        self._stop = stop
-        self._checkpoint = checkpoint
-        self._interval = interval
-        self.live = stop is not None or checkpoint is not None
+    problem: Problem
+    steps: int
+    start: _Array
+    about: dict[str, Any]
+    metrics: Metrics
+    optimum: bool
+    stop: Callable[[dict[str, float]], bool] | None
+    resume: History | None
+    checkpoint: Checkpoint | None
+    interval: float | None
+
+    def __post_init__(self) -> None:
+        problem, resume = self.problem, self.resume
+        self.about = dict(self.about)
+        self._streams = SideStreams(self.about["seed"], problem.size)
+        self.live = self.stop is not None or self.checkpoint is not None
         self._new: list[dict[str, float]] = []
         self._columns: dict[str, _Array] = {}
         self._offset = dict.fromkeys(("time", "bytes", "messages", "gradients"), 0.0)
         self._previous: _Array | None = None
         self._among: dict[tuple[int, ...], Problem] = {}
         self.faults: FaultReport | None = None
-        self._resume = resume
         self._last: Observation | None = None
         self._gradients = np.zeros(problem.size, np.int64)
         if resume is not None:
@@ -131,7 +123,7 @@ class HistoryRecorder:
         finite = finite if alive is None else finite | ~alive
         record["gradients"] = self._count_gradients(reports, alive)
         take = partial(self._measure, x, alive, is_finite=bool(finite.all()))
-        has_own_code = self._metrics or self._problem._has_own_code
+        has_own_code = self.metrics or self.problem._has_own_code
         record.update(self._streams.call(take) if has_own_code else take())
         self._previous = X
         self._new.append(record)
@@ -142,14 +134,14 @@ class HistoryRecorder:
             rank = int(np.argmin(finite))
             self._where = f"x of rank {rank} at step {observation.step} is not finite"
             return True
-        if self._stop is not None and self._stop(record):
+        if self.stop is not None and self.stop(record):
             self._status = "stopped"
-        elif observation.step == self._steps and self._far_away():
+        elif observation.step == self.steps and self._far_away():
             self._status = "diverged"
             self._where = (
                 f"x of rank {record['worst_rank']} at step {observation.step} is "
                 f"{record['worst_distance']:.3g} from the optimum, the largest distance so far"
-                if self._optimum
+                if self.optimum
                 else f"the objective at step {observation.step} is {record['objective']:.3g}, "
                 f"more than {FAR:g} times its initial value"
             )
@@ -159,12 +151,12 @@ class HistoryRecorder:
     def _measure(self, x: _Array, alive: _Array | None, *, is_finite: bool) -> dict[str, float]:
         X = np.asarray(x, np.float64)
         if alive is None:
-            record = measure(self._problem, X, self._previous, optimum=self._optimum)
+            record = measure(self.problem, X, self._previous, optimum=self.optimum)
         else:
             record = self._measure_among(X, alive)
         if not is_finite:
-            return record | dict.fromkeys(self._metrics, math.nan)
-        return record | measure_own(self._metrics, x.reshape(-1, *self._problem.shape), alive)
+            return record | dict.fromkeys(self.metrics, math.nan)
+        return record | measure_own(self.metrics, x.reshape(-1, *self.problem.shape), alive)
 
     def _far_away(self) -> bool:
         r"""Return whether the run ends where no convergent method comes.
@@ -176,8 +168,8 @@ class HistoryRecorder:
 
         Where the optimum is not known, the objective is compared with that of the start.
         """
-        problem = self._problem
-        if not self._optimum:
+        problem = self.problem
+        if not self.optimum:
             before = self._columns["objective"][0] if self._columns else self._new[0]["objective"]
             return bool(self._new[-1]["objective"] > FAR * before > 0.0)
         earlier = self._columns.get("distance", np.empty(0))
@@ -203,8 +195,8 @@ class HistoryRecorder:
         return int(self._offset["gradients"]) + int(self._gradients.sum())
 
     def _time_of(self, observation: Observation) -> float:
-        if self._interval is not None:
-            return observation.step * self._interval
+        if self.interval is not None:
+            return observation.step * self.interval
         return observation.time + self._offset["time"]
 
     def _measure_among(self, X: _Array, alive: _Array) -> dict[str, float]:
@@ -212,8 +204,8 @@ class HistoryRecorder:
         ranks = np.flatnonzero(alive)
         key = tuple(ranks.tolist())
         if key not in self._among:
-            self._among[key] = among(self._problem, key)
-        record = measure(self._among[key], X[ranks], optimum=self._optimum)
+            self._among[key] = among(self.problem, key)
+        record = measure(self._among[key], X[ranks], optimum=self.optimum)
         record["worst_rank"] = int(ranks[int(record["worst_rank"])])
         if self._previous is not None:
             moved = (X - self._previous)[ranks]
@@ -221,11 +213,11 @@ class HistoryRecorder:
         return record
 
     def _write_checkpoint(self, step: int) -> None:
-        if self._checkpoint is None:
+        if self.checkpoint is None:
             return
-        ends = step == self._steps or self._status == "stopped"
-        if ends or (step > 0 and step % self._checkpoint.every == 0):
-            self._history(self._status if ends else UNFINISHED).save(self._checkpoint.path)
+        ends = step == self.steps or self._status == "stopped"
+        if ends or (step > 0 and step % self.checkpoint.every == 0):
+            self._history(self._status if ends else UNFINISHED).save(self.checkpoint.path)
         elif step == 0:  # a state that cannot be saved is reported before any work is lost
             for name, value in self._gather()[0].items():
                 encode(value, name, {})
@@ -250,13 +242,13 @@ class HistoryRecorder:
                 before = old.get(name, np.full(count, math.nan))
                 self._columns[name] = np.concatenate([before, new]) if count else new
             self._new = []
-        x0 = self._start.reshape(self._problem.size, *self._problem.shape)
+        x0 = self.start.reshape(self.problem.size, *self.problem.shape)
         state, draws, streams = self._gather()
         about = {**self.about, "gradients": draws}
         if self._last is not None and (aliases := _reports(self._last)[0][0].aliases):
             about["aliases"] = aliases
-        elif self._last is None and self._resume is not None and "aliases" in self._resume.about:
-            about["aliases"] = self._resume.about["aliases"]
+        elif self._last is None and self.resume is not None and "aliases" in self.resume.about:
+            about["aliases"] = self.resume.about["aliases"]
         history = History(self._columns, state, x0, status, about, self.faults)
         history._streams = streams
         return history
@@ -264,7 +256,7 @@ class HistoryRecorder:
     def _gather(self) -> tuple[dict[str, Any], int, list[dict[str, Any]]]:
         """Return the last state of all ranks, the number of draws, and the random streams."""
         if self._last is None:
-            past = self._resume
+            past = self.resume
             assert past is not None
             return past.state, past.about["gradients"], past._streams
         reports, alive = _reports(self._last)
