@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import greenlet
 import simpy
@@ -15,36 +16,24 @@ from dectool.sim._isolation import Own
 if TYPE_CHECKING:
     from dectool.sim._device import SimDevice
 
+_Greenlet: TypeAlias = greenlet.greenlet  # in Task, a field hides the module
 
+
+@dataclass(eq=False, repr=False, slots=True)
 class RankState:
     """State that the tasks of one rank share: ports, counters, random generators and own data."""
 
-    __slots__ = (
-        "bytes",
-        "computations",
-        "device",
-        "finished_at",
-        "messages",
-        "own",
-        "rank",
-        "receive_port",
-        "rng_state",
-        "send_port",
-        "tasks",
-    )
-
-    def __init__(self, rank: int) -> None:
-        self.rank = rank
-        self.rng_state: RNGState | None = None
-        self.device: SimDevice | None = None
-        self.own: Own | None = None
-        self.send_port = 0.0
-        self.receive_port = 0.0
-        self.messages = 0
-        self.bytes = 0
-        self.computations = 0
-        self.tasks = 0
-        self.finished_at = 0.0
+    rank: int
+    rng_state: RNGState | None = None
+    device: SimDevice | None = None
+    own: Own | None = None
+    send_port: float = 0.0
+    receive_port: float = 0.0
+    messages: int = 0
+    bytes: int = 0
+    computations: int = 0
+    tasks: int = 0
+    finished_at: float = 0.0
 
 
 class CallbackEvent(simpy.Event):
@@ -57,39 +46,23 @@ class CallbackEvent(simpy.Event):
         self._ok = True
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class Task:
     """One thread of control of a rank, with its own clock: program or non-blocking operation."""
 
-    __slots__ = (
-        "clock",
-        "greenlet",
-        "line",
-        "missing",
-        "name",
-        "polls",
-        "receipt",
-        "resume",
-        "state",
-        "untimed",
-        "waits",
-        "wake",
-        "wake_at",
-    )
-
-    def __init__(self, state: RankState, clock: float, name: str) -> None:
-        self.state = state
-        self.clock = clock
-        self.name = name
-        self.greenlet: greenlet.greenlet
-        self.wake: CallbackEvent
-        self.line: greenlet.greenlet
-        self.resume: Callable[[Any], Any]
-        self.missing = 0
-        self.wake_at = 0.0
-        self.waits: Sequence[Any] | None = None
-        self.receipt: object = None  # that of a non-blocking operation's result
-        self.polls = 0
-        self.untimed = False  # inside a calibrated collective, whose messages take no time
+    state: RankState
+    clock: float
+    name: str
+    greenlet: _Greenlet = field(init=False)
+    wake: CallbackEvent = field(init=False)
+    line: _Greenlet = field(init=False)
+    resume: Callable[[Any], Any] = field(init=False)
+    missing: int = 0
+    wake_at: float = 0.0
+    waits: Sequence[Any] | None = None
+    receipt: object = None  # that of a non-blocking operation's result
+    polls: int = 0
+    untimed: bool = False  # inside a calibrated collective, whose messages take no time
 
     def kill(self) -> None:
         """Unwind it now; left to the collector, a greenlet would set another rank's modes."""
@@ -97,7 +70,7 @@ class Task:
             if not line.dead:
                 line.throw(greenlet.GreenletExit)
 
-    def go_on_with(self, line: greenlet.greenlet) -> None:
+    def go_on_with(self, line: _Greenlet) -> None:
         """Set the greenlet to resume next: a program may block in a greenlet that it created."""
         self.line, self.resume = line, line.switch
 
