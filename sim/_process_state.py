@@ -16,6 +16,7 @@ import sys
 import threading
 import warnings
 from contextlib import ExitStack
+from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Self
 
@@ -32,18 +33,16 @@ _MOVES = [name for name in ("chdir", "fchdir", "putenv", "unsetenv") if hasattr(
 """Functions that change the working directory or environment variables."""
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class _SavedState:
     """Saved state of a suspended rank; ``None`` where it equals the caller's."""
 
-    __slots__ = ("accumulation", "folder", "output", "torch", "variables", "warnings")
-
-    def __init__(self) -> None:
-        self.output: tuple[Any, Any] | None = None
-        self.warnings: list[Any] | None = None
-        self.folder: str | None = None
-        self.accumulation: dict[str, Any] | None = None
-        self.variables: dict[bytes, bytes] | None = None
-        self.torch: SavedTorchState | None = None
+    output: tuple[Any, Any] | None = None
+    warnings: list[Any] | None = None
+    folder: str | None = None
+    accumulation: dict[str, Any] | None = None
+    variables: dict[bytes, bytes] | None = None
+    torch: SavedTorchState | None = None
 
 
 class ProcessState:
@@ -111,11 +110,7 @@ class ProcessState:
             and not self._accumulation
         ):
             modes = None if self.torch is None else self.torch.save()
-            if modes is None:
-                return None
-            saved = _SavedState()
-            saved.torch = modes
-            return saved
+            return None if modes is None else _SavedState(torch=modes)
         return self._save_and_reset()
 
     def _save_and_reset(self) -> _SavedState:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 from dectool.communicator import process_seed
@@ -23,20 +24,9 @@ from dectool.sim._global_rng import RNGState
 _AUTOCAST = ("cpu", "cuda", "mps", "xpu")
 
 
+@dataclass(init=False, eq=False, repr=False, slots=True)
 class SavedTorchState:
     """Saved modes of a suspended rank."""
-
-    __slots__ = (
-        "casts",
-        "depth",
-        "device",
-        "dispatched",
-        "dtype",
-        "functions",
-        "grad",
-        "hooks",
-        "inference",
-    )
 
     casts: Any
     depth: int
