@@ -29,7 +29,6 @@ from dectool.sim._mailbox import MISSING, Receipt
 from dectool.sim._mass import Mass
 
 if TYPE_CHECKING:
-    from dectool.sim._engine import Engine
     from dectool.sim._operations import SimOperations
 
 _CHECK_EVERY = 64
@@ -341,26 +340,24 @@ class SimStore(Store):
         self._reading -= 1
 
     def _read_one(self, source: SimStore) -> Receipt:
-        engine = self._engine
         nbytes = sum(buffer.nbytes for buffer in source.own.buffers)
 
         def answer(receipt: Receipt, at: float) -> None:
             source._drain(at)
             source._reply(self, receipt, look(source.own), nbytes, at)
 
-        return self._ask(source, answer, engine, counted=nbytes)
+        return self._ask(source, answer, counted=nbytes)
 
     def _ask(
         self,
         target: SimStore,
         answer: Callable[[Receipt, float], None],
-        engine: Engine,
         counted: int | None,
         *what: str,
         reliable: bool = False,
     ) -> Receipt:
         """Send a request; ``answer`` is called with the receipt and the time of arrival [s]."""
-        rank = target._state.rank
+        engine, rank = self._engine, target._state.rank
         receipt = Receipt((rank, self._state.rank, (*self._channel, *what)), 0.0)
 
         def lost(words: str, told: float) -> None:
@@ -429,7 +426,7 @@ class SimStore(Store):
 
     def acquire(self, owner: int) -> Missing | None:
         """Request the mutex of a rank, and wait for the answer."""
-        target, engine = self._peers[owner], self._engine
+        target = self._peers[owner]
         self.settle()
 
         def asked(receipt: Receipt, at: float) -> None:
@@ -438,8 +435,8 @@ class SimStore(Store):
             else:
                 target._queue.append((self, receipt))
 
-        receipt = self._ask(target, asked, engine, None, "lock")
-        (content,) = engine.wait(self._ops.task, [receipt])
+        receipt = self._ask(target, asked, None, "lock")
+        (content,) = self._engine.wait(self._ops.task, [receipt])
         if isinstance(content, Missing):
             return content
         self._held[owner] = target
@@ -449,13 +446,7 @@ class SimStore(Store):
         """Release the mutex of a rank."""
         target = self._held.pop(owner)
         self.settle()
-        self._ask(
-            target,
-            lambda receipt, at: target._release_mutex(self, at),
-            self._engine,
-            None,
-            reliable=True,
-        )
+        self._ask(target, lambda receipt, at: target._release_mutex(self, at), None, reliable=True)
 
     def _release_mutex(self, who: SimStore, at: float) -> None:
         if self._holder is who:
