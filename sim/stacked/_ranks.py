@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NoReturn, final
+from typing import Any, final
 
 import numpy as np
 
@@ -30,33 +30,33 @@ class RankArray(np.ndarray[Any, Any]):
 
     def __bool__(self) -> bool:
         """Raise: there is no single branch for all ranks."""
-        if self.size == 1:
-            return bool(self.item())
-        _refuse("branches on comm.rank")
+        return bool(self._get_scalar("branches on comm.rank"))
 
     def __int__(self) -> int:
         """Raise unless there is one rank."""
-        if self.size == 1:
-            return int(self.item())
-        _refuse("uses comm.rank as a scalar")
+        return int(self._get_scalar())
 
     def __float__(self) -> float:
         """Raise unless there is one rank."""
-        if self.size == 1:
-            return float(self.item())
-        _refuse("uses comm.rank as a scalar")
+        return float(self._get_scalar())
 
     def __index__(self) -> int:
         """Raise unless there is one rank."""
-        if self.size == 1:
-            return int(self.item())
-        _refuse("uses comm.rank as a scalar")
+        return int(self._get_scalar())
 
     def __hash__(self) -> int:  # type: ignore[override]
         """Raise unless there is one rank."""
-        if self.size == 1:
-            return hash(self.item())
-        _refuse("uses comm.rank as a scalar")
+        return hash(self._get_scalar())
+
+    def _get_scalar(self, what: str = "uses comm.rank as a scalar") -> float:
+        if self.size != 1:
+            raise UnsupportedOperation(
+                f"the program {what}, but backend 'stacked' runs all ranks at once and comm.rank "
+                "is an array of all ranks. Select rows with data[comm.rank], create values with "
+                "comm.per_rank(function), or run it with backend='sim'"
+            )
+        scalar: float = self.item()
+        return scalar
 
 
 def all_ranks(size: int) -> RankArray:
@@ -64,11 +64,3 @@ def all_ranks(size: int) -> RankArray:
     ranks = np.arange(size).view(RankArray)
     ranks.flags.writeable = False
     return ranks
-
-
-def _refuse(what: str) -> NoReturn:
-    raise UnsupportedOperation(
-        f"the program {what}, but backend 'stacked' runs all ranks at once and comm.rank is an "
-        "array of all ranks. Select rows with data[comm.rank], create values with "
-        "comm.per_rank(function), or run it with backend='sim'"
-    )
