@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Self, final
 import numpy as np
 
 from dectool.communicator import Channel, Operations, Pending
-from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, own, pack, row_bytes
+from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, own, pack, row, row_bytes
 from dectool.communicator.compressed._coded import Coded
 from dectool.communicator.operations import Started, _collectives
 from dectool.communicator.operations._hierarchical import Coding
@@ -22,7 +22,7 @@ from dectool.errors import ContractError, UnsupportedOperation
 from dectool.sim.stacked import _coded_collectives, _coded_neighbors, _hierarchy
 from dectool.sim.stacked._clock import RowsClock
 from dectool.sim.stacked._clocks import MessageEdges
-from dectool.sim.stacked._done import Background, Done, one_row, take
+from dectool.sim.stacked._done import Background, Done, take
 from dectool.sim.stacked._plan import StackedPlan, given_plan, one_per_rank, pair_plan
 from dectool.sim.stacked._ranks import all_ranks
 from dectool.sim.stacked._rounds import all_traffic, move
@@ -295,7 +295,7 @@ class ByRows(Operations):
         """Reduce over the senders' axis."""
         self._trade_rows(buffers)
         return [
-            _collectives.reduce_rows([one_row(buffer, s) for s in range(self.size)], op, dtype)
+            _collectives.reduce_rows([row(buffer, s) for s in range(self.size)], op, dtype)
             for buffer, dtype in zip(buffers, layout.dtypes, strict=True)
         ]
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool.communicator import generator
 from dectool.communicator.arrays._arrays import Buffer, Phantom
-from dectool.communicator.arrays._packing import Layout, join, row_bytes
+from dectool.communicator.arrays._packing import Layout, join, row, row_bytes
 from dectool.communicator.compressed._encode import encode, template
 from dectool.communicator.operations._coded_collectives import (
     ALLREDUCE,
@@ -22,7 +22,7 @@ from dectool.communicator.operations._coded_collectives import (
 from dectool.communicator.operations._types import Shard
 from dectool.sim._random import StackedGenerator
 from dectool.sim.stacked._clocks import MessageEdges
-from dectool.sim.stacked._done import one_row, repeat_for_ranks, take
+from dectool.sim.stacked._done import repeat_for_ranks, take
 
 if TYPE_CHECKING:
     from dectool.compression import Compressor
@@ -92,7 +92,7 @@ def _allreduce(
     blocks, sent = [], np.empty(size, np.int64)
     for k, part in enumerate(parts):
         rows = part.decompress_buffers()
-        terms = [tuple(one_row(buffer, source) for buffer in rows) for source in range(size)]
+        terms = [tuple(row(buffer, source) for buffer in rows) for source in range(size)]
         reduced = reduce_block(terms, part.layout, op, size)
         block = encode(reduced, part.layout, compressor, rng.of(k), (), "allreduce")
         sent[k] = block.nbytes
@@ -111,7 +111,7 @@ def broadcast(
     number: int,
 ) -> Sequence[Buffer]:
     """Return the decompressed payload of ``root`` for every rank."""
-    rows = [one_row(buffer, root) for buffer in buffers]
+    rows = [row(buffer, root) for buffer in buffers]
     template(rows, layout, compressor, "broadcast")
     rng = generator(ops.clock.seed, root, BROADCAST, number)
     coded = encode(rows, layout, compressor, rng, (), "broadcast")

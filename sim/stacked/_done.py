@@ -32,14 +32,6 @@ def take(buffer: Buffer, rows: Any) -> Buffer:
     return taken
 
 
-def one_row(buffer: Buffer, index: int) -> Buffer:
-    """Return one row of a buffer."""
-    if isinstance(buffer, Phantom):
-        return Phantom(buffer.shape[1:], buffer.itemsize)
-    row: Buffer = buffer[index]
-    return row
-
-
 def repeat_for_ranks(buffer: Buffer, size: int) -> Buffer:
     """Repeat one rank's buffer for every rank."""
     if isinstance(buffer, Phantom):

@@ -17,6 +17,7 @@ from dectool.communicator.operations._plans import (
 )
 from dectool.errors import ArgumentTypeError, ContractError
 from dectool.kernels import scale, sparse_product
+from dectool.kernels._casts import is_half
 from dectool.sim.stacked._clocks import MessageEdges
 from dectool.topology import Topology
 
@@ -91,15 +92,10 @@ class StackedPlan:
     def _product(self, name: str, stacked: _Array, dtype: str) -> _Array:
         matrix = self._converted.get((name, dtype))
         if matrix is None:
-            matrix = _csr_of(getattr(self, name), np.dtype(_arithmetic(stacked, dtype)))
+            arithmetic = np.dtype(np.float32) if is_half(dtype) else stacked.real.dtype
+            matrix = _csr_of(getattr(self, name), arithmetic)
             self._converted[name, dtype] = matrix
         return sparse_product(matrix, stacked, dtype)
-
-
-def _arithmetic(stacked: _Array, dtype: str) -> Any:
-    if dtype in ("bfloat16", "float16") or dtype.startswith("float8"):
-        return np.float32
-    return stacked.real.dtype if stacked.dtype.kind == "c" else stacked.dtype
 
 
 def _csr_of(matrix: sp.csr_array, dtype: np.dtype[Any]) -> sp.csr_array:
