@@ -65,6 +65,13 @@ class MessageEdges:
         return order, starts, ordered[starts]
 
 
+def connect_all_pairs(size: int, groups: int = 1) -> MessageEdges:
+    """Return the messages between all ranks within consecutive groups of ``size`` ranks."""
+    sources, targets = np.nonzero(~np.eye(size, dtype=bool))
+    first = (np.arange(groups) * size)[:, None]
+    return MessageEdges((first + sources).ravel(), (first + targets).ravel())
+
+
 class Sent:
     """Payload bytes sent, by rank.
 

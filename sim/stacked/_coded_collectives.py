@@ -21,7 +21,7 @@ from dectool.communicator.operations._coded_collectives import (
 )
 from dectool.communicator.operations._types import Shard
 from dectool.sim._random import StackedGenerator
-from dectool.sim.stacked._clocks import MessageEdges
+from dectool.sim.stacked._clocks import MessageEdges, connect_all_pairs
 from dectool.sim.stacked._done import repeat_for_ranks, take
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ def _allreduce(
     parts = compress_blocks(buffers, layout, compressor, rng, shard.cuts, (size,))
     own_bytes = block_bytes(buffers, shard.cuts)
     spend("compress", own_bytes.sum())
-    pairs = _all_pairs(size)
+    pairs = connect_all_pairs(size)
     edges = MessageEdges(ranks[pairs.sources], ranks[pairs.targets])
     bytes_of = np.stack([part.sizes for part in parts], axis=1)
     clocks.reach(clocks.exchange(edges, bytes_of[pairs.sources, pairs.targets]))
@@ -125,9 +125,3 @@ def broadcast(
 def for_all(buffers: Sequence[Buffer], size: int) -> tuple[Buffer, ...]:
     """Repeat one rank's buffers for every rank."""
     return tuple(repeat_for_ranks(buffer, size) for buffer in buffers)
-
-
-def _all_pairs(size: int) -> MessageEdges:
-    source, target = np.meshgrid(np.arange(size), np.arange(size))
-    apart = source != target
-    return MessageEdges(source[apart], target[apart])

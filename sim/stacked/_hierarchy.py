@@ -23,7 +23,7 @@ from dectool.communicator.operations._hierarchical import HIERARCHICAL, Coding
 from dectool.communicator.operations._rounds import blocks
 from dectool.kernels import sparse_product
 from dectool.sim._random import StackedGenerator
-from dectool.sim.stacked._clocks import MessageEdges
+from dectool.sim.stacked._clocks import MessageEdges, connect_all_pairs
 from dectool.sim.stacked._done import take
 from dectool.sim.stacked._plan import StackedPlan
 from dectool.topology import Topology
@@ -44,7 +44,7 @@ def average_nodes(
     nodes = ops.size // group
     cuts = [blocks(buffer.shape[-1], group) for buffer in buffers]
     shards = block_bytes(buffers, cuts)
-    within = MessageEdges(*_pairs_within_nodes(nodes, group))
+    within = connect_all_pairs(group, nodes)
     clocks.reach(clocks.exchange(within, shards[within.targets % group]))
     plan = StackedPlan(topology.W)
     dtypes = sum_dtypes(layout.dtypes)
@@ -133,10 +133,3 @@ def _between_nodes(edges: MessageEdges, group: int) -> MessageEdges:
         (edges.sources[:, None] * group + local).ravel(),
         (edges.targets[:, None] * group + local).ravel(),
     )
-
-
-def _pairs_within_nodes(nodes: int, group: int) -> tuple[Any, Any]:
-    source, target = np.meshgrid(np.arange(group), np.arange(group), indexing="ij")
-    apart = source != target
-    first = (np.arange(nodes) * group)[:, None]
-    return (first + source[apart]).ravel(), (first + target[apart]).ravel()
