@@ -85,14 +85,7 @@ def containers_come_out_as_they_went_in(runner: Runner) -> None:
 def ranks_may_fill_a_dict_in_any_order(runner: Runner) -> None:
     """Entries are matched by key."""
     xs = values(FLOAT64, 2, (3,), 107)
-    got = runner(
-        lambda comm: comm.allreduce(
-            comm.per_rank(
-                lambda rank: {"a": xs[0], "b": xs[1]} if rank else {"b": xs[1], "a": xs[0]}
-            )
-        ),
-        2,
-    )
+    got = apply(runner, "allreduce", [{"b": xs[1], "a": xs[0]}, {"a": xs[0], "b": xs[1]}])
     for rank in range(2):
         assert_same_bits(got[rank]["a"], (xs[0] + xs[0]) / 2, "entry a")
         assert_same_bits(got[rank]["b"], (xs[1] + xs[1]) / 2, "entry b")

@@ -112,12 +112,7 @@ def half_precision_is_rounded_once(runner: Runner) -> None:
 def bools_are_reduced_by_max_and_min(runner: Runner) -> None:
     """``max`` is any, ``min`` is all."""
     flags = [np.array([rank == 1, True, False, rank != 1]) for rank in range(3)]
-    got = runner(
-        lambda comm: {
-            op: comm.allreduce(comm.per_rank(flags.__getitem__), op) for op in ("max", "min")
-        },
-        3,
-    )
+    got = apply(runner, lambda comm, x: {op: comm.allreduce(x, op) for op in ("max", "min")}, flags)
     for value in got:
         assert_same_bits(value["max"], np.array([True, True, False, True]), "any")
         assert_same_bits(value["min"], np.array([False, True, False, False]), "all")

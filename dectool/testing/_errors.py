@@ -189,23 +189,16 @@ def wrong_weights_are_named(runner: Runner) -> None:
 @check()
 def sends_that_nobody_expects_are_an_error(runner: Runner) -> None:
     """Sends without a receiver and receives without a sender; the message names the ranks."""
-
-    def sends_more(comm: Any, x: Any) -> Any:
-        return comm.neighbor_allreduce(
-            x,
-            self_weight=comm.per_rank(lambda r: 1.0),
-            src_weights=comm.per_rank(lambda r: {}),
-            dst_weights=comm.per_rank(lambda r: {2: 1.0} if r == 0 else {}),
-        )
-
-    def expects_more(comm: Any, x: Any) -> Any:
-        return comm.neighbor_allreduce(
-            x,
-            self_weight=comm.per_rank(lambda r: 1.0),
-            src_weights=comm.per_rank(lambda r: {0: 1.0} if r == 2 else {}),
-            dst_weights=comm.per_rank(lambda r: {}),
-        )
-
+    sends_more = _given(
+        self_weight=lambda r: 1.0,
+        src_weights=lambda r: {},
+        dst_weights=lambda r: {2: 1.0} if r == 0 else {},
+    )
+    expects_more = _given(
+        self_weight=lambda r: 1.0,
+        src_weights=lambda r: {0: 1.0} if r == 2 else {},
+        dst_weights=lambda r: {},
+    )
     expect(runner, sends_more, ContractError, "rank 0", "rank 2")
     expect(runner, expects_more, DectoolError, "rank 0", "rank 2")
 
@@ -315,10 +308,6 @@ def wrong_splits_are_refused(runner: Runner) -> None:
 @check("isend")
 def ranks_that_disagree_are_told_so(runner: Runner) -> None:
     """Ranks with different shapes, dtypes, structures, numbers of calls or operators."""
-
-    def unlike(comm: Any, x: Any, make: Callable[[int, Any], Any], name: str) -> Any:
-        return getattr(comm, name)(make(comm.rank, x))
-
     shapes: list[tuple[Callable[[int, Any], Any], tuple[str, str]]] = [
         (lambda rank, x: x[: 2 if rank == 1 else 3], ("float64[2]", "float64[3]")),
         (lambda rank, x: x.astype("f4") if rank == 1 else x, ("float32[3]", "float64[3]")),
@@ -329,7 +318,7 @@ def ranks_that_disagree_are_told_so(runner: Runner) -> None:
         for make, words in shapes:
 
             def call(comm: Any, x: Any, make: Any = make, name: str = name) -> Any:
-                return unlike(comm, x, make, name)
+                return getattr(comm, name)(make(comm.rank, x))
 
             expect(runner, call, ContractError, *words, "same shapes and dtypes")
 

@@ -13,7 +13,7 @@ from dectool.testing._check import SIZES, check
 from dectool.testing._compare import assert_same_bits
 from dectool.testing._kinds import Kind, numpy_kind, torch_kind, values
 from dectool.testing._portable import random_topology
-from dectool.testing._runner import Runner
+from dectool.testing._runner import Runner, apply
 
 SHAPES = ((3, 2), (5,), (), (2, 2, 2), (0,), (17,))
 
@@ -46,6 +46,22 @@ def one_by_one(operation: Callable[[Any], Any], x: dict[str, Any]) -> dict[str, 
 @check()
 def buckets_give_the_bits_of_single_arrays(runner: Runner) -> None:
     """For any size, order and alignment; inputs are unchanged."""
+
+    def program(comm: Any, x: Any, graph: Any, limit: int | None, order: str, align: int) -> Any:
+        buckets = comm.buckets(x, limit, order=order, align=align)
+        averages = one_by_one(lambda a: comm.neighbor_allreduce(a, graph), x)
+        last = comm.size - 1
+        return {
+            "kept": (buckets.views, x),
+            "blocking": (comm.neighbor_allreduce(buckets, graph).views, averages),
+            "started": (comm.ineighbor_allreduce(buckets, graph).wait().views, averages),
+            "gathered": (comm.allgather(buckets).views, one_by_one(comm.allgather, x)),
+            "handed out": (
+                comm.broadcast(buckets, last).views,
+                one_by_one(lambda a: comm.broadcast(a, last), x),
+            ),
+        }
+
     for n in SIZES:
         graph = random_topology(n, 37)
         xs = arrays(n, n)
@@ -53,31 +69,7 @@ def buckets_give_the_bits_of_single_arrays(runner: Runner) -> None:
             (None, "given", 64), (64, "reversed", 64), (100, "given", 1), (1, "given", 16),
         )  # fmt: skip
         for limit, order, align in limits:
-
-            def program(
-                comm: Any,
-                limit: Any = limit,
-                order: str = order,
-                align: int = align,
-                graph: Any = graph,
-                xs: Any = xs,
-            ) -> Any:
-                x = comm.per_rank(xs.__getitem__)
-                buckets = comm.buckets(x, limit, order=order, align=align)
-                averages = one_by_one(lambda a: comm.neighbor_allreduce(a, graph), x)
-                last = comm.size - 1
-                return {
-                    "kept": (buckets.views, x),
-                    "blocking": (comm.neighbor_allreduce(buckets, graph).views, averages),
-                    "started": (comm.ineighbor_allreduce(buckets, graph).wait().views, averages),
-                    "gathered": (comm.allgather(buckets).views, one_by_one(comm.allgather, x)),
-                    "handed out": (
-                        comm.broadcast(buckets, last).views,
-                        one_by_one(lambda a: comm.broadcast(a, last), x),
-                    ),
-                }
-
-            for rank, value in enumerate(runner(program, n)):
+            for rank, value in enumerate(apply(runner, program, xs, graph, limit, order, align)):
                 for name, (got, expected) in value.items():
                     where = f"{name}: buckets of {limit}, {order}, on rank {rank} of {n}"
                     assert_same_bits(got, as_arrays(expected), where)
