@@ -105,10 +105,7 @@ class Payload:
     @property
     def count(self) -> int:
         """Number of elements of one vector."""
-        count = 1
-        for extent in self.leaf.shape:
-            count *= extent
-        return count
+        return math.prod(self.leaf.shape)
 
     @property
     def dtype(self) -> str:
@@ -370,11 +367,7 @@ class Compressor(abc.ABC):
             payload: The payload.
             reference: The reference vector as a buffer, in the compute dtype.
         """
-        if payload.compressor is not self and payload.compressor != self:
-            raise ContractError(
-                f"decompress: the payload was made by {payload.compressor.name}, and {self.name} "
-                "cannot read it; sender and receiver must use the same compressor"
-            )
+        self._check_sender(payload)
         dtype, data = payload.dtype, payload.stored
         if isinstance(data, Phantom):
             return Phantom((data.shape[0], payload.count), ITEMSIZE[dtype])
@@ -391,6 +384,13 @@ class Compressor(abc.ABC):
         with np.errstate(all="ignore"):
             values = self._decode_rows(payload, data, reference)
             return narrow(saturate(values, dtype), dtype)
+
+    def _check_sender(self, payload: Payload) -> None:
+        if payload.compressor is not self and payload.compressor != self:
+            raise ContractError(
+                f"decompress: the payload was made by {payload.compressor.name}, and {self.name} "
+                "cannot read it; sender and receiver must use the same compressor"
+            )
 
     def _decode_rows(self, payload: Payload, data: Array, reference: Array | None) -> Array:
         count, dtype = payload.count, payload.dtype

@@ -13,7 +13,7 @@ from dectool.communicator.arrays._arrays import Leaf, Phantom
 from dectool.compression._compressor import Compressor, Payload
 from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array
-from dectool.errors import ArgumentTypeError, ContractError
+from dectool.errors import ArgumentTypeError
 
 
 @final
@@ -107,11 +107,7 @@ class PerTensor(Compressor):
         self, payload: Payload, reference: Array | None = None
     ) -> Array | Phantom:
         """Decompress with the inner compressor adapted to the array's shape."""
-        if payload.compressor != self:
-            raise ContractError(
-                f"decompress: the payload was made by {payload.compressor.name}, and {self.name} "
-                "cannot read it; sender and receiver must use the same compressor"
-            )
+        self._check_sender(payload)
         within = self._unwrap(payload)
         return within.compressor.decompress_buffer(within, reference)
 
