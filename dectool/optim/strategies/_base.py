@@ -126,14 +126,12 @@ class FrozenAdam(Strategy[AdamState]):
 
     warmup: int = 100
 
+    tolerance = NEEDS_ALL_RANKS
+    """It needs every rank."""
+
     def __post_init__(self) -> None:
         """Check the warm-up."""
         check_int(f"{self.name}: warmup", self.warmup, 1)
-
-    @property
-    def tolerance(self) -> Tolerance:
-        """It needs every rank."""
-        return NEEDS_ALL_RANKS
 
     def check(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise unless the optimizer is AdamW without further options."""

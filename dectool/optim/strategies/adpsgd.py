@@ -10,7 +10,7 @@ from dectool.algorithms import State
 from dectool.algorithms.asynchronous._one_sided import average_pair, random_neighbor
 from dectool.communicator import Window
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import NEEDS_ALL_AT_START, Tolerance
+from dectool.optim._strategy import NEEDS_ALL_AT_START
 from dectool.optim.strategies._from_algorithm import _point
 from dectool.optim.strategies._on_window import OnWindow
 
@@ -32,10 +32,8 @@ class ADPSGD(OnWindow):
         gradient descent, ICML 2018.
     """
 
-    @property
-    def tolerance(self) -> Tolerance:
-        """All neighbors open the window together."""
-        return NEEDS_ALL_AT_START
+    tolerance = NEEDS_ALL_AT_START
+    """All neighbors open the window together."""
 
     @property
     def algorithm(self) -> algorithms.Algorithm:

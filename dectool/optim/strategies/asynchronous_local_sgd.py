@@ -12,7 +12,7 @@ from dectool import topology
 from dectool._utils._checks import check_real
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import NEEDS_ALL_AT_START, Kinds, Periodic, RoundState, Tolerance
+from dectool.optim._strategy import NEEDS_ALL_AT_START, Kinds, Periodic, RoundState
 from dectool.optim._traits import ASYNCHRONY, Traits
 
 
@@ -40,16 +40,13 @@ class AsynchronousLocalSGD(Periodic[RoundState]):
 
     kinds: ClassVar[Kinds] = {"start": "anchor"}
     traits = Traits(ASYNCHRONY, uses_topology=False, own_pace=True, tile=1)
+    tolerance = NEEDS_ALL_AT_START._replace(needs_rank_0=True)
+    """Rank 0 holds the global model, in a window that all ranks open together."""
 
     def __post_init__(self) -> None:
         """Validate the arguments."""
         super().__post_init__()
         check_real(f"{self.name}: lr", self.lr, above=0)
-
-    @property
-    def tolerance(self) -> Tolerance:
-        """Rank 0 holds the global model, in a window that all ranks open together."""
-        return NEEDS_ALL_AT_START._replace(needs_rank_0=True)
 
     @property
     def round_length(self) -> None:

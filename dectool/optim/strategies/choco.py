@@ -10,7 +10,7 @@ from dectool.algorithms import Needs, State
 from dectool.compression import Compressor
 from dectool.optim._pipeline._gossip import REPLICAS, Compressed, init_replicas, restore_replicas
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import NEEDS_ALL_MESSAGES, Kinds, Strategy, Tolerance
+from dectool.optim._strategy import NEEDS_ALL_MESSAGES, Kinds, Strategy
 from dectool.optim._traits import GOSSIP, Traits
 from dectool.optim.strategies._options import as_compressor, resolved
 
@@ -49,17 +49,14 @@ class CHOCO(Strategy):
     )
     kinds: ClassVar[Kinds] = REPLICAS
     traits = Traits(GOSSIP)
+    tolerance = NEEDS_ALL_MESSAGES
+    """A lost message would leave the replicas inconsistent."""
 
     def __post_init__(self) -> None:
         """Validate the arguments."""
         compressor = as_compressor(self.name, self.compressor, needed=True)
         object.__setattr__(self, "compressor", compressor)
         check_real(f"{self.name}: gamma", self.gamma, above=0, most=1)
-
-    @property
-    def tolerance(self) -> Tolerance:
-        """A lost message would leave the replicas inconsistent."""
-        return NEEDS_ALL_MESSAGES
 
     def init(self, r: Replica) -> State:
         """Begin with replicas at zero."""

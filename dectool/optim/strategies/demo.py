@@ -16,7 +16,7 @@ from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.optim._params._parameters import view_like
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import NEEDS_ALL_RANKS, Kinds, Strategy, Tolerance
+from dectool.optim._strategy import NEEDS_ALL_RANKS, Kinds, Strategy
 from dectool.optim._traits import COMPRESSED, Traits
 from dectool.optim.strategies._options import check_options
 from dectool.optim.strategies._tiles import Tiles
@@ -57,6 +57,8 @@ class DeMo(Strategy[_DeMoState]):
     decay: float = 0.999
 
     kinds: ClassVar[Kinds] = {"delta": "local"}
+    tolerance = NEEDS_ALL_RANKS
+    """It needs every rank."""
 
     def __post_init__(self) -> None:
         """Validate the arguments."""
@@ -68,11 +70,6 @@ class DeMo(Strategy[_DeMoState]):
     def traits(self) -> Traits:
         """All ranks gather the compressed tiles."""
         return Traits(COMPRESSED, tile=self.chunk, gathers=True, own_codec=True)
-
-    @property
-    def tolerance(self) -> Tolerance:
-        """It needs every rank."""
-        return NEEDS_ALL_RANKS
 
     def check(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise unless the optimizer is plain SGD."""

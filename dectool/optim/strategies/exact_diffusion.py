@@ -27,10 +27,8 @@ class ExactDiffusion(Coordinatewise):
         learning, IEEE TSP 67(3), 2019.
     """
 
-    @property
-    def tolerance(self) -> Tolerance:
-        """A fault leaves an error in the correction term."""
-        return Tolerance(biased=True)
+    tolerance = Tolerance(biased=True)
+    """A fault leaves an error in the correction term."""
 
     @property
     def algorithm(self) -> algorithms.Algorithm:

@@ -30,10 +30,8 @@ class GradientTracking(Coordinatewise):
         187, 2021.
     """
 
-    @property
-    def tolerance(self) -> Tolerance:
-        """A fault leaves an error in the correction term."""
-        return Tolerance(biased=True)
+    tolerance = Tolerance(biased=True)
+    """A fault leaves an error in the correction term."""
 
     @property
     def algorithm(self) -> algorithms.Algorithm:

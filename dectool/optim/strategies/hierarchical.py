@@ -52,6 +52,8 @@ class Hierarchical(Strategy):
     overlap: bool = field(default=False, repr=False)  # may change when a run resumes
 
     kinds: ClassVar[Kinds] = {}
+    tolerance = Tolerance(by_node=True)
+    """A node fails as a whole."""
 
     def __post_init__(self) -> None:
         """Validate the arguments."""
@@ -64,11 +66,6 @@ class Hierarchical(Strategy):
     def traits(self) -> Traits:
         """Nodes gossip."""
         return Traits(GOSSIP, topology=self.topology, by_node=True, tile=1)
-
-    @property
-    def tolerance(self) -> Tolerance:
-        """A node fails as a whole."""
-        return Tolerance(by_node=True)
 
     @property
     def defers(self) -> bool:

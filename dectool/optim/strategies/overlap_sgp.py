@@ -38,14 +38,12 @@ class OverlapSGP(OnWindow):
 
     delay: int = 1
 
+    tolerance = Tolerance(frozenset({"loss", "restart", "join"}))
+    """It waits for every message of a live rank, and cannot reopen its window."""
+
     def __post_init__(self) -> None:
         """Check the delay."""
         check_int(f"{self.name}: delay", self.delay, 0, type_error=ArgumentError)
-
-    @property
-    def tolerance(self) -> Tolerance:
-        """It waits for every message of a live rank, and cannot reopen its window."""
-        return Tolerance(frozenset({"loss", "restart", "join"}))
 
     @property
     def algorithm(self) -> algorithms.OSGP:

@@ -17,7 +17,7 @@ from dectool.compression._lowrank import orthonormal
 from dectool.optim._params._parameters import view_like
 from dectool.optim._params._pieces import PIECE
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import NEEDS_ALL_RANKS, Kinds, Strategy, Tolerance
+from dectool.optim._strategy import NEEDS_ALL_RANKS, Kinds, Strategy
 from dectool.optim._traits import COMPRESSED, Traits
 
 
@@ -63,6 +63,8 @@ class PowerSGD(Strategy[_PowerState]):
 
     only_averages_gradients: ClassVar[bool] = True
     kinds: ClassVar[Kinds] = {"error": "local", "right": "shared", "since": "statistic"}
+    tolerance = NEEDS_ALL_RANKS
+    """It needs every rank."""
 
     def __post_init__(self) -> None:
         """Validate the arguments."""
@@ -73,11 +75,6 @@ class PowerSGD(Strategy[_PowerState]):
     def traits(self) -> Traits:
         """Gradients are compressed after the warm-up."""
         return Traits(COMPRESSED, own_codec=True, warmup=self.warmup)
-
-    @property
-    def tolerance(self) -> Tolerance:
-        """It needs every rank."""
-        return NEEDS_ALL_RANKS
 
     def init(self, r: Replica) -> _PowerState:
         """Initialize the error feedback to zero."""

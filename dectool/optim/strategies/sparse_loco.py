@@ -16,7 +16,7 @@ from dectool.optim._params._parameters import view_like
 from dectool.optim._params._pieces import pieces
 from dectool.optim._pipeline._codecs import pack, unpack
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import NEEDS_ALL_MESSAGES, Kinds, Periodic, RoundState, Tolerance
+from dectool.optim._strategy import NEEDS_ALL_MESSAGES, Kinds, Periodic, RoundState
 from dectool.optim._traits import RARE, Traits
 from dectool.optim.strategies._tiles import Tiles
 
@@ -73,6 +73,8 @@ class SparseLoCo(Periodic[RoundState]):
 
     kinds: ClassVar[Kinds] = {"start": "anchor", "error": "local"}
     common: ClassVar[tuple[str, ...]] = ("start",)
+    tolerance = NEEDS_ALL_MESSAGES
+    """It needs the message of every rank."""
 
     def __post_init__(self) -> None:
         """Validate the arguments."""
@@ -88,11 +90,6 @@ class SparseLoCo(Periodic[RoundState]):
     def traits(self) -> Traits:
         """All ranks gather the compressed chunks."""
         return Traits(RARE, tile=math.isqrt(self.chunk), gathers=True)
-
-    @property
-    def tolerance(self) -> Tolerance:
-        """It needs the message of every rank."""
-        return NEEDS_ALL_MESSAGES
 
     @property
     def compressor(self) -> compression.Compressor:

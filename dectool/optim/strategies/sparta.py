@@ -14,7 +14,7 @@ from dectool.algorithms import State
 from dectool.communicator.arrays._bucket import Bucket
 from dectool.optim._params import _flat
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import NEEDS_ALL_RANKS, Kinds, Strategy, Tolerance
+from dectool.optim._strategy import NEEDS_ALL_RANKS, Kinds, Strategy
 from dectool.optim._traits import RARE, Traits
 
 
@@ -47,15 +47,12 @@ class SPARTA(Strategy):
 
     kinds: ClassVar[Kinds] = {}
     traits = Traits(RARE)
+    tolerance = NEEDS_ALL_RANKS
+    """It needs every rank."""
 
     def __post_init__(self) -> None:
         """Check the share."""
         check_real(f"{self.name}: share", self.share, above=0, most=1)
-
-    @property
-    def tolerance(self) -> Tolerance:
-        """It needs every rank."""
-        return NEEDS_ALL_RANKS
 
     def step(self, r: Replica, s: State) -> State:
         """Descend, then average the entries drawn."""

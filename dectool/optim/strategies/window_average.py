@@ -7,7 +7,7 @@ from typing import ClassVar, final
 
 from dectool.algorithms import Needs, State
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import NEEDS_ALL_AT_START, Kinds, Strategy, Tolerance
+from dectool.optim._strategy import NEEDS_ALL_AT_START, Kinds, Strategy
 from dectool.optim._traits import ASYNCHRONY, Traits
 
 
@@ -31,11 +31,8 @@ class WindowAverage(Strategy):
     needs: ClassVar[Needs] = Needs("doubly stochastic", time_varying=False)
     kinds: ClassVar[Kinds] = {}
     traits = Traits(ASYNCHRONY, own_pace=True, tile=1)
-
-    @property
-    def tolerance(self) -> Tolerance:
-        """All neighbors open the window together."""
-        return NEEDS_ALL_AT_START
+    tolerance = NEEDS_ALL_AT_START
+    """All neighbors open the window together."""
 
     def init(self, r: Replica) -> State:
         """Open the window."""
