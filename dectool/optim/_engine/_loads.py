@@ -121,17 +121,12 @@ class LoadDetector:
 
     def _classify(self, now: _Sample) -> Load:
         # Weights that were swapped out and restored, as to evaluate an EMA, are no load.
-        unchanged = _equal(now, self._reference)
-        if self._before_first_load is not None:
-            if not _equal(now, self._before_first_load):
-                return Load.NONE if unchanged else Load.NEW_VALUES
-            if not self._was_swapped:
-                return (
-                    Load.SAME_VALUES
-                    if unchanged or not self._was_replaced(now)
-                    else Load.NEW_VALUES
-                )
-        return Load.NONE if unchanged or not self._was_replaced(now) else Load.NEW_VALUES
+        unchanged, before_load = _equal(now, self._reference), self._before_first_load
+        if before_load is not None and not _equal(now, before_load):
+            return Load.NONE if unchanged else Load.NEW_VALUES
+        if not unchanged and self._was_replaced(now):
+            return Load.NEW_VALUES
+        return Load.NONE if before_load is None or self._was_swapped else Load.SAME_VALUES
 
     def _was_replaced(self, now: _Sample) -> bool:
         """Return whether any parameter has values that are unrelated to its previous ones."""
