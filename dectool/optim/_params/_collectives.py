@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -39,12 +40,8 @@ def check_agreement(comm: Communicator, lines: Sequence[str], *, vote: bool = Fa
     room[: len(text)] = text
     texts = [bytes(row).rstrip(b"\0").decode().split("\n") for row in comm.allgather(room)]
     rank = next(rank for rank, other in enumerate(texts) if other != texts[0])
-    first, other = texts[0], texts[rank]
-    place = next(
-        (i for i, (a, b) in enumerate(zip(first, other, strict=False)) if a != b),
-        min(len(first), len(other)),
-    )
-    here, there = (one[place] if place < len(one) else "nothing more" for one in (first, other))
+    pairs = itertools.zip_longest(texts[0], texts[rank], fillvalue="nothing more")
+    here, there = next((a, b) for a, b in pairs if a != b)
     raise ContractError(
         f"ranks have different set-ups: rank 0 has {here}, rank {rank} has {there}; use the same "
         "model, dtype, memory format and strategy on all ranks, and load saved state on all "
