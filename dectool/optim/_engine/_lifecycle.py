@@ -276,10 +276,9 @@ class Lifecycle:
         moved = r.lay_out([parameters[i] for i in indices])
         if not begun:
             self.state = start_from_mean(strategy, r)
-        elif moved:
-            self.state = r.start(strategy.init)
-        if not begun:
             return
+        if moved:
+            self.state = r.start(strategy.init)
         state = _serialization.decode(saved["state"], r)
         if foreign:
             self.state = strategy.resharded(r, state)
