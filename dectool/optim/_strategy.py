@@ -188,10 +188,7 @@ class Strategy(abc.ABC, Generic[S]):
 
     def resized(self, r: Replica, s: S) -> S:
         """Return the state after the trained parameters changed; derived from :attr:`kinds`."""
-        stateful = bool(s or r.windows)
-        if self.kinds is None:  # it may keep state on some ranks only
-            stateful = bool(allreduce_survivors(r.comm, float(stateful), "max"))
-        if not stateful:
+        if not has_state(self, r, s):
             return s
         finish(s)
         if self.kinds is None or r.windows:
@@ -364,6 +361,14 @@ def check_kinds(strategy: Strategy) -> None:
             raise ArgumentError(
                 f"{strategy.name}.kinds[{name!r}] is {kind!r}; expected one of {get_args(Kind)}"
             )
+
+
+def has_state(strategy: Strategy, r: Replica, s: State) -> bool:
+    """Return whether a strategy keeps state or windows; collective unless it declares kinds."""
+    stateful = bool(s or r.windows)
+    if strategy.kinds is None:  # it may keep state on some ranks only
+        return bool(allreduce_survivors(r.comm, float(stateful), "max"))
+    return stateful
 
 
 def finish(s: State) -> None:

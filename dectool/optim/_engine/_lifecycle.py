@@ -23,7 +23,7 @@ from dectool.optim._params._collectives import allreduce_survivors, run_among_su
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._pipeline._deferred import Deferred
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import Strategy, check_kinds, finish, start_from_mean
+from dectool.optim._strategy import Strategy, check_kinds, finish, has_state, start_from_mean
 
 
 @final
@@ -75,10 +75,7 @@ class Lifecycle:
         """
         r, strategy = self._r, self._strategy
         self.state = r.start(strategy.init) if equal else start_from_mean(strategy, r)
-        stateful = bool(self.state or r.windows)
-        if strategy.kinds is None:  # it may keep state on some ranks only
-            stateful = bool(allreduce_survivors(r.comm, float(stateful), "max"))
-        if stateful:
+        if has_state(strategy, r, self.state):
             self._loads = LoadDetector(r, self._model, by_value=self._sees_updates)
         self.started = True
 
