@@ -392,13 +392,8 @@ def start_from_mean(strategy: Strategy[S], r: Replica, kept: dict[str, Any] | No
     kept = kept or {}
     s = r.start(strategy.init)
     for name in _fields(strategy, s, "anchor"):
-        anchor = s[name]
-        if (
-            name not in kept
-            and isinstance(anchor, Buckets)
-            and find_differing(r.comm, anchor.flats)
-        ):
-            anchor.copy_from(allreduce_survivors(r.comm, anchor))
+        if name not in kept and isinstance(s[name], Buckets):
+            _average_if_different(r, s[name])
     return s.replace(**kept)
 
 
@@ -419,10 +414,13 @@ def _extend(r: Replica, old: Any, new: Any) -> Any:
 
 def common_start(r: Replica) -> Buckets:
     """Return the mean model, from which compressed changes are measured."""
-    start = r.snapshot()
-    if find_differing(r.comm, start.flats):
-        start.copy_from(allreduce_survivors(r.comm, start))
-    return start
+    return _average_if_different(r, r.snapshot())
+
+
+def _average_if_different(r: Replica, x: Buckets) -> Buckets:
+    if find_differing(r.comm, x.flats):
+        x.copy_from(allreduce_survivors(r.comm, x))
+    return x
 
 
 def change(start: Buckets, x: Buckets) -> Buckets:
