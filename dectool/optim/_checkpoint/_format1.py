@@ -29,9 +29,15 @@ def migrate(
             f"the checkpoint was saved with {manifest.strategy}, but the optimizer has "
             f"{strategy!r}; use the same strategy"
         )
-    entry = _serialization.from_format_1(
-        strategy, manifest.step, rank, manifest.ranks, tree["strategy"], tree["windows"]
-    )
+    entry = {
+        "format": 1,
+        "strategy": _serialization.identity(strategy),
+        "step": manifest.step,
+        "rank": rank,
+        "world_size": manifest.ranks,
+        "state": _serialization.encode(tree["strategy"], "strategy"),
+        "windows": _serialization.encode(tree["windows"], "windows"),
+    }
     return {
         "tensors": tree["model"],
         "optimizer": {**tree["optimizer"], _serialization.KEY: entry},

@@ -90,21 +90,6 @@ def describe(value: object) -> str:
     return f"{value['name']}({fields})"
 
 
-def from_format_1(
-    strategy: object, step: int, rank: int, world_size: int, state: object, windows: object
-) -> dict[str, Any]:
-    """Return the :data:`KEY` entry for the contents of a format 1 checkpoint."""
-    return {
-        "format": 1,
-        "strategy": identity(strategy),
-        "step": step,
-        "rank": rank,
-        "world_size": world_size,
-        "state": encode(state, "strategy"),
-        "windows": encode(windows, "windows"),
-    }
-
-
 def encode(value: object, path: str, *, copy: bool = True) -> Any:
     """Return a copy made of tensors, numbers, strings, lists, tuples and dicts.
 
