@@ -102,36 +102,27 @@ def _unfold(number: Any, rest: int) -> Any:
     return either(number < rest, 2 * number + 1, number + rest)
 
 
-def _fold_in(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
-    _, rest, _ = _fold(rank, size)
+def _send_in_pairs(rank: Any, rest: int, cuts: Any, *, reduces: bool) -> Iterator[Round]:
+    """In each pair of :func:`_fold`, reduce to the odd rank, or send its result to the even one."""
     if rest:
         folds = rank < 2 * rest
         odd = rank % 2 == 1
-        dest = either(folds, either(odd, -1, rank + 1), -1)
-        source = either(folds, either(odd, rank - 1, -1), -1)
-        yield Round(dest, source, (cuts[0], cuts[-1]), (cuts[0], cuts[-1]), True)
-
-
-def _fold_out(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
-    _, rest, _ = _fold(rank, size)
-    if rest:
-        folds = rank < 2 * rest
-        odd = rank % 2 == 1
-        dest = either(folds, either(odd, rank - 1, -1), -1)
-        source = either(folds, either(odd, -1, rank + 1), -1)
-        yield Round(dest, source, (cuts[0], cuts[-1]), (cuts[0], cuts[-1]), False)
+        above = either(folds, either(odd, -1, rank + 1), -1)
+        below = either(folds, either(odd, rank - 1, -1), -1)
+        dest, source = (above, below) if reduces else (below, above)
+        yield Round(dest, source, (cuts[0], cuts[-1]), (cuts[0], cuts[-1]), reduces)
 
 
 def recursive_doubling(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
     """Recursive doubling all-reduce: time log2(n)·(latency + bytes/bandwidth)."""
-    yield from _fold_in(rank, size, cuts)
     power, rest, number = _fold(rank, size)
+    yield from _send_in_pairs(rank, rest, cuts, reduces=True)
     distance = 1
     while distance < power:
         peer = either(number >= 0, _unfold(number ^ distance, rest), -1)
         yield Round(peer, peer, (cuts[0], cuts[-1]), (cuts[0], cuts[-1]), True)
         distance *= 2
-    yield from _fold_out(rank, size, cuts)
+    yield from _send_in_pairs(rank, rest, cuts, reduces=False)
 
 
 def rabenseifner(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
@@ -139,8 +130,8 @@ def rabenseifner(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
 
     Rabenseifner (2004); ranks beyond a power of two are folded in first.
     """
-    yield from _fold_in(rank, size, cuts)
     power, rest, number = _fold(rank, size)
+    yield from _send_in_pairs(rank, rest, cuts, reduces=True)
     inner = aligned_blocks(int(cuts[-1]), power)
     active = number >= 0
     low, width = number * 0, power
@@ -168,7 +159,7 @@ def rabenseifner(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
             (inner[theirs], inner[theirs + half]),
             False,
         )
-    yield from _fold_out(rank, size, cuts)
+    yield from _send_in_pairs(rank, rest, cuts, reduces=False)
 
 
 def binomial_reduce(rank: Any, size: int, cuts: Any, root: int = 0) -> Iterator[Round]:
