@@ -162,16 +162,15 @@ def rabenseifner(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
     yield from _send_in_pairs(rank, rest, cuts, reduces=False)
 
 
-def binomial_reduce(rank: Any, size: int, cuts: Any, root: int = 0) -> Iterator[Round]:
-    """Reduce to ``root`` along a binomial tree: time ceil(log2 n)·(latency + bytes/bandwidth)."""
-    number = (rank - root) % size
+def binomial_reduce(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
+    """Reduce to rank 0 along a binomial tree: time ceil(log2 n)·(latency + bytes/bandwidth)."""
     distance = 1
     while distance < size:
-        sends = number % (2 * distance) == distance
-        receives = _both(number % (2 * distance) == 0, number + distance < size)
+        sends = rank % (2 * distance) == distance
+        receives = (rank % (2 * distance) == 0) & (rank + distance < size)
         yield Round(
-            either(sends, (number - distance + root) % size, -1),
-            either(receives, (number + distance + root) % size, -1),
+            either(sends, rank - distance, -1),
+            either(receives, rank + distance, -1),
             (cuts[0], cuts[-1]),
             (cuts[0], cuts[-1]),
             True,
@@ -185,7 +184,7 @@ def binomial_broadcast(rank: Any, size: int, cuts: Any, root: int = 0) -> Iterat
     distance = 1 << max(size - 1, 0).bit_length()
     while distance > 1:
         distance //= 2
-        sends = _both(number % (2 * distance) == 0, number + distance < size)
+        sends = (number % (2 * distance) == 0) & (number + distance < size)
         receives = number % (2 * distance) == distance
         yield Round(
             either(sends, (number + distance + root) % size, -1),
@@ -194,10 +193,6 @@ def binomial_broadcast(rank: Any, size: int, cuts: Any, root: int = 0) -> Iterat
             (cuts[0], cuts[-1]),
             False,
         )
-
-
-def _both(first: Any, second: Any) -> Any:
-    return first & second
 
 
 def tree(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
