@@ -7,7 +7,7 @@ return, which is faster where nothing can overlap; all ranks must make the same 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -70,9 +70,9 @@ def mean_with_feedback(
 
     ``mean_error`` is one of the blocks of the ``owners``, so other members start without it.
     """
-    buffers, layout = _pack_tensors(comm, z, resident_with(compressor))
+    buffers, layout = comm._operations.pack_resident(z, resident_with(compressor))
     if mean_error is not None:
-        buffers += _pack_tensors(comm, mean_error, resident_with(compressor))[0]
+        buffers += comm._operations.pack_resident(mean_error, resident_with(compressor))[0]
 
     def work(ops: ByMessages, data: Sequence[Any], ranks: Any = None) -> Sequence[Any]:
         fits = len(data) > 1 and (owners is None or ranks is None or tuple(ranks) == owners)
@@ -93,7 +93,7 @@ def neighbors(comm: Communicator, x: Any, topology: Topology) -> Request[Any]:
     if type(x) is Buckets:
         return x.start(partial(neighbors, comm), topology)
     plan = comm._plan(topology, None, None, None, None)
-    buffers, layout = _pack_tensors(comm, x, SUMMED)
+    buffers, layout = comm._operations.pack_resident(x, SUMMED)
     layout.require_averageable("neighbor_allreduce")
     lends = plan.sources and are_on_device(buffers)
     started = comm._operations.start_average(Scratch(buffers) if lends else buffers, layout, plan)
@@ -121,10 +121,6 @@ def average_nodes(
         return _hierarchical.average_nodes(ops, data, layout, topology, coding, keep_mean=True)
 
     return _start(comm, work, buffers, layout, blocking)
-
-
-def _pack_tensors(comm: Communicator, x: Any, resident: Collection[str]) -> tuple[Any, Layout]:
-    return comm._operations.pack_resident(x, resident)
 
 
 def _start_mean(

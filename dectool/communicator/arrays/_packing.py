@@ -99,7 +99,7 @@ def pack(
         resident = ()
     if len({leaf.origin for leaf in layout.leaves}) > 1:
         parts = _colocate(parts, layout, resident)
-    joined = (_join([parts[i] for i in group.members]) for group in layout.groups)
+    joined = (join([parts[i] for i in group.members]) for group in layout.groups)
     return tuple(_to_host_unless_resident(one, resident) for one in joined), layout
 
 
@@ -116,7 +116,7 @@ def dense(buffers: Sequence[Buffer], layout: Layout) -> tuple[tuple[Buffer, ...]
         columns(buffers[0], start, start + count)
         for start, count in zip(group.starts, group.counts, strict=True)
     ]
-    return (_join(pieces),), dense_layout(layout)
+    return (join(pieces),), dense_layout(layout)
 
 
 def _colocate(parts: Sequence[Any], layout: Layout, resident: Collection[str]) -> list[Any]:
@@ -137,7 +137,8 @@ def _colocate(parts: Sequence[Any], layout: Layout, resident: Collection[str]) -
     return [of_host(part) for part in parts]
 
 
-def _join(buffers: Sequence[Buffer]) -> Any:
+def join(buffers: Sequence[Buffer]) -> Buffer:
+    """Concatenate buffers along their last axis."""
     if len(buffers) == 1:
         return buffers[0]
     first = buffers[0]
@@ -149,7 +150,7 @@ def _join(buffers: Sequence[Buffer]) -> Any:
         for buffer in buffers:
             whole[..., start : start + buffer.shape[-1]] = buffer
             start += buffer.shape[-1]
-        return whole
+        return whole  # type: ignore[no-any-return]
     return np.concatenate([b for b in buffers if not isinstance(b, Phantom)], axis=-1)
 
 
@@ -281,12 +282,6 @@ def row_bytes(buffers: Sequence[Buffer]) -> int:
     if len(buffers) == 1:
         return buffers[0].shape[-1] * buffers[0].itemsize
     return sum(buffer.shape[-1] * buffer.itemsize for buffer in buffers)
-
-
-def join(pieces: Sequence[Buffer]) -> Buffer:
-    """Concatenate flat buffers."""
-    joined: Buffer = _join(pieces)
-    return joined
 
 
 def scale(buffer: Any, weight: float, dtype: str) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, NoReturn, final
+from typing import Any, final
 
 from dectool._utils._text import nearest
 from dectool.communicator._report import describe_channel
@@ -51,28 +51,25 @@ class Missing:
             return kind(f"{text}pass missing='self' to continue among the survivors")
         return kind(f"{text}catch {kind.__name__} and continue without it")
 
-    def _raise(self) -> NoReturn:
-        raise self.error()
-
     @property
     def buffers(self) -> Any:
         """Raise."""
-        self._raise()
+        raise self.error()
 
     @property
     def layout(self) -> Any:
         """Raise."""
-        self._raise()
+        raise self.error()
 
     @property
     def sequence(self) -> Any:
         """Raise."""
-        self._raise()
+        raise self.error()
 
     @property
     def nbytes(self) -> Any:
         """Raise."""
-        self._raise()
+        raise self.error()
 
 
 def checked_policy(policy: Any) -> str:
