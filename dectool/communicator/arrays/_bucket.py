@@ -225,27 +225,22 @@ def bucket_of(buffer: Buffer, layout: Layout) -> Bucket:
     """Return the bucket of a buffer, given with or without padding."""
     align = layout.structure[2]
     if not align:
-        return Bucket(_place_buffer(buffer, layout), layout)
+        return Bucket(place_buffer(buffer, layout), layout)
     wide = layout_of(layout.leaves, align)
     from_, to = layout.groups[0], wide.groups[0]
     spread = zeros((*buffer.shape[:-1], to.elements), to.dtype, align, buffer)
     if not isinstance(buffer, Phantom) and not isinstance(spread, Phantom):
         for count, here, there in zip(to.counts, from_.starts, to.starts, strict=True):
             spread[..., there : there + count] = buffer[..., here : here + count]
-    return Bucket(_place_buffer(spread, wide), wide)
+    return Bucket(place_buffer(spread, wide), wide)
 
 
-def _place_buffer(buffer: Buffer, layout: Layout) -> Any:
-    """Return the buffer where the arrays of a bucket live."""
+def place_buffer(buffer: Buffer, layout: Layout) -> Any:
+    """Return a buffer on a device if all arrays live there and are of one library, else itself."""
     if not isinstance(buffer, np.ndarray):
         return buffer
-    return where_all_live(buffer, layout.dtypes[0], layout.leaves)
-
-
-def where_all_live(buffer: np.ndarray[Any, Any], dtype: str, leaves: Sequence[Leaf]) -> Any:
-    """Return a buffer on a device if all arrays live there and are of one library, else itself."""
-    origins = {leaf.origin for leaf in leaves}
-    return on_device(buffer, dtype, origins.pop()) if len(origins) == 1 else buffer
+    origins = {leaf.origin for leaf in layout.leaves}
+    return on_device(buffer, layout.dtypes[0], origins.pop()) if len(origins) == 1 else buffer
 
 
 def zeros(shape: tuple[int, ...], dtype: str, align: int, like: Buffer | None) -> Buffer:

@@ -14,7 +14,7 @@ import numpy as np
 from dectool.communicator._request import Request, combine_requests
 from dectool.communicator.arrays import _tree
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom, columns
-from dectool.communicator.arrays._bucket import Bucket, layout_of, where_all_live, zeros
+from dectool.communicator.arrays._bucket import Bucket, layout_of, place_buffer, zeros
 from dectool.communicator.arrays._bucket_size import (
     BUCKET_BYTES,
     best_limit,
@@ -445,13 +445,12 @@ def _make_bucket(
     like, _, lead = members[0]
     meta = members[0][1].origin == "meta"
     sample = Phantom((), itemsize(group.dtype)) if meta and like is None else like
-    buffer = zeros((*lead, group.elements), group.dtype, align, sample)
-    if isinstance(buffer, np.ndarray):
-        buffer = where_all_live(buffer, group.dtype, [leaf for _, leaf, _ in members])
+    layout = layout_of([leaf for _, leaf, _ in members], align)
+    buffer = place_buffer(zeros((*lead, group.elements), group.dtype, align, sample), layout)
     for (values, _, _), start, count in zip(members, group.starts, group.counts, strict=True):
         if values is not None and not isinstance(values, Phantom):
             columns(buffer, start, start + count)[...] = values  # type: ignore[index]
-    return Bucket(buffer, layout_of([leaf for _, leaf, _ in members], align), tuple(indices))
+    return Bucket(buffer, layout, tuple(indices))
 
 
 def _has_no_values(bucket: Bucket) -> bool:
