@@ -8,6 +8,7 @@ are mixed as pairs of reals; a meta tensor becomes a :class:`Phantom`, a size wi
 
 from __future__ import annotations
 
+import math
 import sys
 from typing import Any, NamedTuple
 
@@ -48,10 +49,7 @@ class Phantom:
     @property
     def size(self) -> int:
         """Number of elements."""
-        count = 1
-        for extent in self.shape:
-            count *= extent
-        return count
+        return math.prod(self.shape)
 
     @property
     def nbytes(self) -> int:
@@ -173,8 +171,7 @@ def _tidy(x: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
 
 
 def _empty(x: np.ndarray[Any, Any], lead: int) -> np.ndarray[Any, Any]:
-    count = int(np.prod(x.shape[lead:], dtype=np.int64))
-    return np.empty((*x.shape[:lead], count), x.dtype)
+    return np.empty((*x.shape[:lead], math.prod(x.shape[lead:])), x.dtype)
 
 
 def _is_extended_float(dtype: np.dtype[Any]) -> bool:

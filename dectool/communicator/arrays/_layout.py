@@ -77,9 +77,7 @@ def lay_out(leaves: Sequence[Leaf], align: int = 1, limit: int | None = None) ->
     current: dict[tuple[str, bool], _BufferLayoutBuilder] = {}
     buffers: list[_BufferLayoutBuilder] = []
     for index, leaf in enumerate(leaves):
-        count = 1
-        for extent in leaf.shape:
-            count *= extent
+        count = math.prod(leaf.shape)
         key = (leaf.dtype, leaf.origin == "meta")
         buffer = current.get(key)
         start = 0
