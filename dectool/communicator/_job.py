@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple, Protocol
 
 from dectool.fault_report import FaultReport
 
 
+@dataclass(eq=False, slots=True)
 class Observation:
     """Values of all ranks at a step, with time and traffic up to then.
 
@@ -20,17 +22,13 @@ class Observation:
         messages: Messages sent by all ranks so far.
     """
 
-    __slots__ = ("bytes", "messages", "stacked", "step", "time", "values")
-
-    def __init__(
-        self, step: int, values: Any, *, stacked: bool, time: float, messages: int, bytes: int
-    ) -> None:
-        self.step = step
-        self.values = values
-        self.stacked = stacked
-        self.time = time
-        self.messages = messages
-        self.bytes = bytes
+    step: int
+    values: Any
+    _: KW_ONLY
+    stacked: bool
+    time: float
+    messages: int
+    bytes: int
 
 
 class Observer(Protocol):
