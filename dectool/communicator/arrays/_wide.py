@@ -75,10 +75,7 @@ def wide_layout(layout: Layout) -> Layout:
 def wide_vectors(layout: Layout) -> Layout:
     """Return the layout of compressed partial sums, with the same vectors as ``layout``."""
     leaves = [
-        leaf._replace(dtype=dtype)
-        for leaf, dtype in zip(
-            layout.leaves, sum_dtypes([leaf.dtype for leaf in layout.leaves]), strict=True
-        )
+        leaf._replace(dtype=_SINGLE) if is_half(leaf.dtype) else leaf for leaf in layout.leaves
     ]
     return Layout(tuple(leaves), layout.structure)
 
