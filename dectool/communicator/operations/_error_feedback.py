@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from dectool.communicator.arrays._devices import device_arrays, is_on_device
+from dectool.communicator.arrays._devices import is_on_device
 from dectool.communicator.arrays._layout import share_layout
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, add_scaled, room, scale
 from dectool.communicator.compressed._coded import Coded
@@ -54,11 +54,11 @@ def mean(
 
     def reduce(data: Sequence[Any], shards: Sequence[Shard]) -> None:
         nonlocal mean_error
-        _clear(z)
+        _assign(z, 0)
         for ranks, (cut,) in shards:
             if ops.rank in ranks:
                 own, result = (_part(one, int(cut[0]), int(cut[-1])) for one in (z, data[0]))
-                _copy(own, result)
+                _assign(own, result)
                 mean_error = _among(ops, ranks, own, result, layout, feedback, number)
                 if not isinstance(own, Phantom):  # one rank carries the error of its node's mean
                     own[...] = scale(own, ops.size / len(ranks), layout.dtypes[0])
@@ -114,12 +114,12 @@ def _among(
         add_scaled(y, mean_error, 1.0, dtype)
     ops.clock.spend("sum", n * own.nbytes)  # n - 1 blocks, and the mean's error
     coded, own = squeeze(y, n)
-    _clear(_part(y, max(0, z.size - me * width), width))  # padding carries no error
+    _assign(_part(y, max(0, z.size - me * width), width), 0)  # padding carries no error
     spend_on_squeeze(own.nbytes)
     wires = trade(ops, ranks, [coded] * n, parts, "gather", number)
     for k in range(n):
         into = _part(out, k * width, (k + 1) * width)
-        _copy(into, _part(own if k == me else coded.received(wires[k], ())[0], 0, into.size))
+        _assign(into, _part(own if k == me else coded.received(wires[k], ())[0], 0, into.size))
     ops.clock.spend_on(C, "decompress", z.nbytes - own.nbytes)
     return y
 
@@ -135,17 +135,10 @@ def _pad(buffer: Any, size: int) -> Any:
     if isinstance(buffer, Phantom):
         return Phantom((size,), buffer.itemsize)
     padded = buffer.zeros((size,)) if is_on_device(buffer) else np.zeros(size, buffer.dtype)
-    _copy(_part(padded, 0, buffer.size), buffer)
+    _assign(_part(padded, 0, buffer.size), buffer)
     return padded
 
 
-def _copy(into: Any, values: Any) -> None:
+def _assign(into: Any, values: Any) -> None:
     if not isinstance(into, Phantom) and into.size:
         into[...] = values
-
-
-def _clear(buffer: Any) -> None:
-    if not is_on_device(buffer):
-        _copy(buffer, 0)
-    elif buffer.size:
-        device_arrays().clear(buffer)
