@@ -1,12 +1,13 @@
-"""What a real rank draws from the compute model, and records for the run's observer."""
+"""The clock of a real rank, and what it records for the run's observer."""
 
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from dectool.communicator import Observation, Settings
+from dectool.communicator import Clock, Observation, Settings
 
 
 class StepRecord(NamedTuple):
@@ -31,7 +32,33 @@ def observation(records: Sequence[StepRecord]) -> Observation:
     )
 
 
-def draw_compute_times(settings: Settings, rank: int) -> Callable[[float | None], float] | None:
+class WallClock(Clock):
+    """Wall-clock time, in which a rank sleeps for the computations of the run's compute model.
+
+    Attributes:
+        start: Reading of ``time.perf_counter`` at time 0 [s].
+    """
+
+    def __init__(self, settings: Settings, rank: int) -> None:
+        super().__init__(settings.seed, rank)
+        self.start = time.perf_counter()
+        self._draw = _draw_compute_times(settings, rank)
+
+    def now(self) -> float:
+        """Return the seconds since the run began."""
+        return time.perf_counter() - self.start
+
+    def compute(self, flops: float | None) -> None:
+        """Sleep for a time sampled from the run's compute model, if it has one."""
+        if self._draw is not None:
+            self.elapse(self._draw(flops))
+
+    def draw(self, flops: float | None) -> float:
+        """Return the next duration [s] of the run's compute model, or 0."""
+        return 0.0 if self._draw is None else self._draw(flops)
+
+
+def _draw_compute_times(settings: Settings, rank: int) -> Callable[[float | None], float] | None:
     """Return a function that samples this rank's compute times [s]; ``None`` without a model."""
     if settings.compute is None:
         return None

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, cast, final
 
+from dectool.backends._jobs._records import WallClock
 from dectool.backends._jobs._report import deadlock
 from dectool.backends.bulk._operations import StreamingOperations
 from dectool.backends.bulk._receiving import Arrival
@@ -45,38 +46,24 @@ if TYPE_CHECKING:
 
 
 @final
-class ElasticClock(Clock):
+class ElasticClock(WallClock):
     """Wall-clock time since the beginning of the run.
 
     Args:
         worker: The worker.
-        draw: Returns the duration of this rank's next computation [s], or ``None``.
     """
 
-    def __init__(self, worker: Worker, draw: Callable[[float | None], float] | None) -> None:
-        super().__init__(worker.mailbox.settings.seed, worker.mailbox.me.rank)
-        self._worker, self._draw = worker, draw
+    def __init__(self, worker: Worker) -> None:
+        super().__init__(worker.mailbox.settings, worker.mailbox.me.rank)
+        self._worker = worker
         # A reading is too small if the process is interrupted in it.
         offset = max(time.perf_counter() - time.time() for _ in range(3))
-        self._start = offset + min(time.time(), worker.mailbox.origin)
-
-    def now(self) -> float:
-        """Return the seconds since the run began."""
-        return time.perf_counter() - self._start
+        self.start = offset + min(time.time(), worker.mailbox.origin)
 
     def elapse(self, seconds: float) -> None:
         """Sleep, except in the dry steps of a rank that catches up."""
         if not self._worker.is_replaying:
             time.sleep(seconds)
-
-    def compute(self, flops: float | None) -> None:
-        """Sleep for a time sampled from the run's compute model, if it has one."""
-        if self._draw is not None:
-            self.elapse(self._draw(flops))
-
-    def draw(self, flops: float | None) -> float:
-        """Return the next duration [s] of the run's compute model, or 0."""
-        return 0.0 if self._draw is None else self._draw(flops)
 
     @property
     def bytes_sent(self) -> int:
@@ -87,7 +74,7 @@ class ElasticClock(Clock):
         """Pass ``value`` to the run's observer; the time this takes is subtracted."""
         before, mailbox = time.perf_counter(), self._worker.mailbox
         self._worker.host.observe(step, value, self.now(), mailbox.messages, mailbox.bytes)
-        self._start += time.perf_counter() - before
+        self.start += time.perf_counter() - before
 
 
 class ElasticOperations(StreamingOperations):

@@ -11,7 +11,6 @@ import time
 from functools import partial
 from typing import NoReturn, final
 
-from dectool.backends._jobs._records import draw_compute_times
 from dectool.backends._jobs._trace import TraceRecorder
 from dectool.backends.devices import Session, has_device, own_device
 from dectool.backends.elastic import _rendezvous
@@ -163,8 +162,7 @@ class Worker:
             local_size = sizes[0] if len(set(sizes)) == 1 else 1
             settings = settings._replace(node_sizes=tuple(sizes))
         kind = FallibleOperations if self.mailbox.survives else ElasticOperations
-        clock = ElasticClock(self, draw_compute_times(settings, self.mailbox.me.rank))
-        return Communicator(kind(self, clock, local_size=local_size), settings)
+        return Communicator(kind(self, ElasticClock(self), local_size=local_size), settings)
 
     def _leave(self, cause: str) -> NoReturn:
         if not hasattr(self, "arbiter"):  # the constructor is still waiting for a generation

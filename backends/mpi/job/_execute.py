@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dectool._utils._cores import core_numbers
 from dectool.backends._jobs._endings import FAILED, RETURNED, STOPPED, Ended
 from dectool.backends._jobs._pack import pack_value
-from dectool.backends._jobs._records import StepRecord, draw_compute_times, observation
+from dectool.backends._jobs._records import StepRecord, observation
 from dectool.backends._jobs._report import waiting
 from dectool.backends._jobs._trace import TraceRecorder, merged_trace
 from dectool.backends.devices import Session, has_device, own_device
@@ -187,13 +187,7 @@ def _run(
     records: Records,
 ) -> Share:
     rank = engine.comm.rank
-    clock = MPIClock(
-        engine,
-        start=time.perf_counter(),
-        seed=settings.seed,
-        compute=draw_compute_times(settings, rank),
-        records=records,
-    )
+    clock = MPIClock(engine, settings, records)
     comm = Communicator(MPIOperations(engine, clock, local_size=local_size), settings)
     if settings.trace:
         start_recording(engine, node)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, cast, final
 
 import numpy as np
 
+from dectool.backends._jobs._records import WallClock
 from dectool.backends.bulk._operations import StreamingOperations, is_large
 from dectool.backends.bulk._receiving import Arrival
 from dectool.backends.bulk._sending import Transfer
@@ -28,7 +29,7 @@ from dectool.backends.mpi.operations._collectives import NearCollectives, near_c
 from dectool.backends.mpi.operations._in_place import NodeExchange, exchange_of
 from dectool.backends.mpi.operations._on_devices import DeviceMessages, stage
 from dectool.backends.mpi.windows._store import MPIStore
-from dectool.communicator import Channel, Clock, Message, NeighborPlan, Pending
+from dectool.communicator import Channel, Message, NeighborPlan, Pending, Settings
 from dectool.communicator.arrays._devices import all_of_host, are_on_device
 from dectool.communicator.arrays._packing import Buffer, Layout, own, pack
 from dectool.communicator.operations import Started
@@ -46,48 +47,23 @@ _REDUCE_SCATTER = Collective("reduce_scatter")
 
 
 @final
-class MPIClock(Clock):
+class MPIClock(WallClock):
     """Wall-clock time.
 
     Args:
         engine: The engine of this rank.
-        start: Reading of ``time.perf_counter`` at time 0 [s].
-        seed: Seed of the run.
-        compute: Draws the duration of this rank's next computation [s], or ``None``.
+        settings: The settings of the run.
         records: Records observed values.
     """
 
-    def __init__(
-        self,
-        engine: MPIEngine,
-        *,
-        start: float,
-        seed: int,
-        compute: Callable[[float | None], float] | None,
-        records: Records,
-    ) -> None:
-        super().__init__(seed, engine.comm.rank)
+    def __init__(self, engine: MPIEngine, settings: Settings, records: Records) -> None:
+        super().__init__(settings, engine.comm.rank)
         self._engine = engine
-        self.start = start
-        self._seconds = compute
         self._records = records
-
-    def now(self) -> float:
-        """Return the seconds since the run started."""
-        return time.perf_counter() - self.start
 
     def elapse(self, seconds: float) -> None:
         """Sleep, and receive messages meanwhile."""
         self._engine.sleep(seconds)
-
-    def compute(self, flops: float | None) -> None:
-        """Sleep for a time sampled from the run's compute model, if it has one."""
-        if self._seconds is not None:
-            self._engine.sleep(self._seconds(flops))
-
-    def draw(self, flops: float | None) -> float:
-        """Return the next duration [s] of the run's compute model, or 0."""
-        return 0.0 if self._seconds is None else self._seconds(flops)
 
     @property
     def bytes_sent(self) -> int:

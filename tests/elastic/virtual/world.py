@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 from unittest import mock
 
 import dectool
+from dectool.backends._jobs import _records
 from dectool.backends.elastic import _child, _failures, _transfer, _worker
 from dectool.backends.elastic._events import LOSSES, VERDICTS, LogEntry, logger
 from dectool.backends.elastic._options import Location
@@ -210,7 +211,7 @@ class World:
             logger: {"handle": self._log},
         }
         with contextlib.ExitStack() as stack:
-            for module in _MODULES:
+            for module in (*_MODULES, _records):
                 for clock in {"time", "threading"}.intersection(vars(module)):
                     stack.enter_context(mock.patch.object(module, clock, vars(self.kernel)[clock]))
             for target, values in replaced.items():
