@@ -8,7 +8,6 @@ guard dies, the kernel kills the rank too (on Linux).
 from __future__ import annotations
 
 import faulthandler
-import io
 import linecache
 import os
 import pickle
@@ -16,7 +15,6 @@ import signal
 import struct
 import sys
 import time
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -24,7 +22,7 @@ from dectool._utils._processes import end_with_parent
 from dectool.backends._jobs._definitions import send_definitions_to_children
 from dectool.backends._jobs._endings import Unsettled
 from dectool.backends._jobs._failure import failure_of
-from dectool.backends._jobs._pack import dumps, load_with_names
+from dectool.backends._jobs._pack import dumps, unpack_job
 from dectool.backends._jobs._sigterm import RELAYS
 from dectool.backends.devices._choice import assign_before_mpi
 from dectool.backends.mpi.job._execute import execute
@@ -179,7 +177,8 @@ class _Rank:
                 self._tell("settings", pickle.dumps(fingerprints(imported, modules)))
 
         def unpack() -> Any:
-            found = unpack_job(job, changed)
+            apply(changed)
+            found = unpack_job(job)
             report_settings()
             return found
 
@@ -227,12 +226,6 @@ class _Rank:
 
     def _tell(self, kind: str, content: bytes = b"") -> None:
         write_all(self._report, encode_frame(kind, content))
-
-
-def unpack_job(job: bytes, changed: Sequence[bytes]) -> Any:
-    """Apply the changes to modules; return program, arguments and settings."""
-    apply(changed)
-    return load_with_names(pickle.Unpickler(io.BytesIO(job)))
 
 
 def _unname_shared_memory(world: MPI.Intracomm) -> None:
