@@ -13,7 +13,6 @@ from dectool._utils._cores import core_numbers
 from dectool.backends._jobs._endings import FAILED, RETURNED, STOPPED, Ended
 from dectool.backends._jobs._pack import pack_value
 from dectool.backends._jobs._records import StepRecord, observation
-from dectool.backends._jobs._report import waiting
 from dectool.backends._jobs._trace import TraceRecorder, merged_trace
 from dectool.backends.devices import Session, has_device, own_device
 from dectool.backends.devices._choice import assign_gpu
@@ -118,7 +117,6 @@ def execute(
         world,
         terms.stall_timeout,
         terms.timeout,
-        lambda missing, ended: waiting(world.rank, missing, ended),
         tell,
         SharedBuffers({rank: number for number, rank in enumerate(node)}, cores),
         rendezvous,

@@ -31,6 +31,7 @@ from dectool.backends._jobs._endings import (
     StalledError,
     Unsettled,
 )
+from dectool.backends._jobs._report import waiting
 from dectool.backends.bulk._sending import Transfer
 from dectool.backends.bulk._streams import Streamed
 from dectool.backends.mpi.memory._rendezvous import GIVES_WAY, Rendezvous
@@ -72,8 +73,6 @@ class MPIEngine:
         comm: A dedicated MPI communicator.
         stall_timeout: Seconds of waiting after which a report is printed, once per wait.
         timeout: Seconds of waiting after which an error is raised.
-        describe: Returns the report of a wait, from the missing receipts (none: it waits for
-            other ranks to return) and those of their sources that have returned.
         tell: Prints a report.
         shared_buffers: Messages in shared memory with the ranks of the node.
         rendezvous: Collectives in shared memory, if the node has them.
@@ -88,7 +87,6 @@ class MPIEngine:
         comm: MPI.Intracomm,
         stall_timeout: float,
         timeout: float,
-        describe: Callable[[Sequence[MPIReceipt], Sequence[int]], str],
         tell: Callable[[str], None],
         shared_buffers: SharedBuffers,
         rendezvous: Rendezvous | None = None,
@@ -99,7 +97,6 @@ class MPIEngine:
         self.comm = comm
         self._stall_timeout = stall_timeout
         self._timeout = timeout
-        self._describe = describe
         self._tell = tell
         self.shared_buffers = shared_buffers
         self.rendezvous = rendezvous
@@ -132,8 +129,7 @@ class MPIEngine:
     def another(self, comm: MPI.Intracomm) -> MPIEngine:
         """Return an engine with these settings on another communicator, without shared memory."""
         alone = SharedBuffers({comm.rank: 0})
-        settings = self._stall_timeout, self._timeout, self._describe, self._tell
-        other = MPIEngine(comm, *settings, alone)
+        other = MPIEngine(comm, self._stall_timeout, self._timeout, self._tell, alone)
         other.streams = self.streams
         return other
 
@@ -409,7 +405,7 @@ class MPIEngine:
 
     def _report(self, missing: Sequence[MPIReceipt]) -> str:
         returned = {rank for rank, how in self.ended.items() if how == RETURNED}
-        return self._describe(missing, sorted({r.source for r in missing} & returned))
+        return waiting(self.comm.rank, missing, sorted({r.source for r in missing} & returned))
 
     def _hopeless(self, missing: Sequence[MPIReceipt]) -> bool:
         """Return whether a message is missing whose source has ended without sending it."""
