@@ -18,7 +18,7 @@ from dectool.backends.devices import Session, has_device, own_device
 from dectool.backends.devices._choice import assign_gpu
 from dectool.backends.mpi.job._trace import start_recording
 from dectool.backends.mpi.job._variables import node_local_rank
-from dectool.backends.mpi.memory._rendezvous import Rendezvous, open_rendezvous
+from dectool.backends.mpi.memory._rendezvous import open_rendezvous
 from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
 from dectool.backends.mpi.messages._beside import Beside, threads_may_call
 from dectool.backends.mpi.messages._courier import Courier
@@ -109,9 +109,13 @@ def execute(
     """
     global _running
     _running = True
-    node, nodes, rendezvous, cores, devices = _ranks_on_node(world)
+    nodes = _find_nodes(world)
+    node = nodes.local_ranks
+    # Cores are counted over all ranks of the node, since each rank may be bound to its own cores.
+    cores = len(frozenset().union(*nodes.local_comm.allgather(core_numbers())))
+    rendezvous = open_rendezvous(nodes.local_comm, node, cores)
     assign_gpu(local_rank := node_local_rank(node.index(world.rank)))
-    session = Session(own_device(local_rank), everywhere=devices, timeout=terms.timeout)
+    session = Session(own_device(local_rank), everywhere=nodes.have_devices, timeout=terms.timeout)
     arrays = install(session.arrays)
     engine = MPIEngine(
         world,
@@ -253,45 +257,37 @@ class _Nodes(NamedTuple):
     """The nodes that MPI reports.
 
     Attributes:
+        local_comm: The communicator of this rank's node.
+        local_ranks: The world ranks on it.
         common_size: Ranks per node; 1 if nodes differ.
         sizes: Length of each run of consecutive ranks that share a node.
+        have_devices: Whether all ranks may have devices.
     """
 
+    local_comm: MPI.Comm
+    local_ranks: list[int]
     common_size: int
     sizes: tuple[int, ...]
+    have_devices: bool
 
 
-def _ranks_on_node(
-    world: MPI.Intracomm,
-) -> tuple[list[int], _Nodes, Rendezvous | None, int, bool]:
-    """Return this node's ranks, the node sizes, the rendezvous, the core count and a device flag.
-
-    The flag is whether all ranks may have devices. Cores are counted over all ranks of the node,
-    since each rank may be bound to its own cores.
-    """
-    node, ranks, found, devices = _node_of(world)
-    cores = len(frozenset().union(*node.allgather(core_numbers())))
-    return ranks, found, open_rendezvous(node, ranks, cores), cores, devices
-
-
-def _node_of(world: MPI.Intracomm) -> tuple[MPI.Comm, list[int], _Nodes, bool]:
-    """Return this node's communicator and ranks, the node sizes, and whether all have devices.
+def _find_nodes(world: MPI.Intracomm) -> _Nodes:
+    """Return the nodes of a job.
 
     The result is cached on ``world``: computing it takes as long as the rest of a short run.
     """
     from mpi4py import MPI
 
-    kept: Any = world.Get_attr(_node_key())
-    if kept is None:
+    kept: object = world.Get_attr(_node_key())
+    if not isinstance(kept, _Nodes):
         node = world.Split_type(MPI.COMM_TYPE_SHARED)
         ranks = node.allgather(world.rank)
         everyone = world.allgather((len(ranks), min(ranks), has_device()))
         sizes, leaders, devices = zip(*everyone, strict=True)
         runs = tuple(len(list(run)) for _, run in itertools.groupby(leaders))
-        kept = node, ranks, _Nodes(sizes[0] if len(set(sizes)) == 1 else 1, runs), all(devices)
+        kept = _Nodes(node, ranks, sizes[0] if len(set(sizes)) == 1 else 1, runs, all(devices))
         world.Set_attr(_node_key(), kept)
-    node, ranks, found, all_devices = kept
-    return node, ranks, found, all_devices
+    return kept
 
 
 @cache
