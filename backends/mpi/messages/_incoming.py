@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from dectool.backends.mpi.messages._streams import HostStreams
 
 
+@dataclass(slots=True, eq=False)
 class Incoming:
     """A message whose data are still arriving.
 
@@ -27,17 +29,10 @@ class Incoming:
         arrivals: Its transfers.
     """
 
-    __slots__ = ("arrivals", "header", "message", "requests")
-
-    def __init__(
-        self,
-        header: _wire.Header,
-        message: Message,
-        requests: deque[Any],
-        arrivals: Sequence[Arrival] = (),
-    ) -> None:
-        self.header, self.message = header, message
-        self.requests, self.arrivals = requests, arrivals
+    header: _wire.Header
+    message: Message
+    requests: deque[Any]
+    arrivals: Sequence[Arrival] = ()
 
     def advance(self) -> bool:
         """Complete the receives of packets that have arrived; return whether all data have."""
