@@ -248,7 +248,7 @@ class MPIEngine:
 
     def _take_message(self, source: int, first: np.ndarray[Any, Any]) -> None:
         """Deliver a message, or start receiving its data packets, in the order of its source."""
-        incoming = begin(self.comm, source, first, _wire.DATA, self.streams)
+        incoming = begin(self.comm, source, first, self.streams)
         for arrival in incoming.arrivals:
             arrival.call_when_done(self.wake.set)
         if incoming.requests or incoming.arrivals or source in self._incoming:

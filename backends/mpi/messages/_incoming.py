@@ -45,7 +45,6 @@ def begin(
     comm: MPI.Intracomm,
     source: int,
     first: np.ndarray[Any, Any],
-    data_tag: int,
     streams: HostStreams | None,
 ) -> Incoming:
     """Decode a first packet, and prepare for the data that follow it."""
@@ -64,5 +63,5 @@ def begin(
         _wire.fill(buffers, data)
     else:
         pieces = _wire.raw(buffers, header.piece)
-        requests.extend(comm.Irecv([piece, MPI.BYTE], source, data_tag) for piece in pieces)
+        requests.extend(comm.Irecv([piece, MPI.BYTE], source, _wire.DATA) for piece in pieces)
     return Incoming(header, Message(buffers, layout, header.sequence), requests)

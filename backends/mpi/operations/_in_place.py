@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from dectool.backends._jobs._trace import TraceRecorder
+from dectool.backends.mpi.memory._rendezvous import CROWDED_PATIENCE, PATIENCE
 from dectool.backends.mpi.memory._shared_buffers import (
     BUSY,
     DISAGREE,
@@ -27,12 +28,6 @@ from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._receipts import MPIReceipt
 from dectool.communicator import Channel, Message, NeighborPlan
 from dectool.communicator.arrays._packing import Buffer, Layout
-
-PATIENCE, CROWDED_PATIENCE = 50_000, 5_000
-"""Time that a call may spin before it yields to the engine [ns].
-
-The second value applies if there are more ranks than cores.
-"""
 
 BUSY_LIMIT = 2e-3
 """Time to wait for slow readers before falling back to MPI [s]."""

@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from dectool.backends.bulk._sending import Departure
     from dectool.backends.mpi.messages._streams import HostStreams
 
-_FIRST, _DATA, _END = 1, 2, 3
-
 _AHEAD = 3
 """Number of data packets of a response that are sent before the reader has received any."""
 _HOLD = 0.02
@@ -125,11 +123,11 @@ class Post:
         if order.kind != "read":
             self._release(dest)
         holds = order.kind == "done" and len(rest) > _AHEAD and dest not in self._reading
-        self._send([first], dest, _FIRST)
-        self._send(rest[: _AHEAD - 1] if holds else rest, dest, _DATA)
+        self._send([first], dest, _wire.FIRST)
+        self._send(rest[: _AHEAD - 1] if holds else rest, dest, _wire.DATA)
         if holds:
             last = rest[_AHEAD - 1]
-            received = self._comm.Issend([last, self._mpi.BYTE], dest, _DATA)
+            received = self._comm.Issend([last, self._mpi.BYTE], dest, _wire.DATA)
             self._under_way.append((received, last))
             self._held[dest] = received, rest[_AHEAD:], time.monotonic() + _HOLD
         elif order.kind == "read":
@@ -143,7 +141,7 @@ class Post:
     def _release(self, dest: int) -> None:
         """Send the packets that are held back for a rank."""
         if dest in self._held:
-            self._send(self._held.pop(dest)[1], dest, _DATA)
+            self._send(self._held.pop(dest)[1], dest, _wire.DATA)
 
     def take_in(self) -> bool:
         """Receive one first packet, if one has arrived, and release sends that are complete."""
@@ -160,10 +158,10 @@ class Post:
         source = self._status.Get_source()
         first = np.empty(self._status.Get_count(self._mpi.BYTE), np.uint8)
         message.Recv([first, self._mpi.BYTE])
-        if self._status.Get_tag() == _END:
+        if self._status.Get_tag() == _wire.END:
             self._left.discard(source)
             return True
-        incoming = begin(self._comm, source, first, _DATA, self._streams)
+        incoming = begin(self._comm, source, first, self._streams)
         queue = self._incoming.setdefault(source, deque())
         if _kind(incoming) == "read" and all(_kind(other) == "done" for other in queue):
             queue.appendleft(incoming)
@@ -176,7 +174,7 @@ class Post:
         for dest in range(self._comm.size):
             if dest != self._comm.rank:
                 self._release(dest)
-                self._send([np.empty(0, np.uint8)], dest, _END)
+                self._send([np.empty(0, np.uint8)], dest, _wire.END)
 
     def ended(self) -> bool:
         """Discard incoming messages; return whether all ranks have ended and none is in flight."""
