@@ -92,10 +92,10 @@ def encode(
     head = np.frombuffer(len(header).to_bytes(8, "little") + header, np.uint8)
     if shipment is not None:
         return head, []
+    if not inline:
+        return head, [*raw(message.buffers, piece)]
     data = [as_bytes(buffer) for buffer in message.buffers if isinstance(buffer, np.ndarray)]
-    if inline:
-        return (np.concatenate([head, *data]) if data else head), []
-    return head, [part for flat in data for part in pieces(flat, piece)]
+    return (np.concatenate([head, *data]) if data else head), []
 
 
 def decode(message: _Bytes) -> tuple[Header, _Bytes]:
@@ -124,17 +124,13 @@ def fill(buffers: Sequence[Buffer], data: _Bytes) -> None:
             start += flat.size
 
 
-def pieces(flat: _Bytes, size: int) -> Iterator[_Bytes]:
-    """Split the bytes of a buffer into packets."""
-    for start in range(0, flat.size, size):
-        yield flat[start : start + size]
-
-
 def raw(buffers: Sequence[Buffer], size: int) -> Iterator[_Bytes]:
     """Yield the bytes of all buffers as views, one for each data packet."""
     for buffer in buffers:
         if isinstance(buffer, np.ndarray):
-            yield from pieces(as_bytes(buffer), size)
+            flat = as_bytes(buffer)
+            for start in range(0, flat.size, size):
+                yield flat[start : start + size]
 
 
 def as_bytes(buffer: np.ndarray[Any, Any]) -> _Bytes:
