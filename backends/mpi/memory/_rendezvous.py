@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -123,27 +124,17 @@ def open_rendezvous(
         return None
     own: SharedMemory | None = None
     start = 0
-
-    def make() -> Place:
-        nonlocal own, start
-        size, start = native.memory(len(ranks), ROOM)
-        own = SharedMemory(size)
-        return own.place
-
-    place = _or_none(make if native is not None else None)
-    places = node.allgather(place)
+    if native is not None:
+        with suppress(OSError):
+            size, start = native.memory(len(ranks), ROOM)
+            own = SharedMemory(size)
+    places = node.allgather(None if own is None else own.place)
     maps: list[Any] | None = None
     if None not in places:
-        maps = _or_none(lambda: [attach(Place(*each)) for each in places])
+        with suppress(OSError):
+            maps = [attach(Place(*each)) for each in places]
     if not all(node.allgather(maps is not None)):
         return None
     assert own is not None
     assert maps is not None
     return Rendezvous(ranks, node.rank, own, maps, start, cores or usable_cores())
-
-
-def _or_none(get: Callable[[], Any] | None) -> Any:
-    try:
-        return None if get is None else get()
-    except OSError:
-        return None
