@@ -50,6 +50,7 @@ class Meeting:
         self._me = me
         self._size = len(members)
         self._places = tuple([rendezvous.place[member] for member in members])
+        self._shared = [rendezvous.buffers[place] for place in self._places]
         self._ranks = dict(zip(self._places, members, strict=True))
         self._others = [rank for rank in range(self._size) if rank != me]
         self._there = tuple([place for place in self._places if place != self._places[me]])
@@ -66,7 +67,7 @@ class Meeting:
         """Return the function that computes the results of a one-step plan; see :func:`small`."""
         if isinstance(plan, Reduction) and not self._alone(plan.writes[0] if plan.writes else ()):
             return None
-        return small(plan, buffers, self._places, self._me, self._rendezvous, op, dtypes, shapes)
+        return small(plan, buffers, self._shared, self._me, op, dtypes, shapes)
 
     def results(self, make: Small, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
         """Return the results of a plan of one step, and leave the slot."""
@@ -273,8 +274,7 @@ class Meeting:
     def _shown(self) -> list[_Bytes]:
         """Return the buffer that each rank has written last."""
         shown = self._native.buffers(self._number, self._places)
-        buffers = self._rendezvous.buffers
-        return [buffers[place][which] for place, which in zip(self._places, shown, strict=True)]
+        return [pair[which] for pair, which in zip(self._shared, shown, strict=True)]
 
 
 def _flat(buffers: Sequence[_Array]) -> list[_Bytes]:

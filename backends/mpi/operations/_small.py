@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 
-from dectool.backends.mpi.memory._rendezvous import Rendezvous
 from dectool.backends.mpi.operations._moves import Moves, Read, Reduction, Rows
 from dectool.backends.mpi.operations._trees import value
 from dectool.communicator.operations._collectives import left_to_right
@@ -18,6 +17,7 @@ from dectool.kernels import combine
 
 _Array = np.ndarray[Any, Any]
 _Views = tuple[_Array, _Array]
+_Shared = Sequence[Sequence[_Array]]
 Shapes = Sequence[tuple[tuple[int, ...], Any]]
 """Shape and dtype of each result."""
 
@@ -28,9 +28,8 @@ Small = Callable[[bytes, Sequence[_Array]], tuple[_Array, ...]]
 def small(
     plan: Moves | Reduction,
     buffers: Sequence[_Array],
-    places: Sequence[int],
+    shared: _Shared,
     me: int,
-    rendezvous: Rendezvous,
     op: str | None,
     dtypes: Sequence[str],
     shapes: Shapes,
@@ -40,9 +39,8 @@ def small(
     Args:
         plan: The plan of this rank.
         buffers: This rank's data; only shapes and dtypes matter.
-        places: Indices of the ranks in the rendezvous.
+        shared: The two buffers of each rank in the rendezvous.
         me: This rank.
-        rendezvous: The shared memory.
         op: The reduction, or ``None``.
         dtypes: Logical dtypes of the buffers.
         shapes: Shape and dtype of each result.
@@ -54,10 +52,7 @@ def small(
         assert op is not None
         pieces = {piece.buffer: piece for piece in plan.writes[0]}
         tables = [
-            [
-                _views(rendezvous, place, pieces[b].offset, buffer.shape, buffer.dtype)
-                for place in places
-            ]
+            [_views(pair, pieces[b].offset, buffer.shape, buffer.dtype) for pair in shared]
             for b, buffer in enumerate(buffers)
         ]
         trees = [each[0].tree for each in parts]
@@ -67,16 +62,16 @@ def small(
     if isinstance(plan, Rows) and op is not None:
         if len(plan.pieces) != 1 or len(plan.pieces[0]) != len(buffers):
             return None
-        tree = left_to_right(range(len(places)), lambda left, right: (left, right))
+        tree = left_to_right(range(len(shared)), lambda left, right: (left, right))
         tables = [
-            [_views(rendezvous, place, plan.pieces[0][b].offset, shape, dtype) for place in places]
+            [_views(pair, plan.pieces[0][b].offset, shape, dtype) for pair in shared]
             for b, (shape, dtype) in enumerate(shapes)
         ]
         reduce = _reduction(tables, [tree] * len(buffers), op, dtypes, me)
         return lambda shown, buffers: reduce(shown, [buffer[me] for buffer in buffers])
     reads = plan.reads[0] if plan.reads else []
     if len(buffers) == 1 and len(reads) == 1 and not plan.copies:
-        return _one(reads[0], buffers[0], places, rendezvous)
+        return _one(reads[0], buffers[0], shared)
     if len(buffers) == 1 and not reads and [copy.target for copy in plan.copies] == [0]:
         return lambda shown, buffers: (buffers[0].copy(),)
     if len(buffers) == 1:
@@ -84,9 +79,9 @@ def small(
         whole = all(
             (r.start, r.stop) == (r.source * nbytes, (r.source + 1) * nbytes) for r in reads
         )
-        if isinstance(plan, Rows) or (whole and len(reads) == len(places) - 1):
-            return _rows(reads, shapes[0], places, me, rendezvous, own_row=isinstance(plan, Rows))
-    return _move(plan, [_row(rendezvous, places, read) for read in reads], shapes)
+        if isinstance(plan, Rows) or (whole and len(reads) == len(shared) - 1):
+            return _rows(reads, shapes[0], shared, me, own_row=isinstance(plan, Rows))
+    return _move(plan, [_row(shared, read) for read in reads], shapes)
 
 
 def _reduction(
@@ -119,18 +114,17 @@ def _reduction(
     return reduce
 
 
-def _one(read: Read, buffer: _Array, places: Sequence[int], rendezvous: Rendezvous) -> Small:
+def _one(read: Read, buffer: _Array, shared: _Shared) -> Small:
     source = read.source
-    views = _views(rendezvous, places[source], read.offset, buffer.shape, buffer.dtype)
+    views = _views(shared[source], read.offset, buffer.shape, buffer.dtype)
     return lambda shown, buffers: (views[shown[source]].copy(),)
 
 
 def _rows(
     reads: Sequence[Read],
     shape: tuple[tuple[int, ...], Any],
-    places: Sequence[int],
+    shared: _Shared,
     me: int,
-    rendezvous: Rendezvous,
     *,
     own_row: bool,
 ) -> Small:
@@ -139,15 +133,13 @@ def _rows(
     Args:
         reads: The locations of the other ranks' rows.
         shape: Shape and dtype of the result.
-        places: Indices of the ranks in the rendezvous.
+        shared: The two buffers of each rank in the rendezvous.
         me: This rank.
-        rendezvous: The shared memory.
         own_row: Whether this rank's row is a row of its buffer, not the whole buffer.
     """
     (_, *row), dtype = shape
     sources = [
-        (read.source, _views(rendezvous, places[read.source], read.offset, tuple(row), dtype))
-        for read in reads
+        (read.source, _views(shared[read.source], read.offset, tuple(row), dtype)) for read in reads
     ]
 
     def collect(shown: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
@@ -163,9 +155,9 @@ def _rows(
 _Row = tuple[int, _Views, int, slice]
 
 
-def _row(rendezvous: Rendezvous, places: Sequence[int], read: Read) -> _Row:
+def _row(shared: _Shared, read: Read) -> _Row:
     size = read.stop - read.start
-    views = _views(rendezvous, places[read.source], read.offset, (size,), np.dtype(np.uint8))
+    views = _views(shared[read.source], read.offset, (size,), np.dtype(np.uint8))
     return read.source, views, read.buffer, slice(read.start, read.stop)
 
 
@@ -187,13 +179,8 @@ def _move(plan: Moves, rows: Sequence[_Row], shapes: Shapes) -> Small:
     return move
 
 
-def _views(
-    rendezvous: Rendezvous, place: int, offset: int, shape: Any, dtype: np.dtype[Any]
-) -> _Views:
+def _views(pair: Sequence[_Array], offset: int, shape: Any, dtype: np.dtype[Any]) -> _Views:
     """Return views of the data at an offset in both buffers of a rank."""
     size = int(np.prod(shape)) * dtype.itemsize
-    first, second = (
-        whole[offset : offset + size].view(dtype).reshape(shape)
-        for whole in rendezvous.buffers[place]
-    )
+    first, second = (whole[offset : offset + size].view(dtype).reshape(shape) for whole in pair)
     return first, second
