@@ -124,7 +124,6 @@ class NearCollectives:
         op: str | None,
         operation: str,
         layout: Layout | None,
-        cuts: Sequence[Any] | None,
     ) -> tuple[Buffer, ...] | None:
         """Return the same results as the message rounds of a collective."""
         known = self._dup.get((operation, layout))
@@ -132,7 +131,7 @@ class NearCollectives:
             key = _key(operation, buffers, layout)
             known = self._known.get(key)
             if known is None:
-                known = self._by_rounds(key, rounds, buffers, op, dtypes, cuts)
+                known = self._by_rounds(key, rounds, buffers, op, dtypes, cuts=None)
                 self._keep(key, known, buffers)
             self._expect_again((operation, layout), known)
         return self._together(known, buffers)

@@ -413,7 +413,7 @@ class MPIOperations(StreamingOperations):
         buffers, near = self._meeting(buffers)
         # A call with cuts is node-aware, or an `allgather` that has already tried shared memory.
         if near is not None and cuts is None:
-            done = near.run_rounds(rounds, buffers, dtypes, op, operation, layout, cuts)
+            done = near.run_rounds(rounds, buffers, dtypes, op, operation, layout)
             if done is not None:
                 return done
         data = super().run_rounds(rounds, buffers, dtypes, op, operation, layout, cuts)
