@@ -83,10 +83,7 @@ class Departure:
         self._count_steps, self._report = count_steps, report
         self._unfinished_at, self._last_step, self._first_end = -1, -1, math.inf
         self.has_left = False
-        with mailbox.lock:
-            mailbox.observers.append(self._observe)
-            for peer in mailbox.peers.values():
-                self._observe(peer)
+        mailbox.follow_peers(self._observe)
 
     def _observe(self, peer: Peer) -> None:
         if peer.ticket is not None:  # a restart replaces the peer, and its status with it

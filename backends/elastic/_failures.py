@@ -78,12 +78,10 @@ class Arbiter:
         with mailbox.lock:
             if mailbox.generations - {generation}:  # its tickets and messages would be mistaken
                 self.leave("has met the workers of another generation")
-            mailbox.observers.append(self._observe)
             mailbox.handlers["probe"] = self._on_probe
             if mailbox.survives:
                 mailbox.on_delay = self._probe
-            for peer in [*mailbox.peers.values()]:
-                self._observe(peer)
+            mailbox.follow_peers(self._observe)
         watches = self._watch_clock, self._answer_calls, self._watch_outages
         for watch in watches if mailbox.survives else ():
             threading.Thread(target=watch, daemon=True).start()

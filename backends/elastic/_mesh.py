@@ -235,6 +235,13 @@ class Mesh:
             peer.status = Status(**status)
             self.update(peer)
 
+    def follow_peers(self, observer: Callable[[Peer], None]) -> None:
+        """Call an observer with each peer now, and with any that changes from now on."""
+        with self.lock:
+            self.observers.append(observer)
+            for peer in [*self.peers.values()]:
+                observer(peer)
+
     def update(self, peer: Peer) -> None:
         """Tell observers and waiting threads that a peer has changed; the caller holds the lock."""
         for observer in self.observers:

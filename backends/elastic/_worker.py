@@ -217,10 +217,7 @@ class Worker:
             if peer.life == 0 or is_news:
                 self.host.report(event)
 
-        with mailbox.lock:
-            mailbox.observers.append(observe)
-            for peer in mailbox.peers.values():
-                observe(peer)
+        mailbox.follow_peers(observe)
 
     def open_store(self) -> VersionedStore:
         """Return a store for the script's own keys."""
