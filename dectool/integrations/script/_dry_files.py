@@ -31,7 +31,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import IO, Any, final
 
-from dectool.integrations.script._overlay import Entry, Overlay, PathArg
+from dectool.integrations.script._overlay import Entry, Overlay, PathArg, is_below
 from dectool.integrations.script._torn import is_torn
 
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -281,7 +281,7 @@ class DryFiles:
     def _is_exempt(self, path: str) -> bool:
         if f"{path}/".startswith(self._caches) or "/__pycache__" in path or path.endswith(".lock"):
             return True
-        return _is_below(path, self.temporary)
+        return is_below(path, self.temporary)
 
     def find(self, file: PathArg, *, follow: bool = True) -> PathArg:
         """Return where a path is read."""
@@ -347,7 +347,7 @@ class DryFiles:
             folder = os.path.dirname(path)
             if creates and not os.path.lexists(path) and view.locate(folder) == folder:
                 self._created.add(path)
-            if _is_below(path, self._created):
+            if is_below(path, self._created):
                 return None
         return path
 
@@ -361,11 +361,3 @@ class DryFiles:
         if to is not None:
             self._vanished.add(self._resolve(to))
         return True
-
-
-def _is_below(path: str, tops: set[str]) -> bool:
-    while tops and path != "/":
-        if path in tops:
-            return True
-        path = os.path.dirname(path)
-    return False

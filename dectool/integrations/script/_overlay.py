@@ -29,6 +29,15 @@ def _is_folder(path: str) -> bool:
     return os.path.isdir(path) and not os.path.islink(path)
 
 
+def is_below(path: str, tops: set[str]) -> bool:
+    """Return whether an absolute path, or a directory above it, is one of ``tops``."""
+    while tops and path != "/":
+        if path in tops:
+            return True
+        path = os.path.dirname(path)
+    return False
+
+
 @final
 class Overlay:
     """The real files, under those of a scratch directory. Methods take results of :meth:`resolve`.
@@ -68,17 +77,10 @@ class Overlay:
                 path = inner
         return path
 
-    def _is_hidden(self, path: str) -> bool:
-        while self.hidden and path != "/":
-            if path in self.hidden:
-                return True
-            path = os.path.dirname(path)
-        return False
-
     def locate(self, path: str) -> str:
         """Return where a path is read; nothing is there if it does not exist."""
         upper = self.scratch + path
-        if self._is_hidden(path):
+        if is_below(path, self.hidden):
             return upper
         if not os.path.lexists(upper) or (_is_folder(upper) and os.path.isdir(path)):
             return path
@@ -158,7 +160,7 @@ class Overlay:
             return
         if self.exists(target):
             self.remove(target)
-        if self._is_hidden(source) or not os.path.lexists(source):
+        if is_below(source, self.hidden) or not os.path.lexists(source):
             os.rename(self.scratch + source, self.place(target))
             self._made.discard(source)
         else:
