@@ -15,6 +15,7 @@ from typing import Any, final
 
 from dectool._utils import _torch_compat
 from dectool.integrations.script import _clock
+from dectool.integrations.script._children import CallOnLoad
 from dectool.sim.processes._stopwatch import own_time
 
 _durations: dict[tuple[int, int], tuple[float, float]] = {}
@@ -22,19 +23,9 @@ _durations: dict[tuple[int, int], tuple[float, float]] = {}
 
 
 def _note_duration(data: object, key: tuple[int, int], durations: tuple[float, float]) -> object:
+    """Note the duration of a batch where it is unpickled, and return the plain batch."""
     _durations[key] = durations
     return data
-
-
-@final
-class _Timed:
-    """A batch that notes its duration where it is unpickled, and becomes the plain batch."""
-
-    def __init__(self, *content: object) -> None:
-        self._content = content
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return _note_duration, self._content
 
 
 def _read_times() -> tuple[float, float]:
@@ -57,7 +48,7 @@ def _run_worker(
         number, data = item
         if isinstance(number, int):  # a persistent worker also acknowledges each new pass
             durations = tuple(now - then for now, then in zip(_read_times(), began, strict=True))
-            data = _Timed(data, (os.getpid(), number), durations)
+            data = CallOnLoad(_note_duration, data, (os.getpid(), number), durations)
         put((number, data))
 
     requests.get, batches.put = timed_get, timed_put
