@@ -16,7 +16,7 @@ import threading
 import time
 import timeit
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from types import CodeType, FrameType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast, final
 
@@ -141,6 +141,11 @@ active: ScriptClock | None = None
 
 _zeros: dict[str, float] = {}
 """What each clock showed when the simulation began [s]."""
+
+
+def pause_timing() -> AbstractContextManager[None]:
+    """Return a block that takes no simulated time."""
+    return active.stopwatch.paused() if active and active.is_programs_thread() else nullcontext()
 
 
 def wait_until(done: Callable[[], object], timeout: float) -> bool:

@@ -11,7 +11,7 @@ import os
 import random
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, final
 
@@ -56,7 +56,7 @@ class CurveRecorder:
     ) -> None:
         """Note the factor that a ``GradScaler`` applies to the next pass."""
         if isinstance(loss, torch.Tensor):
-            with _untimed():
+            with _clock.pause_timing():
                 self._scale = scale(scaler, torch.ones((), device=loss.device))
 
     def record_losses(self, roots: list[torch.Tensor]) -> None:
@@ -64,7 +64,7 @@ class CurveRecorder:
         self._complete_mark()
         if not self._marks:
             self._marks.append(self._spent())
-        with _untimed():
+        with _clock.pause_timing():
             for root in roots:
                 loss = root.detach().reshape(()).float()
                 loss = loss if self._scale is None else loss / self._scale
@@ -75,7 +75,7 @@ class CurveRecorder:
         """End a step; without an optimizer, one that a ``GradScaler`` may have skipped."""
         if not self._marks or (optimizer is None and self._loss is None):
             return
-        with _untimed():
+        with _clock.pause_timing():
             loss: torch.Tensor | float | None = self._loss
             self._loss = None
             if optimizer is not None and self._stepped and id(optimizer) not in self._stepped:
@@ -150,11 +150,6 @@ def _flush() -> None:
     for stream in (sys.stdout, sys.stderr):
         with suppress(AttributeError, OSError, ValueError):  # the script may have replaced it
             stream.flush()
-
-
-def _untimed() -> AbstractContextManager[None]:
-    clock = _clock.active
-    return clock.stopwatch.paused() if clock and clock.is_programs_thread() else nullcontext()
 
 
 active: CurveRecorder | None = None

@@ -193,9 +193,8 @@ class _Memory:
         self._inherited, self._peak = resident_bytes(os.getpid()), 0
 
     def current(self, device: object = None) -> int:
-        clock = _clock.active
         # Without /proc a reading takes milliseconds, which a GPU's does not.
-        with clock.stopwatch.paused() if clock and clock.is_programs_thread() else nullcontext():
+        with _clock.pause_timing():
             now = max(1 << 20, resident_bytes(os.getpid()) - self._inherited)
         self._peak = max(self._peak, now)
         return now
