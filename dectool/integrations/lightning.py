@@ -22,6 +22,7 @@ from dectool._runtime._init import init
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.integrations import _framework, _resuming
+from dectool.integrations._resuming._lightning import LightningLoop
 from dectool.optim._checkpoint._storage import digest
 from dectool.optim._engine._serialization import KEY
 
@@ -103,7 +104,7 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
     def setup(self, trainer: Trainer) -> None:
         """Wrap the model; a rank that rejoins after a failure starts at the step of the others."""
         super().setup(trainer)
-        self._loop.enter_context(_resuming.follow_lightning(trainer, self.comm))
+        self._loop.enter_context(_resuming.follow(LightningLoop, trainer, self.comm))
 
     def teardown(self) -> None:
         """Release the model."""

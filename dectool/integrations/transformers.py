@@ -18,6 +18,7 @@ from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import UnsupportedOperation
 from dectool.integrations import _framework, _resuming
+from dectool.integrations._resuming._trainer import TrainerLoop
 from dectool.optim._strategy import averages_gradients
 
 __all__ = ["Trainer"]
@@ -91,7 +92,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def train(self, *args: object, **kwargs: object) -> Any:
         """Train; a rank that rejoins after a failure starts at the step of the others."""
-        with _resuming.follow_trainer(self, self.comm):
+        with _resuming.follow(TrainerLoop, self, self.comm):
             return super().train(*args, **kwargs)
 
     def _wrap_model(

@@ -9,20 +9,14 @@ This relies on private methods. With a version that lacks them, the rank replays
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from types import ModuleType
-from typing import TYPE_CHECKING
 
 from dectool._utils._script_patches import FRAMEWORK_LOOPS
 from dectool.communicator import Communicator, _ambient, when_imported
 from dectool.integrations._resuming._lightning import LightningLoop
 from dectool.integrations._resuming._trainer import TrainerLoop
-
-if TYPE_CHECKING:
-    import lightning
-    import transformers
-
 
 __all__: list[str] = []
 
@@ -30,37 +24,28 @@ __all__: list[str] = []
 def install() -> None:
     """Follow the loops of a script, if it imports one of the frameworks."""
 
-    def patch(
-        module: ModuleType, name: str, follow: Callable[..., AbstractContextManager[None]]
-    ) -> None:
+    def patch(module: ModuleType, name: str, kind: type[TrainerLoop | LightningLoop]) -> None:
         if (original := getattr(module.Trainer, name, None)) is None:
             return
 
         @FRAMEWORK_LOOPS.replace(module.Trainer, name)
         def run(trainer: object, *args: object, **kwargs: object) -> object:
-            with follow(trainer, _ambient.script and _ambient.script.comm):
+            with follow(kind, trainer, _ambient.script.comm if _ambient.script else None):
                 return original(trainer, *args, **kwargs)
 
-    when_imported("transformers.trainer", lambda one: patch(one, "train", follow_trainer))
+    when_imported("transformers.trainer", lambda one: patch(one, "train", TrainerLoop))
     for package in ("lightning.pytorch", "pytorch_lightning"):
         when_imported(
-            f"{package}.trainer.trainer", lambda one: patch(one, "_run_stage", follow_lightning)
+            f"{package}.trainer.trainer", lambda one: patch(one, "_run_stage", LightningLoop)
         )
 
 
 @contextmanager
-def follow_trainer(trainer: transformers.Trainer, comm: Communicator | None) -> Iterator[None]:
-    """Follow Hugging Face's ``Trainer.train`` within the block, which may be nested."""
+def follow(
+    kind: type[TrainerLoop | LightningLoop], trainer: object, comm: Communicator | None
+) -> Iterator[None]:
+    """Follow Hugging Face's ``train`` or Lightning's ``fit`` in the block, which may be nested."""
     with ExitStack() as stack:
-        if comm and comm._operations.survivors is not None and TrainerLoop.can_follow(trainer):
-            TrainerLoop(trainer, comm, stack).attach()
-        yield
-
-
-@contextmanager
-def follow_lightning(trainer: lightning.Trainer, comm: Communicator | None) -> Iterator[None]:
-    """Follow Lightning's ``Trainer.fit`` within the block, which may be nested."""
-    with ExitStack() as stack:
-        if comm and comm._operations.survivors is not None and LightningLoop.can_follow(trainer):
-            LightningLoop(trainer, comm, stack).attach()
+        if comm and comm._operations.survivors is not None and kind.can_follow(trainer):
+            kind(trainer, comm, stack).attach()
         yield
