@@ -118,8 +118,7 @@ class Comparison:
         return main_column(tables[0]) if tables else "distance"
 
     def _own_metrics(self) -> list[str]:
-        names = (name for run in self for name in run.records or ())
-        return [name for name in dict.fromkeys(names) if name not in COLUMNS]
+        return [name for name in _run.list_columns(self.runs) if name not in COLUMNS]
 
     def select(self, **names: Any) -> Comparison:
         """Return the runs of the given algorithm, topology, network, compute, seed or status.
@@ -251,7 +250,7 @@ class Comparison:
             raise ArgumentError(f"level={level} must be between 0 and 1, such as 0.95")
         known: tuple[str, ...] = (*REACHED, *KNOWN, "rate", *self._own_metrics())
         if self._is_training:
-            known = (*REACHED, *dict.fromkeys(name for run in self for name in run.records or ()))
+            known = (*REACHED, *_run.list_columns(self.runs))
             columns = columns or ("steps_to", "time_to", "bytes_to", self._column())
         for name in columns:
             if name not in known:

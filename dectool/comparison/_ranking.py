@@ -118,7 +118,7 @@ class Ranking:
         maximize: bool | None = None,
         about: Mapping[str, Any] | None = None,
     ) -> None:
-        known = list(dict.fromkeys(name for run in runs for name in run.records or ()))
+        known = _run.list_columns(runs)
         if metric not in known:
             raise ArgumentError(f"no run has the metric {metric!r}; {nearest(metric, known)}")
         self.metric, self.maximize = metric, sign_of(metric, maximize) < 0

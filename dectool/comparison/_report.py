@@ -25,6 +25,7 @@ from dectool.comparison._run import (
     distinguishing,
     is_training_loss,
     label,
+    list_columns,
     spell,
 )
 
@@ -114,7 +115,7 @@ def _runs(comparison: Comparison) -> str:
     rows, first = comparison._rows(), comparison.runs[0]
     names = [name for name in rows[0] if len({format_cell(row[name]) for row in rows}) > 1]
     names = [name for name in names or rows[0] if name not in ("error", "directory")]
-    metrics = {name for run in comparison for name in run.records or ()}
+    metrics = list_columns(comparison.runs)
 
     def format_title(name: str) -> str:
         if name in _COLUMNS:
@@ -178,7 +179,7 @@ def _figures(comparison: Comparison, ranking: Ranking) -> Iterator[str]:
     for name in dict.fromkeys(name for run in comparison for name in run.settings):
         caption = f"Final {_name_metric(first, metric)} for each value of {name}."
         yield _figure(spell_axis(partial(comparison.plot_sweep, name, metric), metric), caption)
-    others = dict.fromkeys(name for run in comparison for name in run.records or ())
+    others = list_columns(comparison.runs)
     titles = {y: _name_metric(first, y) for y in others if y not in (*COSTS, metric)}
     if first.training and titles:
         figures = "".join(

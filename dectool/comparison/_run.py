@@ -107,6 +107,11 @@ def spell(column: str) -> str:
     return {"grad_norm": "gradient norm"}.get(column, column.replace("_", " "))
 
 
+def list_columns(runs: Sequence[Run]) -> list[str]:
+    """Return the columns that any of some runs has recorded, in order of appearance."""
+    return list(dict.fromkeys(name for run in runs for name in run.records or ()))
+
+
 def count_steps(runs: Sequence[Run]) -> int:
     """Return the median number of steps of some runs."""
     return int(median(max(run.records["step"], default=0) if run.records else 0 for run in runs))
