@@ -177,9 +177,11 @@ class Comparison:
         runs = _run.with_sizes_apart(self.runs)
         return Ranking(runs, metric or self._column(), target, baseline, maximize, self.about)
 
-    def _best(self, runs: Sequence[Run], metric: str) -> list[list[Run]]:
-        given = self.about.get("maximize") if metric == self._column() else None
-        return best_settings(_run.with_sizes_apart(runs), metric, sign_of(metric, given))
+    def _select_best_runs(self) -> list[Run]:
+        """Return the runs of each combination's best swept setting, by the default column."""
+        metric, runs = self._column(), _run.with_sizes_apart(self.runs)
+        groups = best_settings(runs, metric, sign_of(metric, self.about.get("maximize")))
+        return [run for group in groups for run in group]
 
     def groups(self) -> dict[tuple[str, ...], list[Run]]:
         """Return the runs grouped by combination; runs in a group differ only in the seed."""
@@ -301,7 +303,7 @@ class Comparison:
         from dectool.plotting import _studies, draw_comparison
 
         y = self._column() if y is None else y
-        best = [run for group in self._best(self.runs, self._column()) for run in group]
+        best = self._select_best_runs()
         if not self._is_training:
             swept = any(run.settings for run in self)
             shown = Comparison(best, self.about) if swept else self

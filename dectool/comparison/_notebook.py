@@ -74,9 +74,7 @@ def html(comparison: Comparison) -> str:
         notes.append(f"all runs: {', '.join((f'{k} {format_cell(v)}' for k, v in same.items()))}")
     notes += _reasons(failed)
     # The best setting is chosen among all runs, since a diverged seed counts against it.
-    best = [
-        run for group in comparison._best(comparison.runs, comparison._column()) for run in group
-    ]
+    best = comparison._select_best_runs()
     shown = type(comparison)([run for run in best if run.status not in _FAILED], comparison.about)
     picture = picture_of(lambda ax: shown.plot(ax=ax), title) if groups else ""
     return panel(title, table if groups else "", notes=notes, picture=picture)

@@ -158,8 +158,7 @@ class Ranking:
             verdicts[name] = Judge(self, base, others, about).decide()
         return verdicts
 
-    def _has_learned(self, base: Standing | Sequence[Run]) -> bool:
-        runs = base.runs if isinstance(base, Standing) else base
+    def _has_learned(self, runs: Sequence[Run]) -> bool:
         return not runs[0].training or has_learned(runs, self.metric, self._sign)
 
     def __len__(self) -> int:

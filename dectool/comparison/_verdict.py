@@ -89,7 +89,7 @@ class Judge:
         if not math.isfinite(base.final):
             sentence = f"Cannot tell: the baseline, {name}, has diverged or failed."
             return Verdict(UNCLEAR, sentence, advice="make it train; see the notes below")
-        if not self._ranking._has_learned(base):
+        if not self._ranking._has_learned(base.runs):
             return Verdict(
                 UNCLEAR,
                 f"Cannot tell: the {self._ranking._title} of the baseline, {name}, did not improve "
