@@ -145,11 +145,6 @@ class Rank:
         return cast("ElasticOperations", self.comm._operations).worker
 
     @property
-    def local_rank(self) -> int:
-        """Index of this rank within its node."""
-        return self.nodes.beside(self.comm.rank).index(self.comm.rank)
-
-    @property
     def local_size(self) -> int:
         """Number of ranks on this rank's node."""
         return len(self.nodes.beside(self.comm.rank))
