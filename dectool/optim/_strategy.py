@@ -156,6 +156,10 @@ class Strategy(abc.ABC, Generic[S]):
         """Number of steps after which all ranks have synchronized, if they do so periodically."""
         return None
 
+    def _is_local_step(self, k: int) -> bool:
+        """Return whether step k neither sends the model to other workers nor mixes theirs in."""
+        return self.round_length is not None and (k + 1) % self.round_length != 0
+
     @property
     def tolerance(self) -> Tolerance:
         """Which faults it survives; by default none is ruled out before it happens."""

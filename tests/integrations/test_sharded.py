@@ -27,6 +27,12 @@ def test_workers_train_save_and_resume_in_another_number(tmp_path):
     assert re.search(r"are on one node and form one.*\(workers.py, line \d+\)", output)
 
 
+def test_streaming_diloco_reads_and_writes_the_shards_within_a_round(tmp_path):
+    options = "-n", 4, "--ranks-per-node", 2
+    strategy = "streaming_diloco:every=8,fragments=2,delay=2"
+    run(tmp_path, ["stale_copies_change_nothing"], *options, strategy=strategy)
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "strategy", ["allreduce", "diloco:every=4", "streaming_diloco:every=4,fragments=2"]

@@ -186,12 +186,12 @@ class Recovery:
         if self._is_in_step or self._checkpoint is None:
             return
         self.resume_from_newest_state()
-        r, length = stepper.r, stepper.strategy.round_length
+        r = stepper.r
         if self.is_dry or r.comm.size == 1:
             pass
         elif averages and stepper.sync.done:
             self._skip_if_not_finite(stepper)
-        elif length is None or (r.k + 1) % length == 0:
+        elif not stepper.strategy._is_local_step(r.k):
             stepper.read_shards()
             _health.check_finite(r, gradients=not averages)
         self._is_in_step = True

@@ -190,10 +190,9 @@ class Stepper:
         if shards is None:
             return nullcontext()
         shards.on_caught_up = bind_weakly(self.lifecycle.accept_weights)
-        length = self.strategy.round_length
-        within = length is not None and (r.k + 1) % length != 0
+        is_local = self.strategy._is_local_step(r.k)
         changed = r.parameters.outdated() or self.model.has_new_parameters()
-        return shards.shards_synced(step=True, local_step=within and not changed)
+        return shards.shards_synced(step=True, local_step=is_local and not changed)
 
     def read_shards(self) -> None:
         """Read the shards of a model that FSDP manages."""

@@ -91,6 +91,9 @@ class StreamingDiLoCo(OuterSteps[_StreamingState]):
     def _turn(self) -> int:
         return self.every // self.fragments
 
+    def _is_local_step(self, k: int) -> bool:
+        return k % self._turn + 1 not in (self._turn - self.delay, self._turn)
+
     def init(self, r: Replica) -> _StreamingState:
         """Begin with x as the global model, zero momentum and nothing in flight."""
         return _StreamingState(common=r.snapshot(), m=r.zeros(), flight=None)

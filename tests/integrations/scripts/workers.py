@@ -1,4 +1,4 @@
-"""Scenarios of FSDP scripts under ``--strategy diloco:every=2``, in workers of two ranks.
+"""Scenarios of FSDP scripts under a ``--strategy`` with rounds, in workers of two ranks.
 
 The arguments are a folder and the names of the scenarios.
 """
@@ -69,6 +69,14 @@ def fsdp1_agrees_with_the_wrapper():
         how = FullStateDictConfig(offload_to_cpu=True)
         with FullyShardedDataParallel.state_dict_type(model, StateDictType.FULL_STATE_DICT, how):
             torch.testing.assert_close(model.state_dict(), whole.module.state_dict())
+
+
+def stale_copies_change_nothing():
+    model, optimizer = build(fully_shard)
+    for step in range(9):
+        model.state_dict()  # after which a step copies the shards, even if it does not communicate
+        expected = train(model, optimizer, [step])
+    torch.testing.assert_close(train(*build(fully_shard), range(9)), expected, atol=0, rtol=0)
 
 
 def a_worker_skips_a_step():
