@@ -6,8 +6,6 @@ step, and the checksums are compared when the run has ended.
 
 from __future__ import annotations
 
-from contextlib import nullcontext
-
 import torch
 
 from dectool._utils._tensors import find_leaves, hash_sample
@@ -48,7 +46,7 @@ def note_replica(rank: _state.Rank) -> None:
     """Record this rank's weights after its latest step."""
     # On a real GPU, reading the weights would wait for the device in every step.
     if (optimizer := _find_watched(rank)) is not None and not optimizer._replica.on_device:
-        with _clock.active.stopwatch.paused() if _clock.active else nullcontext():
+        with _clock.pause_timing():
             replicas.checksums[optimizer._replica.timing.steps] = _checksum(optimizer)
 
 
