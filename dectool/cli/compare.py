@@ -236,8 +236,9 @@ def compare(
             common["worker_topology"] = parse_worker_topology(worker_topology)
         elif arguments or module or cuda_is_cpu or ranks_per_worker or worker_topology:
             raise ArgumentError(
-                f"{file} is a function, but ARGS, -m and --cuda-is-cpu apply to scripts; a "
-                "function gets the values of --sweep as arguments"
+                f"{file} is a function, but ARGS, -m, --cuda-is-cpu, --ranks-per-worker and "
+                "--worker-topology apply to scripts; a function gets the values of --sweep as "
+                "arguments"
             )
         else:
             subject = _FromFile(os.path.abspath(file), stack)

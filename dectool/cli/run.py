@@ -175,8 +175,9 @@ def run(
             raise ArgumentError(f"{file} uses {compat}, so it runs as a script; omit --function")
         elif strategy or cuda_is_cpu or ranks_per_worker or worker_topology:
             raise ArgumentError(
-                f"--strategy and --cuda-is-cpu apply to scripts, but {file} has a function that "
-                "takes the communicator; choose the strategy there, with optim.DistributedOptimizer"
+                "--strategy, --cuda-is-cpu, --ranks-per-worker and --worker-topology apply to "
+                f"scripts, but {file} has a function that takes the communicator; choose the "
+                "strategy there, with optim.DistributedOptimizer"
             )
         else:
             result = _call(file, function, (str(file), *args), chosen, settings)

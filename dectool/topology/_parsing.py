@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dectool import topology as graphs
+from dectool._utils._checks import check_index
 from dectool._utils._spec import (
     Convert,
     Form,
@@ -179,7 +180,8 @@ def _build_from_graph(make: Callable[..., Graph], *, copies: bool = False) -> Ca
 
 
 def _stochastic_block(n: int, blocks: int = 2, **own: Any) -> Graph:
-    sizes = [n * (b + 1) // blocks - n * b // blocks for b in range(max(1, blocks))]
+    check_index("blocks", blocks, 1)
+    sizes = [n * (b + 1) // blocks - n * b // blocks for b in range(blocks)]
     return graphs.stochastic_block(sizes, **own)
 
 

@@ -397,6 +397,7 @@ def test_a_narrow_terminal(cli, monkeypatch, width, there, missing):
     [
         ("topology rign", ["topology 'rign' is unknown", "did you mean 'ring'"]),
         ("topology hypercube -n 12", ["but n=12; use 8 or 16"]),
+        ("topology stochastic_block:0.8,0.2,blocks=0", ["blocks=0 must be at least 1"]),
         ("topology torus:4x4 -n 12", ["has 16 ranks, but n=12"]),
         ("topology -n 0", ["n=0 must be at least 1"]),
         ("topology ring -n -3", ["n=-3 must be at least 1"]),
