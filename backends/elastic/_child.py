@@ -8,7 +8,6 @@ It talks to its launcher in pickles over a socket pair, which no other process c
 
 from __future__ import annotations
 
-import gc
 import linecache
 import logging
 import mmap
@@ -174,7 +173,6 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
         launcher.send("saved")
     with suppress(BaseException):
         finalize_process()
-        gc.collect()  # closes what a script has left open, such as a compressed log
     os._exit(0)  # without the second that it takes to unload PyTorch
 
 

@@ -6,7 +6,6 @@ import _thread
 import atexit
 import ctypes
 import gc
-import io
 import os
 import signal
 import sys
@@ -23,6 +22,13 @@ ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_
 _PR_SET_PDEATHSIG = 1
 _POLL = 0.2
 """Time between two looks at the parent, where the kernel does not report its death [s]."""
+
+_FILES = {
+    "TextIOWrapper": "flush",
+    **dict.fromkeys(("GzipFile", "BZ2File", "LZMAFile", "ZipFile"), "close"),
+    **dict.fromkeys(("BufferedWriter", "BufferedRandom"), "flush"),
+}
+"""What completes each class of file, outermost first; compressed formats end with a trailer."""
 
 
 def start_method() -> str:
@@ -63,11 +69,16 @@ def finalize_process() -> None:
     """Join threads, run exit handlers and flush files, as Python does and ``os._exit`` does not."""
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
-    buffered = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
-    # The standard streams are inherited, and gc.freeze() hides such objects.
-    for file in (sys.stdout, sys.stderr, *(x for x in gc.get_objects() if type(x) in buffered)):
-        with suppress(Exception):  # it may be closed, or a script's replacement of a stream
-            file.flush()
+    # Inherited files are the parent's, and gc.freeze() hides them. Modules may hold the others.
+    files = [one for one in gc.get_objects() if type(one).__name__ in _FILES]
+    for kind, method in _FILES.items():
+        for file in (one for one in files if type(one).__name__ == kind):
+            with suppress(Exception):  # it may be closed
+                getattr(file, method)()
+    gc.collect()  # finalizes a script's globals, which form a cycle with its functions
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):  # a script may have closed or replaced it
+            stream.flush()
 
 
 def kill_group(group: int) -> None:

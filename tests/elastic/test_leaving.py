@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import atexit
 import gc
+import gzip
+import lzma
 import os
 import shutil
 import signal
@@ -46,6 +48,25 @@ def test_a_rank_joins_its_threads_then_runs_exit_handlers_then_flushes(elastic, 
 
     dectool.run(program, 1, backend=elastic() if backend == "elastic" else backend)
     assert (tmp_path / "log").read_text() == "thread handler"
+
+
+@pytest.mark.parametrize("backend", ["elastic", "sim-processes"])
+def test_a_rank_completes_compressed_files_and_finalizes_its_objects(elastic, tmp_path, backend):
+    def program(comm):
+        class Logger:
+            def __del__(self):
+                (tmp_path / "finalized").touch()
+
+        atexit.unregister(gc.freeze)
+        Logger.instance = Logger()
+        time.kept = [kind.open(tmp_path / kind.__name__, "wt") for kind in (gzip, lzma)]
+        for file in time.kept:
+            file.write("loss")
+
+    dectool.run(program, 1, backend=elastic() if backend == "elastic" else backend)
+    for kind in (gzip, lzma):
+        assert kind.decompress((tmp_path / kind.__name__).read_bytes()) == b"loss"
+    assert (tmp_path / "finalized").exists()
 
 
 def test_an_exception_restarts_its_worker_and_is_printed(elastic, caplog):
