@@ -93,17 +93,18 @@ def test_ctrl_c_ends_all_ranks_and_their_children(tmp_path):
     text = """
         import multiprocessing, threading, time
         multiprocessing.get_context("fork").Process(target=time.sleep, args=[100]).start()
-        print("started", flush=True)
+        open(__file__ + ".started", "w").close()  # output waits for the rank's next message
         threading.Event().wait(100)  # a sleep would take no real time
     """
     script = written(tmp_path, text)
     with subprocess.Popen(
         [*DECTOOL, script],
-        stdout=subprocess.PIPE,
         env=ENV,
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     ) as job:
-        assert job.stdout.readline() == b"started\n"
+        while not os.path.exists(f"{script}.started"):
+            assert job.poll() is None
+            time.sleep(0.05)
         os.kill(job.pid, signal.SIGINT)
         assert job.wait(30) != 0
     assert not survivors(script)
