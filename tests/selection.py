@@ -1,4 +1,4 @@
-"""A pytest plugin that deselects what this machine cannot run, and samples large test matrices."""
+"""A pytest plugin that names cases, deselects what cannot run here, and samples large matrices."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import doctest
 import functools
 import os
 import random
+import re
 import shutil
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -52,6 +53,24 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="SEED",
         help="run only some cases of tests marked 'sample', chosen by this seed (default: all)",
     )
+
+
+def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
+    """Name a long text, a file's contents or a path after its parameter; pytest numbers them.
+
+    Such values may contain the time or the directory, and all workers must collect the same ids.
+    """
+    text = val.pattern if isinstance(val, re.Pattern) else val
+    if isinstance(text, bytes):
+        text = text.decode("latin-1")
+    if isinstance(text, str) and (len(text) > 40 or not text.isprintable() or os.path.isabs(text)):
+        return argname
+    return None
+
+
+def abbreviate(value: object) -> str:
+    """Return the start of a value's text, for ``ids=``; pytest numbers those that are equal."""
+    return getattr(value, "__name__", str(value))[:32]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -18,6 +18,7 @@ from dectool.errors import (
     MissingDependencyError,
     UnsupportedOperation,
 )
+from tests.selection import abbreviate
 
 
 def program(comm: Any) -> Any:
@@ -71,7 +72,7 @@ WRONG: list[tuple[type[DectoolError], dict[str, Any], list[str]]] = [
 ]
 
 
-@pytest.mark.parametrize(("kind", "options", "words"), WRONG, ids=lambda x: str(x)[:40])
+@pytest.mark.parametrize(("kind", "options", "words"), WRONG, ids=abbreviate)
 def test_wrong_arguments_are_named(
     kind: type[DectoolError], options: dict[str, Any], words: list[str]
 ) -> None:

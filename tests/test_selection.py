@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.selection import choose_cases
+from tests.selection import choose_cases, pytest_make_parametrize_id
 
 PROJECT = '''
 import pytest
@@ -35,6 +35,13 @@ def test_a_sample_uses_all_values_equally_often(count, expected):
     assert len(kept) == expected
     for name, size in {"a": 12, "b": 2, "c": 3}.items():
         assert list(Counter(cases[k][name] for k in kept).values()) == [expected // size] * size
+
+
+def test_ids_contain_no_file_contents_or_paths():
+    for value in ["# GMT 12:00:01\n0 1", b"\x1f\x8b", __file__, "long " * 9]:
+        assert pytest_make_parametrize_id(value, "text") == "text"
+    for value in ["topk:0.1", "", 7]:
+        assert pytest_make_parametrize_id(value, "text") is None
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ from dectool import algorithms, problems, theory, topology
 from dectool.algorithms import CooperativeSGD, GossipPGA, LocalSGD, SlowMo
 from dectool.errors import ArgumentError, ArgumentTypeError
 from tests.profiles import examples
+from tests.selection import abbreviate
 from tests.solving import BACKENDS, same_bits, same_records
 from tests.theory.q8 import EYE, QUADRATIC, RING, B, H, W
 
@@ -35,7 +36,7 @@ def solve(algorithm, steps=23, **options):
         (SlowMo(lr=LR, beta=0.0, inner="gossip"), GossipPGA(lr=LR)),
         (SlowMo(lr=LR, period=1, beta=0.0, slow_lr=0.5), algorithms.AllReduceGD(lr=LR / 2)),
     ],
-    ids=lambda algorithm: repr(algorithm),
+    ids=abbreviate,
 )
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_special_cases(algorithm, same, backend):

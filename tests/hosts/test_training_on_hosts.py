@@ -15,6 +15,7 @@ from dectool import optim, topology
 from dectool.errors import UnsupportedOperation
 from tests.devices import programs
 from tests.optim import test_pipeline
+from tests.selection import abbreviate
 
 pytestmark = pytest.mark.slow
 
@@ -112,7 +113,7 @@ def test_gradients_leave_with_the_backward_pass(cluster: dectool.Cluster) -> Non
 
 
 @pytest.mark.sample(4)
-@pytest.mark.parametrize("strategy", test_pipeline.COMBINED, ids=repr)
+@pytest.mark.parametrize("strategy", test_pipeline.COMBINED, ids=abbreviate)
 def test_buckets_on_a_thread_match_the_simulator(cluster: dectool.Cluster, strategy: Any) -> None:
     how = {"topology": GRAPH, "ranks_per_node": 2, "args": (strategy,)}
     real = cluster.run(test_pipeline.train, **how)

@@ -16,6 +16,7 @@ import dectool
 from dectool import optim, topology
 from dectool.errors import UnsupportedOperation
 from tests.optim.differential.optimizers import SAM
+from tests.selection import abbreviate
 
 DDP = optim.DistributedDataParallel
 
@@ -70,7 +71,7 @@ STATEFUL = [
 ]
 
 
-@pytest.mark.parametrize("strategy", STATEFUL, ids=repr)
+@pytest.mark.parametrize("strategy", STATEFUL, ids=abbreviate)
 def test_the_state_survives_a_new_optimizer_and_the_old_one_is_freed(strategy):
     def program(comm):
         model = DDP(create_model(), strategy, comm)
@@ -86,7 +87,7 @@ def test_the_state_survives_a_new_optimizer_and_the_old_one_is_freed(strategy):
     assert torch.equal(run(program), run(by_hand, strategy))
 
 
-@pytest.mark.parametrize("strategy", STATEFUL, ids=repr)
+@pytest.mark.parametrize("strategy", STATEFUL, ids=abbreviate)
 @pytest.mark.parametrize("order", ["before wrapping", "after wrapping", "wrapped by hand"])
 def test_loaded_state_resumes_exactly(strategy, order):
     def program(comm):
@@ -111,7 +112,7 @@ def test_loaded_state_resumes_exactly(strategy, order):
     assert torch.equal(run(program), run(by_hand, strategy))
 
 
-@pytest.mark.parametrize("strategy", STATEFUL[:2], ids=repr)
+@pytest.mark.parametrize("strategy", STATEFUL[:2], ids=abbreviate)
 def test_one_state_dict_holds_the_state_of_two_wrappers(strategy):
     def program(comm, interrupted):
         saved = None
@@ -128,7 +129,9 @@ def test_one_state_dict_holds_the_state_of_two_wrappers(strategy):
     assert torch.equal(run(program, True), run(program, False))
 
 
-@pytest.mark.parametrize("strategy", [optim.DiLoCo(3), optim.AWC(), optim.AllReduce()], ids=repr)
+@pytest.mark.parametrize(
+    "strategy", [optim.DiLoCo(3), optim.AWC(), optim.AllReduce()], ids=abbreviate
+)
 def test_two_optimizers_equal_one(strategy):
     def program(comm):
         model = DDP(create_model(), strategy, comm)
@@ -200,7 +203,7 @@ def test_a_strategy_that_replaces_the_update_refuses_another_optimizer_by_name()
         dectool.run(program, 2)
 
 
-@pytest.mark.parametrize("strategy", [optim.AWC(), optim.AllReduce()], ids=repr)
+@pytest.mark.parametrize("strategy", [optim.AWC(), optim.AllReduce()], ids=abbreviate)
 def test_gradients_that_bypass_the_wrapper_stay_local_with_a_warning(strategy):
     def program(comm):
         model = DDP(create_model(), strategy, comm)
@@ -247,7 +250,7 @@ def test_training_goes_on_after_an_optimizer_has_raised():
 
 
 @pytest.mark.parametrize("fused", [False, True])
-@pytest.mark.parametrize("strategy", [optim.ATC(), optim.OneBitAdam(2)], ids=repr)
+@pytest.mark.parametrize("strategy", [optim.ATC(), optim.OneBitAdam(2)], ids=abbreviate)
 def test_an_overflow_on_one_rank_is_handled_as_by_the_wrapped_optimizer(strategy, fused):
     def program(comm, wraps_model):
         model, scaler = create_model(), torch.amp.GradScaler("cpu", 8.0)
@@ -290,7 +293,7 @@ def test_replicas_skip_a_step_together_if_one_norm_is_not_finite(wraps_model):
     assert torch.equal(run(program, True), run(program, False))
 
 
-@pytest.mark.parametrize("strategy", [optim.AllReduce(), optim.DiLoCo(1)], ids=repr)
+@pytest.mark.parametrize("strategy", [optim.AllReduce(), optim.DiLoCo(1)], ids=abbreviate)
 @pytest.mark.parametrize("join", [DDP.join, lambda model: Join([model])], ids=["method", "class"])
 def test_join_serves_a_rank_without_any_batch(strategy, join):
     def program(comm):
@@ -305,7 +308,9 @@ def test_join_serves_a_rank_without_any_batch(strategy, join):
     assert not torch.equal(first, weights(create_model()))
 
 
-@pytest.mark.parametrize("strategy", [optim.DiLoCo(3), optim.PerNode(optim.LocalSGD(3))], ids=repr)
+@pytest.mark.parametrize(
+    "strategy", [optim.DiLoCo(3), optim.PerNode(optim.LocalSGD(3))], ids=abbreviate
+)
 def test_buffers_are_broadcast_at_the_end_of_each_round_only(strategy):
     def program(comm):
         model = DDP(nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2)), strategy, comm)
@@ -322,7 +327,7 @@ def test_buffers_are_broadcast_at_the_end_of_each_round_only(strategy):
 @pytest.mark.parametrize(
     "strategy",
     [optim.DiLoCo(2), optim.StreamingDiLoCo(4, fragments=2), optim.SparseLoCo(2, 16, 16, bits=32)],
-    ids=repr,
+    ids=abbreviate,
 )
 def test_a_periodic_strategy_starts_from_the_mean_of_unequal_replicas(strategy):
     def program(comm):
@@ -390,7 +395,7 @@ def test_inputs_move_to_the_device_by_pytorchs_rules(monkeypatch):
 
 
 @pytest.mark.parametrize("clone", [copy.deepcopy, lambda model: pickle.loads(pickle.dumps(model))])
-@pytest.mark.parametrize("strategy", [optim.AllReduce(), optim.DiLoCo(3)], ids=repr)
+@pytest.mark.parametrize("strategy", [optim.AllReduce(), optim.DiLoCo(3)], ids=abbreviate)
 def test_a_copy_communicates_once_it_is_trained(strategy, clone):
     def program(comm):
         model = clone(DDP(create_model(), strategy, comm))

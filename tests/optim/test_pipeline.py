@@ -13,6 +13,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperatio
 from dectool.optim._params import _spans
 from dectool.testing.strategies import CHECKS, StrategyCase
 from tests.optim.networks import flat, run, wrapped
+from tests.selection import abbreviate
 
 SCHEDULE = topology.one_peer_exponential(4)
 PAIR = topology.complete(2)
@@ -169,7 +170,7 @@ def step_time(strategy, make=lambda: layers(4, device="meta"), forward=None, **h
         (optim.Hierarchical(PAIR, overlap=True), 4 + 0.25 + 2),
         (optim.PerNode(optim.AWC(), PAIR), 4),
     ],
-    ids=repr,
+    ids=abbreviate,
 )
 def test_a_step_takes_the_time_that_does_not_overlap(strategy, seconds):
     assert step_time(strategy) == pytest.approx(seconds, abs=1e-3)
@@ -197,7 +198,7 @@ def test_buckets_are_sent_in_the_order_of_the_backward_pass():
         (optim.Hierarchical(PAIR, "minmax8", update="awc"), 1 / 4),
         (optim.QAdam(warmup=1), 1 / 4),
     ],
-    ids=repr,
+    ids=abbreviate,
 )
 def test_the_ranks_of_a_node_share_what_it_sends(strategy, models):
     """On meta tensors; the time of a step, less 1 µs of computation, is that of the NIC."""
@@ -259,7 +260,7 @@ def test_hierarchical_awc_is_awc_of_the_node_means():
     assert dectool.run(program, n=8, ranks_per_node=2, args=args).values == pytest.approx(X)
 
 
-@pytest.mark.parametrize("exact", [optim.LocalSGD(2), optim.DiLoCo(2)], ids=repr)
+@pytest.mark.parametrize("exact", [optim.LocalSGD(2), optim.DiLoCo(2)], ids=abbreviate)
 def test_a_fine_compressor_barely_changes_a_round(exact):
     def weights(strategy):
         return np.array(run(train, args=(strategy, 4, lambda: layers(2, 8))).values)
@@ -371,7 +372,7 @@ COMBINED = [
 
 @pytest.mark.slow
 @pytest.mark.sample(4)
-@pytest.mark.parametrize("strategy", COMBINED, ids=repr)
+@pytest.mark.parametrize("strategy", COMBINED, ids=abbreviate)
 def test_processes_match_the_simulator_with_several_buckets(cluster, strategy):
     how = {"topology": SCHEDULE, "ranks_per_node": 2, "args": (strategy,)}
     real, expected = cluster.run(train, **how), dectool.run(train, **how)
@@ -388,7 +389,7 @@ def test_processes_match_the_simulator_with_several_buckets(cluster, strategy):
         optim.Hierarchical(compressor="cast:float16", update="awc"),
         optim.PerNode(optim.AWC()),
     ],
-    ids=repr,
+    ids=abbreviate,
 )
 def combination(request):
     return StrategyCase(request.param, topology=topology.path(4), ranks_per_node=2)
@@ -402,7 +403,9 @@ def test_combinations_conform(combination, check):
 
 
 @pytest.mark.parametrize(
-    "strategy", [optim.ATC("minmax8"), optim.AWC("minmax8"), optim.CHOCO("minmax8", 1.0)], ids=repr
+    "strategy",
+    [optim.ATC("minmax8"), optim.AWC("minmax8"), optim.CHOCO("minmax8", 1.0)],
+    ids=abbreviate,
 )
 def test_compressed_gossip_reaches_consensus_after_a_change_of_the_topology(strategy):
     def train(comm):

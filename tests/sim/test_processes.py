@@ -14,6 +14,7 @@ from dectool import optim, sim, topology
 from dectool.errors import ArgumentError, BackendError, DeadlockError
 from dectool.sim.processes import _start
 from dectool.testing import CHECKS, BackendRunner
+from tests.selection import abbreviate
 
 TIMED = {"network": sim.AlphaBeta(1e-3, 1e5), "compute": sim.Exponential(0.01), "seed": 3}
 
@@ -68,7 +69,7 @@ def train(comm, strategy):
         optim.AsynchronousLocalSGD(2),
         optim.DecoupledDiLoCo(2, quorum=2),
     ],
-    ids=repr,
+    ids=abbreviate,
 )
 def test_strategies(both, strategy):
     inside, apart = both(train, topology=topology.ring(4), ranks_per_node=2, args=[strategy])
@@ -76,7 +77,7 @@ def test_strategies(both, strategy):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", [optim.AWC(), optim.WindowAverage()], ids=repr)
+@pytest.mark.parametrize("strategy", [optim.AWC(), optim.WindowAverage()], ids=abbreviate)
 @pytest.mark.parametrize("restart", [None, 0.02])
 def test_crashes(both, strategy, restart):
     faults = [sim.Crash(1, at=0.06, restart_after=restart)]

@@ -8,6 +8,7 @@ import pytest
 import dectool
 from dectool import compression, sim, topology
 from dectool.errors import ArgumentError, ArgumentTypeError
+from tests.selection import abbreviate
 
 NETWORKS = (
     sim.AlphaBeta(latency=1e-3, bandwidth=1e6),
@@ -30,7 +31,7 @@ def seconds(network, numbers, compressor, backend):
 @pytest.mark.parametrize(
     ("network", "backend"),
     [*((network, "sim") for network in NETWORKS), *((net, "stacked") for net in NETWORKS[:-1])],
-    ids=str,
+    ids=abbreviate,
 )
 @pytest.mark.parametrize("compressor", [None, compression.Cast("float16")])
 def test_it_takes_the_time_of_the_larger_messages(network, compressor, backend):

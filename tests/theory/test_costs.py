@@ -8,6 +8,7 @@ import pytest
 import dectool
 from dectool import algorithms, problems, sim, theory, topology
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
+from tests.selection import abbreviate
 
 A, B, M = 1e-5, 1.25e9, 10**8
 NETWORK = sim.AlphaBeta(latency=A, bandwidth=B)
@@ -50,7 +51,7 @@ RUNS = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("algorithm", "graph", "source"), RUNS, ids=str)
+@pytest.mark.parametrize(("algorithm", "graph", "source"), RUNS, ids=abbreviate)
 @pytest.mark.parametrize("network", [NETWORK, LOGGP], ids=["AlphaBeta", "LogGP"])
 def test_a_run_costs_what_is_said(algorithm, graph, source, network):
     compute = sim.PerRank({3: 3.0}, sim.Constant(1e-4))
@@ -77,7 +78,7 @@ def test_a_run_costs_what_is_said(algorithm, graph, source, network):
 
 
 @pytest.mark.parametrize(
-    "algorithm", [algorithms.EXTRA(lr=0.08), algorithms.AllReduceGD(lr=0.2)], ids=str
+    "algorithm", [algorithms.EXTRA(lr=0.08), algorithms.AllReduceGD(lr=0.2)], ids=abbreviate
 )
 def test_a_small_problem_costs_what_a_large_model_does(algorithm):
     h, b = (np.full((8, 1), value) for value in (2.0, 1.0))
@@ -175,7 +176,9 @@ def test_long_predictions_end_at_the_rate():
     assert cost.steps == pytest.approx(expected, abs=1)
 
 
-@pytest.mark.parametrize("algorithm", [algorithms.DGD(lr=0.05), algorithms.EXTRA(lr=2.0)], ids=str)
+@pytest.mark.parametrize(
+    "algorithm", [algorithms.DGD(lr=0.05), algorithms.EXTRA(lr=2.0)], ids=abbreviate
+)
 def test_who_is_there_needs_no_steps(algorithm):
     cost = theory.cost_to_accuracy(algorithm, RING, NETWORK, PROBLEM, x0=PROBLEM.optimum)
     assert (cost.steps, cost.seconds, cost.reason) == (0, 0.0, "")
