@@ -33,10 +33,8 @@ def forking_torchrun(n, *modules):
     """
     if sys.platform != "linux":
         return torchrun(n)
-    imports = ", ".join(["sys", "torch._dynamo", "torch.distributed.run", *modules])
-    # Unlike python SCRIPT, --run-path does not put the script's folder on the path.
-    code = f"import {imports}; sys.path.insert(0, {str(SCRIPTS)!r}); torch.distributed.run.main()"
-    return [sys.executable, "-c", code, *torchrun(n, "--start-method=fork", "--run-path")[3:]]
+    launcher = [sys.executable, "-m", "tests.integrations.forking_torchrun", ",".join(modules)]
+    return [*launcher, *torchrun(n, "--start-method=fork", "--run-path")[3:]]
 
 
 def call(*command, succeeds=True, preload=None):
@@ -44,7 +42,8 @@ def call(*command, succeeds=True, preload=None):
 
     With ``preload``, the command is forked from an interpreter that has imported PyTorch. That is
     the default for ``dectool run --strategy``, which itself imports PyTorch before it patches
-    anything. Without a strategy the patches come first, which only a new interpreter tests.
+    anything. Without a strategy the patches come first, which only a new interpreter tests; pass
+    ``preload=True`` where that order is not under test.
     """
     command = [*map(str, command)]
     if preload is None:

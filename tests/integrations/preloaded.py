@@ -1,7 +1,7 @@
-"""Runs Python commands in forks of one interpreter that has imported PyTorch.
+"""Runs Python commands in forks of one interpreter that has imported PyTorch and dectool.
 
 The import takes three of the four CPU-seconds of a small job. A fork gets the command's arguments,
-environment and directory, imports dectool itself, and exits as an interpreter does.
+environment and directory, and exits as an interpreter does.
 """
 
 import atexit
@@ -16,9 +16,11 @@ import sys
 import tempfile
 from pathlib import Path
 
+_MODULES = ("torch._dynamo", "numpy.random", "scipy.linalg", "dectool.cli", "dectool.optim")
+
 
 def run(command, env, timeout):
-    """Run ``python -m ...`` or ``python -c ...`` like ``subprocess.run``, capturing its text."""
+    """Run ``python -m ...`` like ``subprocess.run``, capturing its text."""
     server = _start_server(env["PYTHONPATH"], env["OMP_NUM_THREADS"])
     with tempfile.TemporaryDirectory() as folder:
         request = [command[1:], env, os.getcwd(), folder, timeout]
@@ -52,7 +54,7 @@ def _stop_server(server, owner):
 
 def _serve():
     """Fork for each request, and return it in the fork; exit at the end of the input."""
-    for name in ("torch._dynamo", "numpy.random", "scipy.linalg", "scipy.sparse", "typer"):
+    for name in _MODULES:
         importlib.import_module(name)
     for line in sys.stdin:
         if not (pid := os.fork()):
@@ -77,10 +79,8 @@ def _execute(arguments, env, directory, folder, timeout):
     flag, target, *rest = arguments
     sys.argv = [flag, *rest]
     sys.path.insert(0, directory)
-    if flag == "-m":
-        runpy.run_module(target, run_name="__main__", alter_sys=True)
-    else:
-        exec(target, {"__name__": "__main__"})
+    assert flag == "-m", arguments
+    runpy.run_module(target, run_name="__main__", alter_sys=True)
 
 
 if __name__ == "__main__":
