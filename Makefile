@@ -20,10 +20,11 @@ BIN := $(VENV)/bin
 TESTS ?=
 # ONLY="not processes" selects tests by a marker expression.
 ONLY ?=
-# The seed that draws cases from the largest test matrices: the commit's hash, or 0 without git.
+# The seed that draws from the expensive tests: the commit's hash, or 0 without git.
 # SAMPLE=7 draws other cases, and SAMPLE=all runs every case.
 SAMPLE ?= $(shell git rev-parse --verify --short=8 HEAD 2> /dev/null || echo 0)
-# NIGHTLY=1 includes the tests marked nightly.
+UNSAMPLED = $(filter all,$(SAMPLE))
+# NIGHTLY=1 includes the tests marked nightly or large.
 NIGHTLY ?=
 # --no-compile: most installed modules are never imported.
 PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile -c constraints.txt
@@ -36,9 +37,9 @@ INSTALL_CUPY := $(PIP) --only-binary :all: --no-deps --upgrade --target $(VENV)/
 STARTUP := PYTHONPATH=$(CURDIR)/tests/startup
 # $(call tests,NAME,MARKERS) runs pytest and records durations in build/tests/NAME.xml.
 # Tests run on all cores, where BLAS threads would only compete with each other.
-tests = $(STARTUP) OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m pytest --sample=$(SAMPLE) \
-  --durations=15 --junitxml=build/tests/$(1).xml \
-  -m "$(2) and not large$(if $(NIGHTLY),, and not nightly)$(if $(ONLY), and ($(ONLY)))"
+tests = $(STARTUP) OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(if $(UNSAMPLED),DECTOOL_TEST_CRASHES=all) \
+  $(BIN)/python -m pytest --sample=$(SAMPLE) --durations=15 --junitxml=build/tests/$(1).xml \
+  -m "$(2)$(if $(NIGHTLY),, and not nightly and not large)$(if $(ONLY), and ($(ONLY)))"
 PARALLEL := -n auto --maxprocesses 8 --dist loadfile
 # A subset may have no test in a tier, which pytest reports with exit status 5.
 SUBSET := $(if $(TESTS),$(TESTS) || [ $$? = 5 ])
@@ -75,7 +76,7 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo test test-slow test-all test-parallel test-timed test-manual test-cuda bytecode etcd resolve oldest oldest-torch lint docs bench gpu clean
+.PHONY: help demo test test-slow test-all test-parallel test-timed test-manual test-cuda durations bytecode etcd resolve oldest oldest-torch lint docs bench gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
@@ -90,17 +91,16 @@ demo: $(VENV)/.demo  ## algorithms against theory, then four strategies on a DDP
 	  verdict = dectool.Comparison.load('demo-output/study/comparison.json').ranking().verdict; \
 	  print('', textwrap.fill(verdict.splitlines()[0], 110), sep='\n')"
 
-test: $(VENV)/.dev  ## the fast tests of every package, and all doctests
+test: $(VENV)/.dev  ## the fast tests of every package, all doctests, and one run on each real backend
 	$(call tests,fast,not slow) $(PARALLEL) $(SUBSET)
 
-test-slow: $(VENV)/.dev  ## the remaining tests, with a sample of the largest matrices
+test-slow: $(VENV)/.dev  ## the remaining tests, with a sample of the expensive ones
 	$(call tests,slow,slow and not timed) $(PARALLEL) $(SUBSET)
 	$(TIMED)
 
 test-all: SAMPLE = all
 test-all: NIGHTLY = 1
 test-all: STARTUP =
-test-all: export DECTOOL_TEST_CRASHES = all
 test-all: test-parallel test-timed  ## both tiers with every case, and the nightly tests
 
 # Both tiers in one session, which collects the tests and starts the MPI processes once.
@@ -110,13 +110,18 @@ test-parallel: $(VENV)/.dev
 test-timed: $(VENV)/.dev
 	$(TIMED)
 
-# Checks the outputs of the manual's build, instead of running the same code again.
+# Checks the outputs of the manual's build, instead of running the same code again. The notebooks
+# are tests of the slow tier, so the build executes them only if nothing is sampled.
+test-manual: SPHINX = $(if $(UNSAMPLED),,-D nb_execution_mode=off)
 test-manual: $(VENV)/.dev docs
 	DECTOOL_BUILT_MANUAL=$(CURDIR)/docs/_build $(call tests,manual,manual) $(call marked,manual)
 
 test-cuda: BIN = $(CUDA)/bin
 test-cuda: $(CUDA)/.tests  ## the GPU path on PyTorch's newest CUDA build, over a stub; needs no GPU
 	$(call tests,cuda,not gpu) $(or $(TESTS),$(CUDA_TESTS))
+
+durations: $(VENV)/.dev  ## record how long the last runs' tests took, for the budget of each tier
+	$(BIN)/python -m tests.durations build/tests/*.xml
 
 # Caches the bytecode of the largest dependencies. Otherwise each pytest worker and Sphinx, which
 # start together, compile the same modules.
@@ -129,10 +134,10 @@ etcd:  ## install etcd into .etcd for the tests that need it, unless it is on th
 	.ci/etcd
 
 resolve: $(VENV)/.dev  ## check that the pins and each extra install on every claimed platform
-	$(BIN)/python .ci/resolve.py
+	SAMPLE=$(SAMPLE) $(BIN)/python .ci/resolve.py
 
 oldest: $(OLDEST)/.tests  ## some tests with the oldest supported core, plotting and scikit-learn versions
-	$(OLDEST)/bin/python -m pytest -q -W ignore::DeprecationWarning $(OLDEST_TESTS)
+	$(OLDEST)/bin/python -m pytest -q --sample=$(SAMPLE) -W ignore::DeprecationWarning $(OLDEST_TESTS)
 
 # Downgrades PyTorch in the environment, for the targets that follow; make clean undoes it.
 oldest-torch: $(VENV)/.dev
@@ -145,7 +150,7 @@ lint: $(VENV)/.dev  ## style, types, and import contracts
 	$(BIN)/lint-imports
 
 docs: $(VENV)/.docs  ## the documentation, into docs/_build
-	$(STARTUP) $(BIN)/sphinx-build -W --keep-going --quiet -b html docs docs/_build/html
+	$(STARTUP) $(BIN)/sphinx-build -W --keep-going --quiet $(SPHINX) -b html docs docs/_build/html
 	@echo "docs/_build/html/index.html"
 
 bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
@@ -227,11 +232,13 @@ $(OLDEST)/.tests: pyproject.toml constraints.txt .ci/oldest.py
 	  -r $(OLDEST)/requirements.txt -c $(OLDEST)/constraints.txt
 	@touch $@
 
-# The last two are the headers that the stub needs and PyTorch does not install.
+# The last two are the headers that the stub needs and PyTorch does not install. The import caches
+# the bytecode, which four ranks would otherwise compile at once.
 $(CUDA)/.torch: constraints.txt
 	$(PYTHON) -m venv --clear $(CUDA)
 	grep -v '^torch==' constraints.txt > $(CUDA)/constraints.txt
 	$(CUDA_PIP) torch torchvision 'nvidia-cuda-crt==13.*' 'nvidia-cuda-cccl==13.*'
+	$(STARTUP) $(CUDA)/bin/python -W ignore -c 'import torch._dynamo, torch.distributed.fsdp'
 	@touch $@
 
 $(CUDA)/.tests: $(CUDA)/.torch $(FILES)

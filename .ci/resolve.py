@@ -3,8 +3,11 @@
 ``python .ci/resolve.py [CONSTRAINTS]`` resolves, without installing anything, what the make
 targets install with the pins, and each extra without them. A local CPU build of PyTorch has none of
 the CUDA build's requirements, so installing on one machine proves little about the others.
+
+A hexadecimal seed in the variable ``SAMPLE`` chooses one platform and Python for the single extras.
 """
 
+import itertools
 import subprocess
 import sys
 import tempfile
@@ -36,19 +39,21 @@ class Installation(NamedTuple):
         return f".[{','.join(self.extras)}]{pins} on {self.platform}, Python {self.python}"
 
 
-def list_installations(constraints: Path) -> Iterator[Installation]:
+def list_installations(constraints: Path, seed: str) -> Iterator[Installation]:
     """Yield what must resolve, for the oldest and the newest Python among the classifiers."""
     prefix = "Programming Language :: Python :: 3."
     minors = [int(c.removeprefix(prefix)) for c in PROJECT["classifiers"] if c.startswith(prefix)]
-    for platform in PLATFORMS:
-        for python in (f"3.{min(minors)}", f"3.{max(minors)}"):
-            for extras in TARGETS:
-                yield Installation(platform, python, extras, constraints)
-            for extra in PROJECT["optional-dependencies"]:
-                if not extra.startswith("cuda"):
-                    yield Installation(platform, python, (extra,))
-                elif "linux" in platform:  # PyTorch's CUDA packages must agree with CuPy's
-                    yield Installation(platform, python, (extra, "mpi", "torch"))
+    machines = list(itertools.product(PLATFORMS, (f"3.{min(minors)}", f"3.{max(minors)}")))
+    for index, (platform, python) in enumerate(machines):
+        for extras in TARGETS:
+            yield Installation(platform, python, extras, constraints)
+        if seed != "all" and index != int(seed, 16) % len(machines):
+            continue
+        for extra in PROJECT["optional-dependencies"]:
+            if not extra.startswith("cuda"):
+                yield Installation(platform, python, (extra,))
+            elif "linux" in platform:  # PyTorch's CUDA packages must agree with CuPy's
+                yield Installation(platform, python, (extra, "mpi", "torch"))
 
 
 def resolve(installation: Installation, cache: str) -> str | None:
@@ -69,10 +74,10 @@ def resolve(installation: Installation, cache: str) -> str | None:
     return done.stderr
 
 
-def main(constraints: Path) -> int:
+def main(constraints: Path, seed: str) -> int:
     """Print each installation that is impossible, and return the exit status."""
     with tempfile.TemporaryDirectory() as cache:
-        reasons = {one: resolve(one, cache) for one in list_installations(constraints)}
+        reasons = {one: resolve(one, cache) for one in list_installations(constraints, seed)}
     failed = {installation: reason for installation, reason in reasons.items() if reason}
     for installation, reason in failed.items():
         print(f"cannot install {installation}:\n{reason}")
@@ -81,4 +86,5 @@ def main(constraints: Path) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1]).resolve() if sys.argv[1:] else ROOT / "constraints.txt"))
+    pins = Path(sys.argv[1]).resolve() if sys.argv[1:] else ROOT / "constraints.txt"
+    sys.exit(main(pins, environ.get("SAMPLE", "all")))

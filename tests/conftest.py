@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+import re
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -32,6 +33,21 @@ _FOLDERS = tuple(
 )
 """Each has processes that its tests share."""
 
+_CLUSTERS = frozenset({"cluster", "processes", "gpus", "servers"})
+"""The fixtures that start such processes."""
+
+
+_IMPLY_SLOW = ("timed", "nightly", "rotating", "large")
+_SLOW_MODULE = re.compile(r"^pytestmark = .*\bmark\.(slow|timed|nightly|rotating)\b", re.MULTILINE)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a file for the fast tier if it marks all its tests as slow."""
+    is_fast_tier = config.option.markexpr.startswith("not slow and ")
+    if is_fast_tier and collection_path.match("test_*.py"):
+        return bool(_SLOW_MODULE.search(collection_path.read_text(encoding="utf-8"))) or None
+    return None
+
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
@@ -48,9 +64,17 @@ def pytest_collection() -> Iterator[None]:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Add the implied markers, before ``-m`` selects tests."""
     for item in items:
-        if item.path.parent in _FOLDERS or "cluster" in getattr(item, "fixturenames", ()):
+        markers = {marker.name for marker in item.iter_markers()}
+        if "guarantee" in markers and not markers.isdisjoint({"rotating", "nightly"}):
+            raise pytest.UsageError(
+                f"{item.nodeid} tests a guarantee, so it runs for every commit; "
+                "remove its marker 'rotating' or 'nightly'"
+            )
+        fixtures = getattr(item, "fixturenames", ())
+        has_processes = not _CLUSTERS.isdisjoint(fixtures)
+        if has_processes or item.path.parent in _FOLDERS:
             item.add_marker(pytest.mark.processes)
-        if item.get_closest_marker("timed") or item.get_closest_marker("nightly"):
+        if has_processes or "cuda_bodies" in fixtures or not markers.isdisjoint(_IMPLY_SLOW):
             item.add_marker(pytest.mark.slow)
     if path := getattr(config, "workerinput", {}).get("process_tests"):
         groups = {item.nodeid: group for item in items if (group := _process_group(item))}

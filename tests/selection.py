@@ -1,4 +1,4 @@
-"""A pytest plugin that names cases, deselects what cannot run here, and samples large matrices."""
+"""A pytest plugin that names cases, deselects what cannot run here, and samples the rest."""
 
 from __future__ import annotations
 
@@ -8,11 +8,15 @@ import os
 import random
 import re
 import shutil
+import zlib
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from importlib import metadata
 
 import pytest
+
+TURNS = 10
+"""A run has one of this many consecutive cases marked ``rotating``."""
 
 
 def has_gpu() -> bool:
@@ -32,10 +36,15 @@ def has_cuda_build() -> bool:
     return all(any(metadata.distributions(name=name)) for name in needed)
 
 
+def has_large_memory() -> bool:
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >= 14 << 30
+
+
 REQUIREMENTS = {
     "cuda_build": has_cuda_build,
     "etcd": lambda: shutil.which("etcd"),
     "gpu": has_gpu,
+    "large": has_large_memory,
     "slurm": lambda: shutil.which("slurmctld") and shutil.which("munged") and os.geteuid() == 0,
 }
 """By marker, whether this machine can run its tests."""
@@ -51,8 +60,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--sample",
         default="all",
         metavar="SEED",
-        help="run only some cases of tests marked 'sample', chosen by this seed (default: all)",
+        help="run only some cases of tests marked 'sample' or 'rotating', chosen by this "
+        "hexadecimal number (default: all)",
     )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    seed = config.getoption("sample")
+    if not re.fullmatch("all|[0-9a-fA-F]+", seed):
+        raise pytest.UsageError(f"--sample={seed} must be 'all', a number or a commit's hash")
 
 
 def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
@@ -75,7 +91,7 @@ def abbreviate(value: object) -> str:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     if (seed := terminalreporter.config.getoption("sample")) != "all":
-        terminalreporter.line(f"sampled with SAMPLE={seed}; make test-all runs every case")
+        terminalreporter.line(f"sampled with SAMPLE={seed}; SAMPLE=all runs every case")
     if unavailable():
         terminalreporter.line(f"not on this machine, so deselected: {', '.join(unavailable())}")
 
@@ -84,26 +100,88 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     seed = config.getoption("sample")
     named = {arg.partition("::")[2] for arg in config.args}
-    dropped, matrices = set(), defaultdict(list)
+    dropped = set()
+    drawn = []
     for item in items:
-        function = item.name.partition("[")[0]
         missing = [marker for marker in unavailable() if item.get_closest_marker(marker)]
-        if item.name in named or function in named:
+        if item.name in named or name_function(item) in named:
             if missing:
                 item.add_marker(pytest.mark.skip(reason=f"needs {missing[0]}"))
         elif missing or is_display_only(item):
             dropped.add(item)
-        elif seed != "all" and item.get_closest_marker("sample"):
-            matrices[item.path, function].append(item)
+        elif seed != "all":
+            drawn.append(item)
+    if drawn:
+        dropped |= find_unsampled(drawn, seed)
+        sampled = [item for item in drawn if item not in dropped]
+        dropped |= find_out_of_turn(sampled, seed)
+        label_for_budgets(sampled, dropped)
+    if dropped:
+        config.hook.pytest_deselected(items=[item for item in items if item in dropped])
+        items[:] = [item for item in items if item not in dropped]
+
+
+def name_function(item: pytest.Item) -> str:
+    return item.name.partition("[")[0]
+
+
+def name_file(item: pytest.Item) -> str:
+    """Return the path of a test's file; all doctests count as the file ``dectool``."""
+    return "dectool" if isinstance(item, pytest.DoctestItem) else item.nodeid.partition("::")[0]
+
+
+def name_tier(item: pytest.Item) -> str:
+    tier = next((name for name in ("timed", "slow") if item.get_closest_marker(name)), "fast")
+    return f"{tier}-rotating" if item.get_closest_marker("rotating") else tier
+
+
+def find_unsampled(items: Sequence[pytest.Item], seed: str) -> set[pytest.Item]:
+    """Return the cases of tests marked ``sample`` that a seed does not draw."""
+    matrices = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("sample"):
+            matrices[item.path, name_function(item)].append(item)
+    unsampled = set()
     for (path, function), cases in matrices.items():
         # One generator per function: a new test does not change the samples of the others.
         rng = random.Random(f"{seed} {path.name} {function}")
         values = [case.callspec.params for case in cases]
         kept = choose_cases(values, rng, *cases[0].get_closest_marker("sample").args)
-        dropped.update(case for index, case in enumerate(cases) if index not in kept)
-    if dropped:
-        config.hook.pytest_deselected(items=[item for item in items if item in dropped])
-        items[:] = [item for item in items if item not in dropped]
+        unsampled.update(case for index, case in enumerate(cases) if index not in kept)
+    return unsampled
+
+
+def find_out_of_turn(items: Sequence[pytest.Item], seed: str) -> set[pytest.Item]:
+    """Return the cases marked ``rotating`` that belong to the turns of other seeds.
+
+    The cases of a file take turns in order. Neighbors cost about the same, so all turns do too,
+    which independent draws would not ensure.
+    """
+    counts: Counter[str] = Counter()
+    out_of_turn = set()
+    for item in items:
+        if item.get_closest_marker("rotating"):
+            file = name_file(item)
+            if (zlib.crc32(file.encode()) + counts[file]) % TURNS != int(seed, 16) % TURNS:
+                out_of_turn.add(item)
+            counts[file] += 1
+    return out_of_turn
+
+
+def label_for_budgets(items: Sequence[pytest.Item], out_of_turn: set[pytest.Item]) -> None:
+    """Add what ``tests/durations.py`` reads to the report of each case that CI would run too.
+
+    The weights turn the durations of a file's rotating cases into an estimate for the mean turn.
+    """
+    groups = defaultdict(list)
+    for item in items:
+        if not (item.get_closest_marker("nightly") or item.get_closest_marker("large")):
+            groups[name_file(item), name_tier(item)].append(item)
+    for (file, tier), cases in groups.items():
+        running = [case for case in cases if case not in out_of_turn]
+        for case in running:
+            weight = len(cases) / len(running) / TURNS if tier.endswith("rotating") else 1.0
+            case.user_properties += [("file", file), ("tier", tier), ("weight", weight)]
 
 
 def is_display_only(item: pytest.Item) -> bool:

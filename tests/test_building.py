@@ -51,6 +51,7 @@ def test_a_free_threaded_python_has_no_stable_interface(monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @needs_compiler
 @pytest.mark.parametrize("source", SOURCES, ids=lambda source: source.stem)
 @pytest.mark.parametrize("macro", [(), ("-DPy_LIMITED_API=0x030b0000",)], ids=["whole", "stable"])
@@ -60,7 +61,7 @@ def test_sources_compile_with_either_interface(source: Path, macro: tuple[str, .
     subprocess.run(command, check=True)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @needs_compiler
 @pytest.mark.parametrize("library", ["glibc", "musl"])
 def test_vectors_are_chosen_when_loaded_by_glibc_alone(library: str, tmp_path: Path) -> None:

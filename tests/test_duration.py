@@ -44,6 +44,7 @@ def test_a_record_shows_the_last_step_that_is_done():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("length", [0.1, 0.3, 1 / 3, 7e-6])
 def test_a_step_is_in_the_record_of_its_end_whatever_its_length(length):
     """Sums of such lengths are not their multiples, to the last bit."""
@@ -55,7 +56,7 @@ def test_a_step_is_in_the_record_of_its_end_whatever_its_length(length):
     assert history["distance"].tolist() == plain["distance"].tolist()
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_it_approaches_the_optimum_in_time_not_in_steps():
     """Ranks of random pace: the gap shrinks with the seconds."""
     history = solve(
@@ -103,6 +104,7 @@ def test_what_does_not_go_together_is_refused(options, kind, words):
         solve(**options)
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 @pytest.mark.processes
 def test_real_seconds():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,8 @@ nbclient = pytest.importorskip("nbclient", reason="needs the extra dev")
 nbformat = pytest.importorskip("nbformat", reason="needs the extra dev")
 
 NOTEBOOKS = sorted((Path(__file__).resolve().parent.parent / "notebooks").glob("*.ipynb"))
+CHECKED = ("validating_theory", "first_steps", "paper_to_figure")
+"""The notebooks that have a test of their own."""
 
 CELLS = [
     "import numpy as np, dectool\n"
@@ -42,6 +43,7 @@ def executed(backend: str) -> list[str]:
     return shown
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 @pytest.mark.processes
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -103,18 +105,15 @@ def test_a_notebook_is_kept_without_outputs(path: Path) -> None:
 
 
 def with_outputs(name: str, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Execute one of our notebooks, or read the copy that the manual's build executed."""
+    """Execute one of our notebooks; a cell that raises fails the test."""
     (path,) = (path for path in NOTEBOOKS if path.stem == name)
-    if folder := os.environ.get("DECTOOL_BUILT_MANUAL"):
-        return nbformat.read(Path(folder, "jupyter_execute/notebooks", path.name), as_version=4)
     # The matrices are small, and other tests may be running.
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     notebook = nbformat.read(path, as_version=4)
     return nbclient.NotebookClient(notebook, timeout=250, kernel_name="python3").execute()
 
 
-@pytest.mark.slow
-@pytest.mark.manual
+@pytest.mark.rotating
 @pytest.mark.timeout(300)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_theory_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,9 +131,8 @@ def test_the_theory_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     assert summary.strip().endswith(f"{len(checks)} of {len(checks)} agree")
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.processes
-@pytest.mark.manual
 @pytest.mark.timeout(200)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_first_steps(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,8 +147,7 @@ def test_the_first_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (same_bits, same_table) == ("True", "True")
 
 
-@pytest.mark.slow
-@pytest.mark.manual
+@pytest.mark.rotating
 @pytest.mark.timeout(200)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_destress_beats_its_baselines(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,3 +157,12 @@ def test_destress_beats_its_baselines(monkeypatch: pytest.MonkeyPatch) -> None:
     losses = dict(re.findall(r"(\S+): loss (\S+),", "".join(outputs(runs, "text/plain"))))
     assert sorted(losses, key=lambda name: float(losses[name])) == ["DESTRESS", "GT-SARAH", "DSGD"]
     assert len(outputs(figure, "image/png")) == 1
+
+
+@pytest.mark.rotating
+@pytest.mark.timeout(300)
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("name", [path.stem for path in NOTEBOOKS if path.stem not in CHECKED])
+def test_the_other_notebooks_run_and_draw(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    code = [cell for cell in with_outputs(name, monkeypatch).cells if cell.cell_type == "code"]
+    assert any(outputs(cell, "image/png") for cell in code)

@@ -85,6 +85,7 @@ def test_links_lead_to_the_real_folders(link, folder):
     assert SETUPTOOLS["package-dir"][link.replace("/", ".")] == folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", LINKS.values())
 def test_bare_import_is_refused(folder):
     result = python(f"import {folder}", cwd=ROOT)
@@ -92,6 +93,7 @@ def test_bare_import_is_refused(folder):
     assert f"ImportError: import dectool.{folder}, not {folder}" in result.stderr
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("place", ["root", "elsewhere"])
 def test_linked_packages_import_from_anywhere(place, tmp_path):
     code = "import dectool.backends, dectool.sim; print(dectool.sim.__name__)"
@@ -100,6 +102,7 @@ def test_linked_packages_import_from_anywhere(place, tmp_path):
     assert result.stdout.strip() == "dectool.sim"
 
 
+@pytest.mark.slow
 def test_core_imports_no_optional_package(tmp_path):
     code = """
 import sys, dectool
@@ -116,6 +119,7 @@ print(*sys.modules)
     assert loaded & rooms == set(), "import dectool must stay light"
 
 
+@pytest.mark.sample(19)
 @pytest.mark.parametrize("package", PACKAGES)
 def test_all_is_honest(package):
     module = importlib.import_module(package)

@@ -75,6 +75,7 @@ def test_history(history):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("x", ["step", "time", "bytes", "messages"])
 def test_history_over(history, ax, x):
     assert history.plot("distance", x, ax=ax) is ax
@@ -280,6 +281,7 @@ def numbered(word, many):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "many",
     [(12, 5, 1, 1), (1, 30, 1, 1), (7, 13, 1, 1), (9, 4, 3, 2), (45, 1, 2, 1)],
@@ -293,7 +295,7 @@ def test_no_two_curves_look_alike(many, ax):
     assert len(set(looks(ax))) == len(ax.lines)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_histories_on_the_same_axes_look_different(history, ax):
     for _ in range(9):
         history.plot(ax=ax)
@@ -318,6 +320,7 @@ def test_the_key_has_a_part_for_colors_and_one_for_dashes(ax):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("word", "layout"),
     [
@@ -488,7 +491,7 @@ def test_a_trace_shows_work_and_messages(ax):
     assert texts == ["compute", "communication", "waiting", "message"]
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_pdf_files_embed_truetype(history):
     before = mpl.rcParams["pdf.fonttype"]
     with plotting.style():

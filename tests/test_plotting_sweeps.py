@@ -61,6 +61,7 @@ def test_the_report_names_the_best_value(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("swept", "finals", "scales"),
     [

@@ -107,7 +107,7 @@ def test_simulated_and_real_runs_share_a_table_and_a_file(tmp_path):
         STUDY + STUDY
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_figures_and_report(tmp_path):
     pyplot = pytest.importorskip("matplotlib.pyplot")
     axes = STUDY.plot()

@@ -1,6 +1,8 @@
 """Sampling of test matrices and deselection, on a small project of its own."""
 
+import functools
 import itertools
+import os
 import random
 import subprocess
 import sys
@@ -9,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.selection import choose_cases, pytest_make_parametrize_id
+from tests.selection import TURNS, choose_cases, pytest_make_parametrize_id
 
 PROJECT = '''
 import pytest
@@ -26,6 +28,24 @@ def test_server(): ...
 @pytest.mark.parametrize("x", range(50))
 def test_matrix(x): ...
 '''
+
+ROTATING = """
+import pytest
+
+@pytest.mark.rotating
+@pytest.mark.parametrize("x", range(20))
+def test_expensive(x): ...
+"""
+
+
+def collect(folder, *arguments):
+    """Return the ids of the tests that the plugin selects in a project."""
+    env = {"PATH": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    env["PYTHONPATH"] = str(Path(__file__).parent.parent)
+    command = [sys.executable, "-m", "pytest", "-p", "tests.selection", "--doctest-modules"]
+    command += ["--collect-only", "-q", "--disable-warnings", *arguments]
+    printed = subprocess.check_output(command, cwd=folder, env=env, text=True)
+    return [line for line in printed.splitlines() if "::" in line]
 
 
 @pytest.mark.parametrize(("count", "expected"), [(None, 12), (24, 24), (1000, 72)])
@@ -44,22 +64,37 @@ def test_ids_contain_no_file_contents_or_paths():
         assert pytest_make_parametrize_id(value, "text") is None
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_the_seed_decides_and_a_named_test_runs(tmp_path):
     (tmp_path / "test_a.py").write_text(PROJECT)
-    env = {"PATH": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    env["PYTHONPATH"] = str(Path(__file__).parent.parent)
+    select = functools.partial(collect, tmp_path)
+    first, second = select("--sample=0"), select("--sample=1")
+    assert len(first) == len(second) == 3
+    assert first == select("--sample=0") != second
+    everything = select()
+    assert len(everything) == 50
+    assert select("--sample=0", "test_a.py::test_matrix") == everything
+    assert select("--sample=0", *everything[:5]) == everything[:5]
 
-    def collect(*arguments):
-        command = [sys.executable, "-m", "pytest", "-p", "tests.selection", "--doctest-modules"]
-        command += ["--collect-only", "-q", "--disable-warnings", *arguments]
-        printed = subprocess.check_output(command, cwd=tmp_path, env=env, text=True)
+
+@pytest.mark.slow
+def test_consecutive_seeds_run_each_rotating_case_once(tmp_path):
+    (tmp_path / "test_a.py").write_text(ROTATING)
+    turns = [collect(tmp_path, f"--sample={seed:x}") for seed in range(9, 9 + TURNS)]
+    assert [len(turn) for turn in turns] == [20 // TURNS] * TURNS
+    assert sorted(itertools.chain(*turns)) == sorted(collect(tmp_path))
+
+
+@pytest.mark.nightly
+def test_all_ids_are_short_and_independent_of_the_clock_the_hash_seed_and_the_directory():
+    root = Path(__file__).parent.parent
+
+    def list_ids(hash_seed):
+        command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", ""]
+        env = {**os.environ, "PYTHONHASHSEED": hash_seed}
+        printed = subprocess.check_output(command, cwd=root, env=env, text=True)
         return [line for line in printed.splitlines() if "::" in line]
 
-    first, second = collect("--sample=0"), collect("--sample=1")
-    assert len(first) == len(second) == 3
-    assert first == collect("--sample=0") != second
-    everything = collect()
-    assert len(everything) == 50
-    assert collect("--sample=0", "test_a.py::test_matrix") == everything
-    assert collect("--sample=0", *everything[:5]) == everything[:5]
+    ids = list_ids("1")
+    assert ids == list_ids("2")
+    assert [name for name in ids if len(name.partition("[")[2]) > 100 or f"{root}/" in name] == []

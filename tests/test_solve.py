@@ -237,6 +237,7 @@ def test_progress_bar_reaches_the_end(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("name", ["DGD", "EXTRA", "ATCGradientTracking"])
 def test_divergence(backend, name):
@@ -255,6 +256,7 @@ def test_divergence(backend, name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("record_every", [1, 1000])
 @pytest.mark.parametrize("name", ["DGD", "EXTRA", "NIDS"])
 def test_a_step_that_is_a_little_too_large_diverges(name, record_every):
@@ -270,6 +272,8 @@ def test_a_step_that_is_a_little_too_large_diverges(name, record_every):
     assert h.status == "completed"
 
 
+@pytest.mark.slow
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -458,7 +462,7 @@ STEPS_ALONE = {"OneBitAdam": 1000, "QuasiGlobalMomentum": 3000}
 
 
 @pytest.mark.slow
-@pytest.mark.sample
+@pytest.mark.sample(13)
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("name", EXACT_ALONE)
 def test_one_rank(name, backend):

@@ -24,6 +24,8 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 torch = pytest.importorskip("torch")
 from dectool import optim  # noqa: E402
 
+pytestmark = pytest.mark.guarantee
+
 LINK = {"n": 2, "network": sim.AlphaBeta(bandwidth=4000), "compute": sim.Constant(0.5)}
 compare = functools.partial(dectool.compare, processes=1)
 
@@ -230,6 +232,7 @@ def scheduled(comm, strategy, steps, seed, lr=0.3):
             yield {"val_loss": (x[0].detach() - 1) ** 2}
 
 
+@pytest.mark.slow
 def test_at_equal_time_each_strategy_takes_the_steps_that_fit(tmp_path):
     """A step computes for 0.5 s, and an average takes 1 s: 16 steps of DDP last 24 s."""
     arguments = [optim.AllReduce(), optim.LocalSGD(4)], scheduled
@@ -249,6 +252,7 @@ def test_the_assumptions_describe_a_plain_network_in_words():
     assert "network: latency 0 ms, bandwidth 0.032 Mbit/s;" in found.about["assumptions"][0]
 
 
+@pytest.mark.slow
 def test_the_winner_changes_at_the_bandwidth_that_the_verdict_names():
     def rank(bandwidth):
         options = {**LINK, "network": sim.AlphaBeta(bandwidth=bandwidth)}

@@ -1,12 +1,15 @@
 name: make
-description: Run make as root, and upload the durations of the tests.
+description: Run make or another command as root, and upload the durations of the tests.
 
 inputs:
   name:
     description: Suffix of the artifact's name.
     required: true
+  command:
+    description: What to run.
+    default: make
   arguments:
-    description: Targets and variables.
+    description: Its arguments, such as targets and variables.
     required: true
   python:
     description: Python version.
@@ -23,7 +26,7 @@ runs:
     - shell: bash
       run: |
         sudo iptables --policy FORWARD ACCEPT
-        sudo --preserve-env env "PATH=$PATH" make ${{ inputs.arguments }}
+        sudo --preserve-env env "PATH=$PATH" ${{ inputs.command }} ${{ inputs.arguments }}
     - if: always()
       uses: actions/upload-artifact@v4
       with:

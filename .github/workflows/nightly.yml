@@ -1,4 +1,4 @@
-# Every case of the test matrices, and the other supported versions with a new sample each night.
+# Every case of every test, and the other supported versions with a new sample each night.
 # All jobs include the tests marked nightly.
 name: Nightly
 
@@ -11,6 +11,17 @@ permissions:
   contents: read
 
 jobs:
+  all:
+    runs-on: ubuntu-latest
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/make
+        with:
+          name: all
+          command: .ci/run
+          arguments: --all
+
   check:
     name: ${{ matrix.name }}
     runs-on: ubuntu-latest
@@ -19,8 +30,6 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { name: all-cases, make: test-all }
-          - { name: all-cuda-cases, make: test-cuda SAMPLE=all }
           - { name: python-3.12, python: "3.12" }
           - { name: python-3.13, python: "3.13" }
           - { name: python-3.14, python: "3.14" }

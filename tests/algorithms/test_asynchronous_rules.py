@@ -56,6 +56,7 @@ def test_stacked_is_refused(name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", ALL)
 def test_one_seed_gives_the_same_bits(name):
     first, again, other = (solve(name, seed=seed) for seed in (7, 7, 8))
@@ -83,6 +84,7 @@ def test_states_are_plain_arrays_and_numbers(name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", ALL)
 def test_going_on_from_a_state(name, tmp_path):
     """Bit for bit where the state is all there is; refused where values wait in windows."""
@@ -102,6 +104,7 @@ def test_going_on_from_a_state(name, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", [n for n, one in ALL.items() if n != "BroadcastGossip"])
 def test_one_rank_alone(name):
     problem = problems.Quadratic(h=[[2.0, 1.0]], b=[[1.0, 3.0]])
@@ -197,6 +200,7 @@ def test_what_is_no_number(kind, options, part):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", ALL)
 def test_single_precision_stays_single(name):
     h = solve(name, x0=np.ones((8, 1 if ALL[name].uses_gradient else 2), np.float32))

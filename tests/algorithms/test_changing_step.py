@@ -44,7 +44,7 @@ def solve(algorithm, problem=QUADRATIC, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(16)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", TAKE_A_FUNCTION)
 def test_a_function_leads_where_its_last_value_does(name):
     end = solve(made(name, changing)).x
@@ -55,6 +55,7 @@ def test_a_function_leads_where_its_last_value_does(name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(11)
 @pytest.mark.parametrize(
     "name", [n for n in TAKE_A_FUNCTION if not algorithms.ALGORITHMS[n].asynchronous]
 )

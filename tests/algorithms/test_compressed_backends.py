@@ -39,6 +39,7 @@ def same(one, other):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("compressor", [*RANDOM, "topk:0.3"])
 @pytest.mark.parametrize("name", NAMES)
 def test_stacked_is_sim(name, compressor):
@@ -56,6 +57,7 @@ def test_stacked_is_sim_without_a_compressor(algorithm):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("backends", [("stacked", "sim"), ("sim", "stacked")])
 @pytest.mark.parametrize("name", NAMES)
 def test_a_resumed_run_draws_what_it_would_have_drawn(name, backends):
@@ -83,6 +85,7 @@ def test_float32_stays_float32():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("name", "compressor"),

@@ -41,6 +41,8 @@ SAME = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("steps", [1, 2, 7, 50])
 @pytest.mark.parametrize("name", SAME)
 def test_identity(name, steps):

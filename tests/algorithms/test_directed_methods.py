@@ -76,6 +76,7 @@ def test_complete_averaging_is_centralized_descent(name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", [*TWO_MATRICES, "PushDIGing"])
 def test_digraphs_that_change_lead_to_the_optimum(name):
     # No graph of the period is connected; both together are.
@@ -92,7 +93,7 @@ def test_digraphs_that_change_lead_to_the_optimum(name):
     np.testing.assert_allclose(history.x, np.tile(problem.optimum, (5, 1)), atol=1e-9)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_leader_and_followers():
     # Followers pull from rank 0 along a path, and push what they track back to it.
     down = topology.from_matrix(

@@ -62,7 +62,7 @@ def test_complete_averaging_is_centralized_descent(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(16)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", EXACT)
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 def test_exact_methods_reach_the_optimum(name, backend):

@@ -159,6 +159,7 @@ def opapc(kappa=100.0):
 FORMS |= {"DLM": (linearized_admm(), D), "Mudag": (mudag(), D), "OPAPC": (opapc(), D)}
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("name", FORMS)
 def test_spectrum_is_that_of_the_published_form(name):
     matrix, conserved = FORMS[name]
@@ -190,6 +191,8 @@ def test_every_linear_gradient_algorithm_has_a_form_here():
     assert linear - without == set(FORMS)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", FORMS)
 def test_affine_map_predicts_the_trajectory(name):
     """s_k - s_inf = M^k (s_0 - s_inf), here as s_{k+1} = M s_k + c along a real run."""

@@ -25,6 +25,7 @@ def solve(algorithm, steps=23, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("algorithm", "same"),
     [
@@ -100,6 +101,7 @@ def test_an_algorithm_of_a_later_step_goes_on_from_there(period, phase, j, k):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("half", range(1, 6))
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_resume_within_a_round(half, backend, tmp_path):

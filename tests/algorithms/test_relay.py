@@ -36,6 +36,7 @@ def test_the_average_after_the_diameter_and_not_before(name, backend):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", TREES)
 def test_iterates_are_means_of_values_with_a_delay(name):
     """x_i^{t+1} = (1/n) sum_j u_j^{t - max(dist - 1, 0)}, for u_j the value after its gradient.
@@ -60,7 +61,7 @@ def test_iterates_are_means_of_values_with_a_delay(name):
         np.testing.assert_allclose(X[t][:, 0], expected, atol=1e-14)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_the_optimum_is_reached_whatever_the_data():
     h = dectool.solve(
         algorithms.RelaySGD(lr=0.1), quadratic(), topology=topology.path(8), steps=1500

@@ -103,7 +103,7 @@ class Counter:
         self.total[start:stop] += data
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @settings(max_examples=20, deadline=None)
 @given(
     st.booleans(),
@@ -123,6 +123,7 @@ def test_each_byte_arrives_once_through_resets(encrypts, streams, sizes, cuts):
     assert np.array_equal(sink.total, whole)
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_detached_array_may_change_while_the_peer_is_stalled(encrypts):
     values = draw_bytes(24 * FRAME + 5)
@@ -178,6 +179,7 @@ def test_frames_without_a_header_are_stored_only_up_to_the_limit():
         assert pair.peer.count_frames() == 4
 
 
+@pytest.mark.slow
 @BOTH
 def test_strangers_and_oversized_frames_change_nothing(encrypts):
     with Pair(encrypts, limit=8 * FRAME) as pair:

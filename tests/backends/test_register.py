@@ -31,7 +31,7 @@ THREADS = BackendRunner("threads", unsupported=["window"])
 
 
 @pytest.mark.slow
-@pytest.mark.sample(31)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     "check",
     CHECKS,

@@ -21,6 +21,7 @@ def quick(monkeypatch):
     monkeypatch.setattr(doctor, "PACKAGES", (there, absent))
 
 
+@pytest.mark.slow
 def test_a_healthy_core(cli, quick):
     result = cli("doctor")
     assert result.exit_code == 0, result.output
@@ -39,6 +40,7 @@ def test_a_broken_core(cli, quick, monkeypatch):
     assert "The core is broken." in result.stdout
 
 
+@pytest.mark.slow
 def test_a_broken_backend(cli, quick, monkeypatch):
     real = dectool.run
 
@@ -87,7 +89,7 @@ def test_a_package_whose_import_fails():
     assert doctor.fault(doctor.Package("numpy", "numpy", None, "arrays")) is None
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.processes
 def test_mpi_is_tried_where_it_is_installed(cli, quick, monkeypatch):
     pytest.importorskip("mpi4py")
@@ -97,6 +99,7 @@ def test_mpi_is_tried_where_it_is_installed(cli, quick, monkeypatch):
     assert "backend mpi: 4 ranks average correctly" in cli("doctor").stdout
 
 
+@pytest.mark.slow
 def test_json(cli, quick):
     found = json.loads(cli("doctor --json").stdout)
     assert found["core_works"] is True

@@ -48,6 +48,7 @@ def test_a_file_with_a_model_and_a_training_function(cli, tmp_path, monkeypatch)
     assert "Shortest time to a loss of 0.2" in (tmp_path / "winners.svg").read_text()
 
 
+@pytest.mark.slow
 def test_a_named_model_on_ethernet(cli):
     result = cli("plan resnet50 --network ethernet:1Gbps -n 2 --step-time 0.1 --strategy awc@ring")
     assert result.exit_code == 0, result.output

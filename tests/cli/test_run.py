@@ -105,6 +105,7 @@ def test_file_sees_its_neighbors_and_its_dataclasses(cli, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("words", "parts"),
     [
@@ -162,6 +163,7 @@ def test_no_python_file(refused, tmp_path):
     assert "its name must end in .py" in refused("run", tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "status", "parts"),
     [

@@ -145,6 +145,7 @@ def test_a_history_is_whole_whatever_its_name(cli, tmp_path, name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("suffix", ["png", "pdf", "svg"])
 def test_picture(cli, tmp_path, suffix):
     target = tmp_path / f"out.{suffix}"
@@ -196,6 +197,7 @@ def test_loss(cli, tmp_path, labels, loss, kind):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["contiguous", "shuffled", "by_class", "dirichlet:5"])
 def test_partition(cli, name):
     result = cli(f"solve CTA --problem digits -n 4 --steps 2 --partition {name}")

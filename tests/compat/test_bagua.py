@@ -182,12 +182,14 @@ def sampler():
 INVENTORY = [primitives, groups, gradients, wrappers, pairs, qadam, asynchronous, sampler]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("n", SIZES)
 def test_inventory_in_the_simulator(n):
     assert len(run(INVENTORY, n)) == n
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("n", [1, 2, 4])
 def test_inventory_on_processes(cluster, n):
     assert len(cluster.run(as_script, n=n, args=(INVENTORY, {})).values) == n
@@ -215,7 +217,7 @@ def norms():
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.filterwarnings("ignore:all 2 ranks got the same")
 def test_norms_are_those_that_bagua_asserts_on_gpus():
     assert run(norms, 1) == [pytest.approx([2.4819390773773193], rel=1e-6)]
@@ -224,6 +226,7 @@ def test_norms_are_those_that_bagua_asserts_on_gpus():
         assert found == pytest.approx([*expected, 6.891299724578857], rel=1e-6)
 
 
+@pytest.mark.slow
 def test_bytegrad_has_the_values_of_bagua():
     def script():
         i, _ = start()

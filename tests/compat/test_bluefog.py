@@ -303,6 +303,7 @@ OPERATIONS = [basics, collectives, handles, static_neighbors, dynamic_neighbors,
 INVENTORY = [*OPERATIONS, windows, push_sum, utilities, optimizers, window_optimizers]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("n", SIZES)
 def test_inventory_in_the_simulator(n):
     assert len(run(INVENTORY, n, network=sim.AlphaBeta(latency=1e-4, bandwidth=1e9))) == n
@@ -314,6 +315,7 @@ def test_inventory_on_processes(cluster, n):
     assert len(cluster.run(as_script, n=n, args=(INVENTORY, {})).values) == n
 
 
+@pytest.mark.slow
 def test_asynchronous_ranks_take_turns_without_latency():
     def script():
         bf.init()
@@ -330,6 +332,7 @@ def test_asynchronous_ranks_take_turns_without_latency():
     assert seconds == pytest.approx(30 * 0.5e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("skip", "seconds"), [(False, 0.0105), (True, 0.0005)])
 def test_a_window_optimizer_waits_only_briefly_for_a_straggler(skip, seconds):
     def script():
@@ -349,6 +352,7 @@ def test_a_window_optimizer_waits_only_briefly_for_a_straggler(skip, seconds):
     assert run(script, 2, compute=sim.Constant(0.0))[0] == pytest.approx(seconds)
 
 
+@pytest.mark.slow
 def test_a_mutex_makes_writers_wait():
     def script():
         bf.init()
@@ -385,6 +389,7 @@ def test_awc_overlaps_communication_with_computation():
     assert seconds(bf.DistributedAdaptThenCombineOptimizer) == pytest.approx(4.0)
 
 
+@pytest.mark.slow
 def test_the_timeline_has_simulated_times(tmp_path):
     def script():
         bf.init()
@@ -552,5 +557,6 @@ def the_phase_of_communication_resumes():
     same([values[2], values[5]], [-3, -6])
 
 
+@pytest.mark.slow
 def test_optimizers_follow_the_model_and_resume():
     run([only_the_model_is_communicated, the_phase_of_communication_resumes], 2)

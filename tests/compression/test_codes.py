@@ -10,6 +10,8 @@ from dectool.compression import _elias, _lowrank, _norms, _packing
 from dectool.errors import ContractError
 
 
+@pytest.mark.slow
+@pytest.mark.sample(19)
 @pytest.mark.parametrize("bits", range(1, 17))
 @pytest.mark.parametrize("count", [1, 7, 8, 9, 65, 65536 + 9])
 def test_codes_are_packed_without_gaps(bits, count):
@@ -81,6 +83,7 @@ def test_the_largest_are_found_as_a_stable_sort_finds_them(x, k):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(17)
 @pytest.mark.parametrize("kind", [np.float32, np.float64])
 @pytest.mark.parametrize("k", [1, 70, 1000, 50_000, 199_999, 200_000])
 @pytest.mark.parametrize(
@@ -144,7 +147,7 @@ def test_the_order_of_sums_is_as_documented():
     assert _norms.mean_abs(x[None])[0, 0] == lanes[0] / len(x)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @given(
     arrays(np.float64, 6, elements=st.floats(-1e6, 1e6)),
     arrays(np.float64, 6, elements=st.floats(-0.999, 0.999)),

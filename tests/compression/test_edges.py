@@ -35,6 +35,7 @@ def close(got, x, text):
         return (error <= bound * (1 + 1e-6) + ulps(x, 16) + 2 * tiny).all()
 
 
+@pytest.mark.sample(26)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("text", [*ALL, "moniqua:1"])
 @pytest.mark.parametrize("shape", [(0,), (3, 0)])
@@ -47,6 +48,7 @@ def test_nothing_takes_no_bytes(text, kind, shape):
     assert (back.shape, back.dtype) == (shape, x.dtype)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("text", ["identity", "minmax8", "sign", "qsgd:4", "topk:1", "topk:0.01",
                                   "randomk:0.3", "lowrank:3"])  # fmt: skip
@@ -66,6 +68,8 @@ def test_equal_numbers_come_back_exactly_from_min_max(kind, value):
         assert (there_and_back("minmax8:2", x) == x).all()
 
 
+@pytest.mark.slow
+@pytest.mark.sample(29)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("text", ALL)
 @pytest.mark.parametrize("value", [0.0, -0.25, 1.0])
@@ -85,6 +89,8 @@ SIZES = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sample(48)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("text", ALL)
@@ -150,6 +156,7 @@ WHOLE = ["minmax8", "qsgd:4", "qsgd:4,norm=max", "qsgd:2,elias=true", "sign", "l
 SINGLY = ["identity", "cast:bfloat16", "cast:float16", "cast:float8_e5m2", "natural"]
 
 
+@pytest.mark.sample(14)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("wrong", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("text", WHOLE)

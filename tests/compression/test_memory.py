@@ -21,6 +21,7 @@ def peak(function):
         tracemalloc.stop()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "text",
     ["identity", "cast:float16", "cast:bfloat16", "minmax8", "minmax8:1024", "qsgd:4", "natural",

@@ -31,6 +31,7 @@ def decompress(c, payload, x):
     return c.decompress(payload, x) if c.needs_reference else c.decompress(payload)
 
 
+@pytest.mark.sample(14)
 @pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
 @pytest.mark.parametrize("text", FIXED)
 def test_the_declared_size_is_the_size(text, dtype):
@@ -65,6 +66,8 @@ def test_a_size_that_depends_on_the_data_is_not_declared(text):
         c.compress(torch.empty(5, device="meta"), rng())
 
 
+@pytest.mark.slow
+@pytest.mark.sample(28)
 @pytest.mark.parametrize("text", [*FIXED, *VARIABLE])
 @pytest.mark.parametrize("count", [0, 1, 9, 100, 255, 256])
 def test_bytes_are_read_back(text, count):

@@ -154,6 +154,7 @@ VECTORS = arrays(
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["topk:1", "sign", "minmax8:5", "cast:float16"])
 @given(xs=st.lists(VECTORS, min_size=1, max_size=5))
 def test_a_container_contracts_like_the_worst_of_its_arrays(name, xs):

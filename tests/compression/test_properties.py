@@ -105,6 +105,7 @@ def test_every_compressor_without_memory_is_held_to_what_it_declares():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("text", [*DETERMINISTIC, *RANDOM, "threshold:1.5", "threshold:2|minmax8"])
 @settings(max_examples=examples(40))
 @given(x=VECTORS, seed=st.integers(0, 2**32))
@@ -117,6 +118,7 @@ def test_no_error_is_above_the_bound(text, x, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("text", DETERMINISTIC)
 @settings(max_examples=examples(40))
 @given(x=VECTORS)
@@ -172,7 +174,7 @@ def test_random_k_over_all_sets(monkeypatch, unbiased, k):
         assert c.contraction(5) == k / 5
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_every_set_of_places_is_as_likely():
     """20,000 seeds on the 10 sets of 2 of 5: chi-square with 9 degrees, below its 0.999 point."""
     sets = [tuple(_randomk.places_of(seed, 5, 2)) for seed in range(20_000)]

@@ -55,6 +55,7 @@ def same(a, b):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(49)
 @pytest.mark.parametrize("kind", [np.float32, np.float64, np.float16])
 @pytest.mark.parametrize("count", [1, 13, 40])
 @pytest.mark.parametrize("text", ALL)
@@ -72,6 +73,7 @@ def test_all_ranks_together_give_what_each_gives_alone(text, count, kind):
     assert together.nbytes == together.sizes.sum() == len(together.to_bytes())
 
 
+@pytest.mark.sample(13)
 @pytest.mark.parametrize("kind", [np.float32, np.float64])
 @pytest.mark.parametrize("text", [text for text in ALL if text != "randomk:0.3|natural"])
 def test_one_generator_serves_the_rows_in_turn(text, kind):
@@ -90,6 +92,7 @@ LONG = ["minmax8", "qsgd:4", "qsgd:4,block=1000", "natural", "sign", "topk:0.01"
 
 
 @pytest.mark.slow
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("kind", [np.float32, np.float64])
 @pytest.mark.parametrize("text", LONG)
 def test_rows_longer_than_a_tile(text, kind):
@@ -128,6 +131,7 @@ KINDS = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(38)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("text", ALL)
 def test_every_kind_of_array_gives_the_same_bytes(text, kind):

@@ -53,6 +53,7 @@ def draw_compute(draw: HypothesisDraw, n: int) -> sim.ComputeModel:
     )
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("batch", range(5))  # Hypothesis derives its seed from the test's id
 @settings(

@@ -20,14 +20,16 @@ def by_name(check: Check) -> str:
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=by_name)
-@pytest.mark.parametrize("runner", [SIM, STACKED], ids=["sim", "stacked"])
+@pytest.mark.parametrize(
+    "runner", [SIM, pytest.param(STACKED, marks=pytest.mark.slow)], ids=["sim", "stacked"]
+)
 def test_backend_conforms(check: Check, runner: BackendRunner) -> None:
     with contextlib.suppress(unittest.SkipTest):  # the backend has refused, as it must
         check(runner)
 
 
 @pytest.mark.slow
-@pytest.mark.sample(46)
+@pytest.mark.sample(9)
 @pytest.mark.parametrize("network", [SLOW, QUEUED], ids=["AlphaBeta", "LogGP"])
 @pytest.mark.parametrize("check", [c for c in CHECKS if "all_ranks" not in c.name], ids=by_name)
 def test_values_do_not_depend_on_the_network(check: Check, network: sim.NetworkModel) -> None:
@@ -35,7 +37,7 @@ def test_values_do_not_depend_on_the_network(check: Check, network: sim.NetworkM
 
 
 @pytest.mark.slow
-@pytest.mark.sample(23)
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("check", [c for c in CHECKS if "all_ranks" not in c.name], ids=by_name)
 def test_stacked_conforms_with_delays(check: Check) -> None:
     with contextlib.suppress(unittest.SkipTest):

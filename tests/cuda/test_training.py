@@ -73,7 +73,7 @@ def resumed(comm, where, strategy, kind, folder):
         return own, values(model)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("strategy", "kind"), SYNCHRONOUS, ids=lambda x: getattr(x, "name", x))
 def test_strategies_with_a_checkpoint(gpus, strategy, kind, tmp_path):
     check_bits(gpus, resumed, strategy, kind, str(tmp_path), **TWO_NODES)

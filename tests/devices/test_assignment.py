@@ -57,7 +57,7 @@ def launched(command, body, tmp_path):
     return subprocess.run(command, env=env, capture_output=True, text=True, timeout=150)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("command", "body", "seen"),
     [
@@ -77,7 +77,7 @@ def test_each_rank_gets_its_own_gpu(command, body, seen, tmp_path):
     assert f"GPUs 4 5 of {seen}" in done.stdout, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_a_gpu_is_assigned_before_mpi_initializes_cuda(tmp_path):
     body = f"""
 from dectool.communicator import when_imported
@@ -100,6 +100,7 @@ def test_more_ranks_than_gpus_may_share_them():
         check_spread([(0, GPU._replace(bus=bus, offered=3)) for bus in "0101"])
 
 
+@pytest.mark.rotating
 def test_mig_instances_are_separate_devices(cuda, monkeypatch):
     monkeypatch.setattr(_nccl, "version", lambda: 23000)
     everyone = []
@@ -128,6 +129,7 @@ def test_buffers_go_to_the_gpu_of_the_first_tensor(cuda, monkeypatch):
     assert cuda.empty((2,), "float32", "torch")["device"] == 3
 
 
+@pytest.mark.slow
 def test_the_driver_tells_whether_cuda_is_initialized(tmp_path, monkeypatch):
     source = "int n; int cuInit(){n = 4;} int cuDeviceGetCount(int *c){*c = n; return n ? 0 : 3;}"
     library = tmp_path / "libdriver.so"

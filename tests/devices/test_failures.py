@@ -39,6 +39,7 @@ def test_the_oldest_transfer_has_a_deadline(monkeypatch):
         watchdog.check()
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 @pytest.mark.parametrize("devices", ["nccl", "native"], indirect=True)
 def test_the_timeout_covers_a_stalled_transfer(devices):
@@ -69,7 +70,7 @@ with watchdog.calling("neighbor_allreduce"):
     assert "NCCL cannot be aborted, so the rank exits" in done.stderr
 
 
-@slow
+@pytest.mark.rotating
 def test_a_rank_exits_if_its_program_does_not_notice_an_abort():
     code = """
 import threading, types

@@ -23,7 +23,7 @@ from tests.optim.networks import RING, N, flat, samples, wrapped
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.sample(23)
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.name)
 @pytest.mark.usefixtures("small_suite")
 def test_the_backend_conforms(check: Check, devices: dectool.Cluster) -> None:
@@ -41,6 +41,7 @@ def train(comm: Any, strategy: Any) -> tuple[Any, bool]:
     return flat(model).numpy(), "device" in str(optimizer._replica.x[0].layout.leaves[0].origin)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "strategy", [optim.AllReduce(), optim.ATC(), optim.AWC("minmax8"), optim.DiLoCo(3)], ids=repr
 )
@@ -56,6 +57,7 @@ def test_training(devices: dectool.Cluster, strategy: Any) -> None:
 EACH_WAY = pytest.mark.parametrize("devices", ["nccl", "ipc", "mixed", "staged"], indirect=True)
 
 
+@pytest.mark.rotating
 @pytest.mark.sample
 @EACH_WAY
 @pytest.mark.parametrize("program", [programs.operations, programs.windows])
@@ -79,6 +81,7 @@ def test_windows_between_hosts_and_with_a_neighbor_on_the_host(devices) -> None:
     assert devices.run(uneven, n=3).values == expected
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("devices", "ways"),
     [
@@ -100,6 +103,7 @@ def test_only_staged_codes_reach_the_host(devices, ways) -> None:
     assert result.values == [1004 * ("staged" in ways)] * 4
 
 
+@pytest.mark.rotating
 def test_by_nccl_the_host_waits_for_no_data(devices) -> None:
     def program(comm: Any) -> tuple[int, int]:
         for i in ("", "i"):
@@ -110,6 +114,7 @@ def test_by_nccl_the_host_waits_for_no_data(devices) -> None:
     assert devices.run(program, n=3).values == [(0, 0)] * 3
 
 
+@pytest.mark.sample(1)
 @EACH_WAY
 def test_started_operations_return_before_others_have_started(devices) -> None:
     def program(comm: Any) -> list[float]:
@@ -142,6 +147,7 @@ def test_ranks_that_share_a_device(devices) -> None:
     assert devices.run(program, n=4).values == dectool.run(program, n=4).values
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("devices", ["ipc"], indirect=True)
 def test_memory_is_used_again(devices) -> None:
     def program(comm: Any) -> tuple[int, int]:
@@ -177,6 +183,7 @@ def test_what_nccl_would_take_silently_is_an_error(devices, connected, operation
         devices.run(program, n=2, timeout=30)
 
 
+@pytest.mark.rotating
 def test_a_dead_rank_is_named() -> None:
     def program(comm: Any) -> None:
         comm.allreduce(np.ones(3))

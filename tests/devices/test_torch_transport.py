@@ -29,7 +29,7 @@ TWO_NODES = {"n": 4, "ranks_per_node": 2}
 
 @slow
 @over_gloo
-@pytest.mark.sample(5)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda one: one.name)
 @pytest.mark.usefixtures("small_suite")
 def test_the_backend_conforms(devices, check):
@@ -61,7 +61,7 @@ def test_operations_have_the_bits_and_the_traffic_of_the_simulator(devices, prog
     assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
 
 
-@slow
+@pytest.mark.rotating
 @natively
 def test_the_collectives_of_the_group_agree_with_the_simulator(devices):
     real = devices.run(programs.collectives, args=("cpu",), **TWO_NODES)
@@ -69,7 +69,7 @@ def test_the_collectives_of_the_group_agree_with_the_simulator(devices):
     assert set(real.transports.values()) == {"torch"}
 
 
-@slow
+@pytest.mark.rotating
 @natively
 @pytest.mark.parametrize("compressor", [None, "cast:float16", "minmax8"])
 def test_training_beside_a_process_group_of_the_script(devices, compressor, tmp_path):
@@ -104,6 +104,7 @@ def test_a_mismatch_raises_instead_of_ending_the_process(devices):
         devices.run(program, n=2, timeout=TIMEOUT)
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 @natively
 def test_a_transfer_without_an_answer_times_out_and_the_processes_live_on(devices):

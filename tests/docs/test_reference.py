@@ -40,6 +40,7 @@ def row(files, module, name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "module",
     [

@@ -12,7 +12,7 @@ import dectool
 from dectool import optim
 from dectool.errors import BackendError
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
 
 STEPS = 14
 

@@ -28,13 +28,13 @@ def cases(pool):
     return strategies.builtin_cases(testing.BackendRunner(pool))
 
 
-@pytest.mark.sample(12)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("check", testing.CHECKS, ids=lambda check: check.name)
 def test_the_conformance_suite_passes(pool, small_suite, check):
     check(testing.BackendRunner(pool, timeout=5.0))
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", strategies.builtin_cases())
 @pytest.mark.parametrize("check", strategies.CHECKS)
 def test_the_strategy_suite_passes(cases, name, check):
@@ -46,6 +46,7 @@ def test_random_programs_with_votes_equal_the_simulator(pool):
     assert testing.check_random_programs(runner, testing.SIM, 20, 0, most=4) == 20
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("missing", ["error", "self"])
 def test_training_equals_the_simulator(elastic, missing):
     hazards = {"loss", "crash", "restart", "loss of rank 0"} if missing == "self" else set()
@@ -84,6 +85,7 @@ def test_a_trace_has_every_message(elastic):
     assert sorted(real) == sorted(simulated)
 
 
+@pytest.mark.rotating
 def test_workers_load_no_mpi_and_forward_their_output(capsys):
     def program(comm):
         print(f"from rank {comm.rank}")

@@ -72,7 +72,7 @@ def test_the_numbers_of_the_manifest_agree():
     assert not re.search(r"\$\(\w+\)|\$\$", " ".join(container["command"]))
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.etcd
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("describe", [describe_task, describe_pod])

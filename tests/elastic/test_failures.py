@@ -16,7 +16,7 @@ from dectool import algorithms, optim, problems, sim, topology
 from dectool.errors import BackendError, ContractError
 from tests.elastic import programs
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
 
 KILL = signal.SIGKILL
 IN_STEPS = {"missing": "self", "compute": sim.Constant(1.0)}

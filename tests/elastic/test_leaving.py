@@ -23,7 +23,7 @@ from dectool.cli._script import check_complete
 from dectool.errors import BackendError
 from tests.elastic import programs
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
 
 
 def run(backend, program, *args, n=3, **options):

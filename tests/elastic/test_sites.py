@@ -62,6 +62,7 @@ def list_listening(pid):
     return {row[1].split(":")[0] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in own}
 
 
+@pytest.mark.rotating
 def test_strangers_change_nothing(elastic, port, tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("DECTOOL_TOKEN", TOKEN)
     join, options = f"127.0.0.1:{port}", {"args": [tmp_path], "missing": "self"}
@@ -119,6 +120,7 @@ def test_strangers_change_nothing(elastic, port, tmp_path, monkeypatch, caplog):
     assert TOKEN not in caplog.text
 
 
+@pytest.mark.rotating
 def test_a_run_on_one_machine_opens_no_port(elastic):
     def program(comm):
         comm.barrier()
@@ -154,6 +156,7 @@ def test_without_the_store_training_goes_on_until_a_worker_is_lost(elastic, stor
         assert [*saved["model"]] == ["0.weight", "0.bias", "2.weight", "2.bias"]
 
 
+@pytest.mark.rotating
 def test_two_sites_train_an_unchanged_script(port):
     command = [
         sys.executable,
@@ -211,6 +214,7 @@ while rank == 1 and not os.path.exists("seen"):
 """
 
 
+@pytest.mark.guarantee
 def test_the_model_is_saved_if_rank_0_never_returns(elastic, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     Path("script.py").write_text(LOSES_RANK_0)

@@ -52,6 +52,7 @@ def with_header(*fields, data=b""):
     return [len(header).to_bytes(4, "little") + header + data]
 
 
+@pytest.mark.rotating
 @given(TREES, st.lists(st.integers(0, 400), max_size=4))
 def test_any_division_into_frames_returns_the_value(value, cuts):
     data, cuts = encode_value(value), sorted(cuts)
@@ -61,6 +62,7 @@ def test_any_division_into_frames_returns_the_value(value, cuts):
     assert describe(unpack(packet.message.buffers, packet.message.layout)) == describe(value)
 
 
+@pytest.mark.slow
 @given(TREES, st.data())
 def test_damaged_frames_are_refused_or_hold_no_more_than_was_sent(value, draw):
     data = bytearray(encode_value(value))

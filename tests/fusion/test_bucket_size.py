@@ -90,7 +90,7 @@ NETWORKS = {
 
 
 @pytest.mark.slow
-@pytest.mark.sample
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("speed", [0.25, 1.0, 4.0])
 @pytest.mark.parametrize("name", NETWORKS)
 def test_no_other_size_is_much_faster_in_the_simulator(name, speed):

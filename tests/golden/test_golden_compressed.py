@@ -53,6 +53,7 @@ def distance(algorithm, steps, backend="stacked"):
     return dectool.solve(algorithm, problem, **options).last["distance"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 @pytest.mark.parametrize("case", GOSSIP)
 def test_choco_gossip(case, backend):
@@ -68,17 +69,19 @@ def test_choco_gossip(case, backend):
     assert history.x[0, 0] == pytest.approx(corner, abs=1e-11)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "steps", "expected", "within"), DISTANCES)
 def test_distance_to_the_optimum(algorithm, steps, expected, within):
     assert distance(algorithm, steps) == pytest.approx(expected, abs=within)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [LEAD, BEER])
 def test_floor_is_that_of_rounding(algorithm):
     assert distance(algorithm, 2000) < 2e-13
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_sum_in_place_of_replicas_does_not_drift():
     # Keeping W h itself in place of (W - I) h, rounding errors add up: 6e-11 after 4000 steps.
     problem = problems.Quadratic.random(8, 64, kappa=4.0, heterogeneity=1.0, seed=0)

@@ -159,6 +159,7 @@ def test_cycle_times_with_closed_forms(n):
     assert on_complete == pytest.approx(theory.expected_maximum(stats.expon(), n), abs=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MONTE_CARLO)
 def test_exponential_cycle_times_known_from_simulation(name):
     graph, value = MONTE_CARLO[name]

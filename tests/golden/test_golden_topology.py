@@ -188,6 +188,7 @@ def test_equidyn_contracts_exactly_in_mean_square(n):
     np.testing.assert_allclose(away @ moment @ away, away * (n - 1) / (2 * n), atol=1e-14)
 
 
+@pytest.mark.slow
 def test_equistatic_bound_of_matrix_bernstein():
     # M >= 8 ln(2n / delta) / (3 eps^2) hops; here at most one graph in 20 may miss eps.
     n, eps, delta = 1024, 0.5, 0.05

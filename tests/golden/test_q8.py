@@ -34,6 +34,7 @@ def quadratic():
     return problems.Quadratic(h=H, b=B)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 @pytest.mark.parametrize("name", TABLE)
 def test_iterate_after_50_steps(name, backend):
@@ -65,6 +66,7 @@ def test_bias_of_inexact_methods(name):
     assert history.last["distance"] == pytest.approx(LIMIT_BIAS[name], abs=1e-10)
 
 
+@pytest.mark.slow
 def test_bias_of_adapt_then_combine_shrinks_with_the_step():
     history = dectool.solve(
         algorithms.ATC(lr=0.01), quadratic(), topology=topology.ring(8), steps=4000

@@ -32,6 +32,7 @@ def results(comm: Any) -> list[Any]:
     return [request.wait() for request in reversed(started)]
 
 
+@pytest.mark.rotating
 def test_the_bits_and_the_traffic_are_those_of_the_simulator(cluster: dectool.Cluster) -> None:
     real = cluster.run(results)
     expected = dectool.run(results, n=4, ranks_per_node=2)

@@ -36,6 +36,7 @@ def averages(comm: Any) -> list[str]:
     return found
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.usefixtures("rights")
@@ -92,6 +93,7 @@ def test_output_comes_from_all_hosts(
     assert sorted(shown.err.splitlines()) == [f"[{rank}] an error" for rank in range(4)]
 
 
+@pytest.mark.rotating
 def test_large_arguments_and_values_pass(cluster: dectool.Cluster) -> None:
     x = np.random.default_rng(0).standard_normal(1 << 20)
 
@@ -102,6 +104,7 @@ def test_large_arguments_and_values_pass(cluster: dectool.Cluster) -> None:
         assert np.array_equal(value, x + rank)
 
 
+@pytest.mark.rotating
 def test_slots_say_where_ranks_run(lab: Lab) -> None:
     first, second = lab.addresses
     result = dectool.run(
@@ -116,6 +119,7 @@ def test_slots_say_where_ranks_run(lab: Lab) -> None:
     assert list(result.values) == [(name, os.getcwd()) for name in expected]
 
 
+@pytest.mark.rotating
 def test_the_command_line(lab: Lab, tmp_path: Path) -> None:
     script = tmp_path / "program.py"
     script.write_text("import socket\n\ndef program(comm):\n    return socket.gethostname()\n")

@@ -30,6 +30,7 @@ TRAINING = """
 """
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "options",
@@ -53,6 +54,7 @@ def test_results_and_times_are_those_of_ranks_that_take_turns(tmp_path, monkeypa
     assert sorted(lines) == sorted(run(1, in_step="1"))
 
 
+@pytest.mark.rotating
 def test_two_ranks_run_at_once(tmp_path, monkeypatch):
     # Opening a FIFO blocks until its other end is opened, which the simulator cannot see.
     script = f"""
@@ -71,6 +73,7 @@ def test_two_ranks_run_at_once(tmp_path, monkeypatch):
     assert "received hello" in call(*DECTOOL, written(tmp_path, script), *options)
 
 
+@pytest.mark.rotating
 def test_a_skipped_barrier_names_the_missing_rank_and_the_line(tmp_path):
     script = """
         import torch.distributed as dist

@@ -15,12 +15,21 @@ DILOCO = "--strategy", "diloco:every=7"
 """Checkpoints after 4 or 5 steps are in the middle of a round."""
 
 
-@pytest.mark.parametrize("name", ["plain", "with_accelerate", "with_trainer", "with_lightning"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "plain",
+        pytest.param("with_accelerate", marks=pytest.mark.rotating),
+        pytest.param("with_trainer", marks=pytest.mark.rotating),
+        pytest.param("with_lightning", marks=pytest.mark.rotating),
+    ],
+)
 def test_allreduce_is_bitwise_identical_to_ddp_under_torchrun(name, tmp_path):
     ours = weights(f"{name}.py", tmp_path / "ours", "--strategy", "allreduce")
     assert ours == weights(f"{name}.py", tmp_path / "ddp")
 
 
+@pytest.mark.rotating
 def test_gossip_in_a_script_is_the_same_simulated_and_on_processes(tmp_path):
     simulated = weights("plain.py", tmp_path / "sim", "--strategy", "awc")
     assert simulated[0] != simulated[1]
@@ -44,6 +53,7 @@ def test_trainer_exports_the_mean_and_resumes_a_simulated_round_on_processes(tmp
     assert weights("with_trainer.py", tmp_path / "b", *DILOCO, "--backend=mpi", args=args) == whole
 
 
+@pytest.mark.rotating
 def test_lightning_exports_the_mean_and_resumes_a_simulated_round_on_processes(tmp_path):
     whole = weights("with_lightning.py", tmp_path / "a", *DILOCO, args=["--own"])
     assert whole[0] == whole[1]
@@ -60,6 +70,7 @@ def test_lightning_exports_the_mean_and_resumes_a_simulated_round_on_processes(t
     )
 
 
+@pytest.mark.rotating
 def test_simulated_programs_have_their_own_accumulation_state_and_a_warning(tmp_path):
     text = """
         import accelerate, torch
@@ -83,7 +94,7 @@ def test_simulated_programs_have_their_own_accumulation_state_and_a_warning(tmp_
     assert output.count("all 2 ranks got the same first batch") == 1
 
 
-@pytest.mark.sample(1)
+@pytest.mark.rotating
 @pytest.mark.parametrize("first", ["step", "backward"])
 def test_fsdp_workers_match_unsharded_ones(first):
     output = call(*DECTOOL, SCRIPTS / "sharded.py", "-n", 4, "--", first, preload=True)
@@ -100,6 +111,7 @@ def test_lightning_checkpoints_hold_the_mean_and_only_their_own_ranks_count(tmp_
     }
 
 
+@pytest.mark.guarantee
 def test_distributed_checkpoints_hold_one_model_and_resume_the_strategy(tmp_path):
     script = SCRIPTS / "distributed_checkpoint.py"
     output = call(*DECTOOL, script, "-n", 2, "--strategy=diloco:every=2", "--", tmp_path)

@@ -85,6 +85,7 @@ json.dump(found, open("found.json", "w"))
 """
 
 
+@pytest.mark.rotating
 def test_the_switches_of_a_script_count_and_the_report_names_the_hardware(tmp_path):
     (tmp_path / "train.py").write_text(SWITCHES)
     gpu = "h100:jitter=0,launch=0s,host=1us,bandwidth=100GB/s,compute_efficiency=0.001"

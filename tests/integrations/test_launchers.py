@@ -14,7 +14,15 @@ import torch
 from dectool.backends.mpi.job import _torchrun
 from dectool.backends.mpi.job._variables import mpiexec
 from dectool.errors import BackendError
-from tests.integrations.launch import DECTOOL, ENV, SCRIPTS, call, torchrun, written
+from tests.integrations.launch import (
+    DECTOOL,
+    ENV,
+    SCRIPTS,
+    call,
+    forking_torchrun,
+    torchrun,
+    written,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -44,6 +52,7 @@ def mpich():
         pytest.skip("torchrun needs MPICH")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("launcher", ["python", "mpiexec", "torchrun", "sim", "mpi"])
 def test_init_joins_the_launcher(launcher, tmp_path, request):
     if launcher == "torchrun":
@@ -52,6 +61,7 @@ def test_init_joins_the_launcher(launcher, tmp_path, request):
     assert re.findall(r"mean (\S+)", output) == (["1.0"] if launcher == "python" else ["2.0"] * 2)
 
 
+@pytest.mark.rotating
 @pytest.mark.usefixtures("mpich")
 def test_init_joins_torchrun_without_a_fork(tmp_path, monkeypatch):
     monkeypatch.setitem(ENV, "DECTOOL_START_METHOD", "spawn")
@@ -80,6 +90,7 @@ def test_a_failing_rank_ends_the_job(launcher, how, tmp_path):
     assert not survivors(script)
 
 
+@pytest.mark.rotating
 def test_init_under_torchrun_waits_only_as_long_as_its_timeout(tmp_path):
     source = """
         import os, signal, dectool
@@ -89,6 +100,7 @@ def test_init_under_torchrun_waits_only_as_long_as_its_timeout(tmp_path):
     assert "not all 2 workers called dectool.init() within timeout=1 s" in output
 
 
+@pytest.mark.rotating
 def test_ctrl_c_ends_all_ranks_and_their_children(tmp_path):
     text = """
         import multiprocessing, threading, time
@@ -110,6 +122,7 @@ def test_ctrl_c_ends_all_ranks_and_their_children(tmp_path):
     assert not survivors(script)
 
 
+@pytest.mark.rotating
 @pytest.mark.usefixtures("mpich")
 def test_a_killed_worker_restarts_and_ends_with_the_same_weights(tmp_path):
     for name, step in (("whole", -1), ("killed", 6)):
@@ -123,10 +136,12 @@ def test_a_killed_worker_restarts_and_ends_with_the_same_weights(tmp_path):
 def test_torch_distributed_gives_the_results_of_gloo_and_takes_virtual_time():
     script = SCRIPTS / "collectives.py"
     ours = call(*DECTOOL, script, "-n", 3, "--network", "alphabeta:latency=1,bandwidth=1e9")
-    assert re.findall("results: .*", ours) == re.findall("results: .+", call(*torchrun(3), script))
+    theirs = call(*forking_torchrun(3), script, preload=True)
+    assert re.findall("results: .*", ours) == re.findall("results: .+", theirs)
     assert float(re.search(r"(\S+) s of waiting", ours)[1]) > 15
 
 
+@pytest.mark.rotating
 def test_the_report_has_the_closed_form_times_and_warns_of_equal_batches(tmp_path):
     text = """
         import time, torch
@@ -161,6 +176,7 @@ def test_the_report_has_the_closed_form_times_and_warns_of_equal_batches(tmp_pat
     assert "all 2 ranks got the same first batch" in output
 
 
+@pytest.mark.rotating
 def test_a_script_has_its_arguments_and_its_unclosed_files_are_written(tmp_path):
     text = """
         import os, sys

@@ -23,6 +23,8 @@ from dectool.integrations.script import _dry_batches, _dry_files, _file_calls
 from dectool.optim._ddp._cached_forward import CachedForward
 from tests.integrations.launch import DECTOOL, SCRIPTS, call
 
+pytestmark = pytest.mark.guarantee
+
 
 def contents(folder="."):
     """Read a tree from another process, which sees the real files."""

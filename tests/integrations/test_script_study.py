@@ -11,7 +11,7 @@ import dectool
 from dectool import sim
 from dectool.errors import ArgumentError
 from dectool.integrations.script._study import Metrics
-from tests.integrations.launch import call, written
+from tests.integrations.launch import DECTOOL, call, written
 
 pytest.importorskip("torch")
 
@@ -50,6 +50,7 @@ def project(tmp_path, monkeypatch):
     return written(tmp_path / "project", SCRIPT).parent
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 def test_a_study_moves_with_its_project_and_says_why_it_repeats_a_run(project, monkeypatch, capsys):
     def study(**more):
@@ -64,7 +65,7 @@ def test_a_study_moves_with_its_project_and_says_why_it_repeats_a_run(project, m
     assert "1 stored run is repeated: data/start.txt has changed" in study()
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_a_script_has_its_curves_and_its_own_files(project):
     def study(metric=(r"val loss (\S+)", r"drawn (\S+)"), seeds=2):
         link = {"network": sim.AlphaBeta(bandwidth=4096), "compute": sim.Constant(0.25)}
@@ -105,7 +106,7 @@ def test_a_script_has_its_curves_and_its_own_files(project):
     assert study(seeds=1).runs[0].records["val_loss"][2] == pytest.approx(16)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_runs_share_one_import_and_equal_those_in_new_interpreters(project, tmp_path, monkeypatch):
     def study(**how):
         link = {"network": sim.AlphaBeta(bandwidth=4096), "compute": sim.Constant(0.25)}
@@ -131,14 +132,14 @@ def test_runs_share_one_import_and_equal_those_in_new_interpreters(project, tmp_
 def test_the_command_runs_a_study_in_simulation_and_for_real(project):
     pytest.importorskip("mpi4py")
     line = "compare script.py -n 2 --seeds 1 --strategy ddp --backend sim --backend mpi -o study"
-    call(sys.executable, "-m", "dectool", *line.split())
+    call(sys.executable, "-m", "dectool", *line.split(), preload=True)
     simulated, real = dectool.Comparison.load("study/comparison.json")
     assert (simulated.network, real.network) == ("ideal", "real")
     np.testing.assert_equal(simulated.records["loss"], real.records["loss"])
     assert "dectool compare script.py -n 2" in (project / "study/report.html").read_text()
     assert len((project / "study/ranking.csv").read_text().splitlines()) == 3
 
-    call(sys.executable, "-m", "dectool", "run", "script.py", "-n", 2, "--curve", "curve.json")
+    call(*DECTOOL, "script.py", "-n", 2, "--curve", "curve.json", preload=True)
     rows = json.loads((project / "curve.json").read_text())  # of PyTorch's own DDP
     np.testing.assert_allclose([row["loss"] for row in rows], real.records["loss"], rtol=1e-6)
 
@@ -154,6 +155,7 @@ def test_metrics_are_read_from_ordinary_logs():
             Metrics([pattern])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "words"),
     [

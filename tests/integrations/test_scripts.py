@@ -30,7 +30,7 @@ def test_a_script_sees_a_gpu():
     assert output.count("as on a GPU") == 2
 
 
-@slow
+@pytest.mark.rotating
 def test_every_public_name_of_pytorch_is_served_or_excluded():
     output = call(*DECTOOL, SCRIPTS / "public_api.py", "-n", 2, "--cuda-is-cpu")
     assert output.count("unknown names: []") == 2, output
@@ -51,7 +51,7 @@ def test_every_clock_shows_the_closed_form_times():
     assert output.count("on time") == 2
 
 
-@slow
+@pytest.mark.rotating
 def test_measured_work_is_charged_without_a_backward_pass(tmp_path, capsys):
     text = """
         import multiprocessing, time, dectool
@@ -121,7 +121,7 @@ def test_a_module_that_spawns_its_workers_returns_a_report(tmp_path, capsys):
     assert "rank 0 saved its own model after step 3 (package/script.py, line 15)" in saved
 
 
-@slow
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("option", "wrapped", "message"),
     [
@@ -143,7 +143,7 @@ def test_ranks_that_train_alone_are_stopped_early(option, wrapped, message, tmp_
     assert output.count("took a step") == 2 * 4
 
 
-@slow
+@pytest.mark.rotating
 def test_local_steps_may_precede_the_wrapper(tmp_path):
     text = """
         import torch
@@ -216,6 +216,7 @@ def test_requested_nodes_are_those_of_the_run(each):
     assert [*map(list, found.members)] == [*map(list, Nodes.requested(5, each).members)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["sim", "stacked", "sim-processes"])
 def test_init_returns_the_communicator_of_a_program(backend):
     def program(comm):
@@ -278,7 +279,7 @@ FAULTY = """
 """
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_a_script_survives_a_restart_with_its_own_collectives(tmp_path):
     command = [*DECTOOL, written(tmp_path, FAULTY), "-n", 3, "--compute", "constant:1"]
     command += ["--missing", "self", "--fault", "crash:0,at=2.5,restart_after=3"]
@@ -307,10 +308,12 @@ STEPPING = """
 """
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_faults_at_a_step_of_a_script(tmp_path):
     command = [*DECTOOL, written(tmp_path, STEPPING), "-n", 2, "--compute", "constant:1"]
-    slow = call(*command, "--fault", "slow_period:1,factor=3,start=2steps,stop=5steps")
+    slow = call(
+        *command, "--fault", "slow_period:1,factor=3,start=2steps,stop=5steps", preload=True
+    )
     assert re.search(r"1 +6 s +\d", slow)
     crash = "--fault", "crash:1,at=3steps,restart_after=2steps", "--detection", "0"
     output = call(*command, *crash, "--missing", "self", "--strategy", "localsgd:every=2")

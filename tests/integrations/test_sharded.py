@@ -17,6 +17,7 @@ def run(folder, scenarios, *options, strategy="diloco:every=2"):
     return output
 
 
+@pytest.mark.guarantee
 def test_workers_train_save_and_resume_in_another_number(tmp_path):
     scenarios = ["fsdp1_agrees_with_the_wrapper", "a_worker_skips_a_step"]
     scenarios += ["a_worker_drops_its_gradients", "refusals", "save"]
@@ -27,12 +28,14 @@ def test_workers_train_save_and_resume_in_another_number(tmp_path):
     assert re.search(r"are on one node and form one.*\(workers.py, line \d+\)", output)
 
 
+@pytest.mark.rotating
 def test_streaming_diloco_reads_and_writes_the_shards_within_a_round(tmp_path):
     options = "-n", 4, "--ranks-per-node", 2
     strategy = "streaming_diloco:every=8,fragments=2,delay=2"
     run(tmp_path, ["stale_copies_change_nothing"], *options, strategy=strategy)
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "strategy", ["allreduce", "diloco:every=4", "streaming_diloco:every=4,fragments=2"]
@@ -51,6 +54,7 @@ def test_either_worker_loses_a_process_and_rejoins(tmp_path, monkeypatch, strate
             assert torch.equal(found[1], weights)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("body", "words"),
     [

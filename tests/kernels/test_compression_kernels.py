@@ -91,7 +91,7 @@ def assert_bits(got: np.ndarray, expected: np.ndarray) -> None:
 
 @pytest.mark.slow
 @needs_c
-@pytest.mark.sample
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("kind", KINDS)
 def test_minmax_has_the_bytes_of_the_twin(
@@ -157,6 +157,7 @@ def test_a_total_of_another_type_is_refused() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sample(4)
 @needs_c
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("kind", KINDS)
@@ -203,6 +204,7 @@ def test_sums_have_the_stated_order() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sample(5)
 @pytest.mark.usefixtures("path")
 @pytest.mark.parametrize("case", ["normal", "ties", "special", "zeros", "outlier", "tiny"])
 @pytest.mark.parametrize("kind", KINDS)
@@ -327,7 +329,7 @@ print(digest.hexdigest())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @needs_c
 def test_results_do_not_depend_on_the_number_of_threads() -> None:
     digests = set()

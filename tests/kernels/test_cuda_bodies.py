@@ -70,6 +70,7 @@ def check_codes(cuda, compressor, x, dtype=None, rng=None):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("dtype", FLOATS)
 @pytest.mark.parametrize("size", [1, 1000, 5003])
 def test_weighted_sums(cuda, dtype, size, monkeypatch):
@@ -128,13 +129,14 @@ def test_casts(cuda, half):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize(("size", "k"), [(1, 1), (100, 7), (9000, 90), (9000, 8999), (5000, 5000)])
 def test_largest_magnitudes(cuda, dtype, size, k):
     check_codes(cuda, TopK(k), np.round(numbers(size, dtype), 1))  # with many ties
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_ties_across_more_tiles_than_threads(cuda, monkeypatch):
     monkeypatch.setattr("dectool.backends.devices._launches.THREADS", 4)
     x = np.random.default_rng(0).integers(-3, 4, 66_000).astype(np.float32)

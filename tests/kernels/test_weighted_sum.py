@@ -75,6 +75,8 @@ def kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
         pytest.skip("the C extension was not built")
 
 
+@pytest.mark.slow
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("size", [0, 1, 7, 2047, 2048, 2049, 5000])
 def test_c_and_numpy_give_the_same_bits(dtype: str, size: int) -> None:
@@ -208,6 +210,8 @@ def test_factors_broadcast_from_the_front() -> None:
     assert got.dtype == np.float32
 
 
+@pytest.mark.slow
+@pytest.mark.sample(17)
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize(
     ("n", "columns"), [(1, 7), (2, 4099), (3, 2048), (5, 4099), (64, 9), (65, 9)]

@@ -74,6 +74,7 @@ def large(comm: Any, path: str) -> list[Any]:
     return kept
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("program", "args"),
     [
@@ -102,6 +103,7 @@ def reductions(comm: Any, path: str) -> tuple[list[Any], int]:
     return kept, count_frames(comm)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("n", "path"),
     [
@@ -119,6 +121,7 @@ def test_collectives_have_the_bits_of_sim(n: int, path: str, cluster: dectool.Cl
     assert (got.messages, got.bytes) == (expected.messages, expected.bytes)
 
 
+@pytest.mark.rotating
 @PATHS
 def test_other_messages_pass_while_a_large_one_leaves(cluster: dectool.Cluster, path: str) -> None:
     """All packets of a message must arrive before the next message to the same rank."""
@@ -159,6 +162,7 @@ def test_streams_never_replace_rdma(variables, has_rdma, expected, tmp_path, mon
         assert _streams.uses_tcp() == expected
 
 
+@pytest.mark.sample(1)
 @PATHS
 @pytest.mark.parametrize("other", ["shape", "dtype"])
 def test_disagreement_is_an_error_on_both_ranks(

@@ -100,7 +100,7 @@ def many(comm: Any, seed: int) -> list[Any]:
     return results
 
 
-@pytest.mark.sample
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("n", [1, 2, 3, 4])
 @pytest.mark.parametrize("seed", range(4))
 def test_random_collectives_have_the_bits_of_sim(
@@ -237,6 +237,7 @@ def two_groups(comm: Any) -> Any:
     return [*results, first, row.broadcast(x) if comm.rank == 2 else column.broadcast(x)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("program", "n"),
     [
@@ -261,6 +262,7 @@ def test_ranks_may_do_things_in_another_order_as_in_sim(
     assert_as_in_sim(cluster, twice, n)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("elements", [3, 3_000_000])
 @pytest.mark.parametrize("operation", ["allreduce", "allgather", "alltoall", "broadcast"])
 def test_arrays_that_do_not_match_are_an_error(
@@ -288,6 +290,7 @@ MISMATCHES: dict[str, Callable[[Any, bool], Any]] = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.timed
 @pytest.mark.parametrize("name", MISMATCHES)
 def test_ranks_that_do_different_things_are_reported(name: str, cluster: dectool.Cluster) -> None:
@@ -305,6 +308,7 @@ def test_roots_that_differ_are_found(cluster: dectool.Cluster) -> None:
         cluster.run(lambda comm: comm.broadcast(np.ones(3), comm.rank % 2), 4, timeout=1.0)
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 def test_a_rank_that_never_comes_is_reported(
     cluster: dectool.Cluster, capfd: pytest.CaptureFixture[str]
@@ -326,6 +330,7 @@ def test_a_rank_that_never_comes_is_reported(
     assert "rank 0 waits in allreduce(mean, recursive_doubling)" in capfd.readouterr().err
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 def test_a_rank_that_has_returned_is_found_at_once(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> None:

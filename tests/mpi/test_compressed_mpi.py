@@ -38,6 +38,7 @@ def carried(comm: Any, name: str) -> tuple[int, int]:
     return sum(counted), 2 * compressor.wire_bytes(333)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", NAMES)
 def test_bytes_at_the_transport_are_those_declared(name: str, cluster: dectool.Cluster) -> None:
     for found, declared in cluster.run(carried, n=4, args=(name,)).values:

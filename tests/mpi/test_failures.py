@@ -66,6 +66,7 @@ def still_works(cluster: dectool.Cluster) -> bool:
     return list(cluster.run(lambda comm: comm.rank, 4).values) == [0, 1, 2, 3]
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 def test_an_exception_is_raised_with_its_rank_and_traceback(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> None:
@@ -82,6 +83,7 @@ def test_an_exception_is_raised_with_its_rank_and_traceback(cluster: dectool.Clu
     assert still_works(cluster)
 
 
+@pytest.mark.rotating
 def test_the_lowest_rank_that_failed_by_itself_is_named(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> None:
         if comm.rank == 0:
@@ -118,6 +120,7 @@ def test_ranks_that_do_not_stop_are_ended(cluster: dectool.Cluster) -> None:
     assert still_works(cluster)
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 def test_a_killed_rank_is_named(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> None:
@@ -130,6 +133,7 @@ def test_a_killed_rank_is_named(cluster: dectool.Cluster) -> None:
     assert still_works(cluster)
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 @pytest.mark.parametrize(
     ("leave", "words"),
@@ -152,6 +156,7 @@ def test_leaving_is_an_error(
     assert still_works(cluster)
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 def test_ranks_that_wait_for_each_other_are_reported_and_then_an_error(
     cluster: dectool.Cluster, capfd: pytest.CaptureFixture[str]
@@ -191,6 +196,7 @@ def test_a_message_that_a_returned_rank_never_sent_is_found_at_once(
     assert still_works(cluster)
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 def test_a_sender_that_sleeps_does_not_hide_the_deadlock(cluster: dectool.Cluster) -> None:
     """A large message is under way from a rank that does not go on."""
@@ -232,6 +238,7 @@ class Unreadable:
         return int, ("no number",)
 
 
+@pytest.mark.rotating
 def test_what_cannot_be_read_is_named(cluster: dectool.Cluster) -> None:
     with pytest.raises(ValueError, match="no number") as caught:
         cluster.run(lambda comm, x: comm.rank, 3, args=(Unreadable(),))
@@ -245,6 +252,7 @@ def test_what_cannot_be_read_is_named(cluster: dectool.Cluster) -> None:
     assert still_works(cluster)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.timed
 @pytest.mark.parametrize(
     ("difference", "words"),
@@ -331,6 +339,7 @@ SCRIPT = """
 """
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=["Ctrl-C", "SIGKILL"])
 @pytest.mark.parametrize("floods", [False, True], ids=["sleeps", "prints"])

@@ -52,6 +52,7 @@ def rows(comm: Any) -> Any:
     return comm.neighbor_alltoall(np.ones((2, 40)), compressor=compression.ScaledSign())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("operation", "nbytes"),
     [(bucket, 64 + 40), (container, 64), (per_tensor, 9 + 9 + 5), (rows, 8 + 5)],
@@ -89,6 +90,7 @@ def in_place(comm: Any, dtype: str, size: int) -> bool:
     return expected == other == comm.neighbor_allreduce(x, out=x)[0].flat.tobytes()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("graph", [topology.ring(4), topology.complete(4), topology.star(4)])
 def test_averages_in_place(graph: topology.Topology, cluster: dectool.Cluster) -> None:
     for dtype, size in (("f4", 1), ("f8", 5000), ("f4", 700_001), ("f2", 100_000)):

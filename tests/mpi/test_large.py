@@ -35,6 +35,7 @@ def broadcast(comm: Any) -> Any:
 
 
 @pytest.mark.large
+@pytest.mark.timed  # no other test runs beside it and takes memory
 @pytest.mark.parametrize("operation", [send, broadcast])
 def test_more_elements_than_an_int_counts(operation: Callable[[Any], Any]) -> None:
     """Takes about 9 GiB of memory."""

@@ -208,6 +208,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.rotating
 def test_ranks_pickle_what_the_script_defines(tmp_path: Path) -> None:
     import subprocess
 

@@ -106,16 +106,18 @@ def same_as_sim(cluster: dectool.Cluster, program: Any, n: int, *args: Any) -> A
     return got
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(12))
 def test_random_rounds(cluster: dectool.Cluster, seed: int) -> None:
     same_as_sim(cluster, rounds, 4, seed, 60, 70_000)
 
 
+@pytest.mark.rotating
 def test_rounds_of_megabytes(cluster: dectool.Cluster) -> None:
     same_as_sim(cluster, rounds, 4, 99, 12, 1_000_003)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("n", [2, 4])
 def test_messages_about_as_large_as_goes_without_a_ring(cluster: dectool.Cluster, n: int) -> None:
     """1 MiB, a line less or more, and several arrays whose edges lie within chunks."""
@@ -178,6 +180,7 @@ def test_a_sender_need_not_wait_for_a_slow_reader(cluster: dectool.Cluster) -> N
     same_as_sim(cluster, program, 2)
 
 
+@pytest.mark.rotating
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("late", [0, 1, 2, 3])
 def test_large_messages_with_a_rank_that_is_late(cluster: dectool.Cluster, late: int) -> None:
@@ -197,6 +200,7 @@ def test_large_messages_with_a_rank_that_is_late(cluster: dectool.Cluster, late:
     same_as_sim(cluster, program, 4)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("graph", [topology.ring(2), topology.star(3)], ids=["pair", "star"])
 def test_large_messages_with_a_rank_that_stops_amid(
     cluster: dectool.Cluster, graph: topology.Topology
@@ -251,6 +255,7 @@ def test_results_are_not_written_over(cluster: dectool.Cluster) -> None:
     same_as_sim(cluster, program, 2)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("size", [1000, 500_000])
 @pytest.mark.parametrize("other", ["shape", "dtype", "structure"])
 def test_disagreement_is_an_error_on_each_rank_concerned(
@@ -282,6 +287,7 @@ def test_disagreement_is_an_error_on_each_rank_concerned(
         assert got[rank][1][0] == pytest.approx(np.full(3, neighbors / 3))
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 def test_a_missing_neighbor_is_reported(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> None:
@@ -325,6 +331,7 @@ def test_nothing_is_left(cluster: dectool.Cluster) -> None:
     assert cluster.run(program, n=2, args=(0,)).values == before
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("sources", [3, 64, 100])
 @pytest.mark.parametrize("size", [5, 200_000])
 def test_an_average_has_as_many_terms_as_there_are_neighbors(sources: int, size: int) -> None:

@@ -82,6 +82,7 @@ CASES: dict[str, Callable[[], dict[str, Any]]] = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.filterwarnings("ignore:.*diverged")
 @pytest.mark.parametrize("case", CASES)
 def test_the_history_is_that_of_sim(case: str, cluster: dectool.Cluster) -> None:
@@ -100,6 +101,7 @@ def test_minibatches_are_the_same(cluster: dectool.Cluster) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("backends", [("sim", "mpi"), ("mpi", "stacked"), ("mpi", "mpi")])
 def test_a_run_goes_on_elsewhere(
     backends: tuple[str, str], cluster: dectool.Cluster, tmp_path: Path
@@ -133,7 +135,7 @@ SCRIPT = """
 """
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_every_rank_of_a_joined_job_has_the_history(tmp_path: Path) -> None:
     """What stops the run may be a function of the script, which only the script can import."""
     script = tmp_path / "script.py"
@@ -166,7 +168,7 @@ def test_wrong_options_are_named(cluster: dectool.Cluster) -> None:
         solve("mpi", env=5)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("stop", [None, {"gap": 0.0}], ids=["to the end", "may stop"])
 def test_the_starter_hears_of_its_progress(
     stop: Any, cluster: dectool.Cluster, monkeypatch: pytest.MonkeyPatch

@@ -39,6 +39,7 @@ class FarRunner:
         return run(by_way(program, "messages"), n, timeout=TIMEOUT, **options).values
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "check", [c for c in CHECKS if "window" in c.needs], ids=lambda check: check.name
 )
@@ -77,6 +78,7 @@ def lines(comm: Any) -> Any:
         return x, seen, win.value, win.weight, win.debiased
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("n", [1, 2, 3, 4])
 def test_the_interface_in_a_few_lines(cluster: dectool.Cluster, n: int, way: str) -> None:
@@ -131,7 +133,7 @@ def sequence(comm: Any, seed: int, kind: str, size: int, compressor: Any, steps:
     return kept
 
 
-@pytest.mark.sample
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("seed", range(6))
 def test_random_sequences(cluster: dectool.Cluster, seed: int, way: str) -> None:
@@ -140,6 +142,7 @@ def test_random_sequences(cluster: dectool.Cluster, seed: int, way: str) -> None
     same_as_sim(cluster, sequence, 4, way, args=(seed, kind, size, None, 8), seed=seed)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("way", WAYS[:2])
 @pytest.mark.parametrize("name", ["minmax8", "topk", "sign"])
 def test_compressed_sequences(cluster: dectool.Cluster, name: str, way: str) -> None:
@@ -152,18 +155,21 @@ def test_compressed_sequences(cluster: dectool.Cluster, name: str, way: str) -> 
     same_as_sim(cluster, sequence, 4, way, args=args, seed=1)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("way", WAYS[:2])
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind.startswith("torch")])
 def test_tensors(cluster: dectool.Cluster, kind: str, way: str) -> None:
     same_as_sim(cluster, sequence, 4, way, args=(4, kind, 300, None, 3), seed=1)
 
 
+@pytest.mark.rotating
 def test_large_values_by_message(cluster: dectool.Cluster) -> None:
     """Of 1 MB, in pieces and in both directions at once."""
     args = (0, "numpy float64", 150_000, None, 2)
     same_as_sim(cluster, sequence, 4, "messages", args=args, seed=1)
 
 
+@pytest.mark.rotating
 def test_groups_and_names(cluster: dectool.Cluster) -> None:
     """Each group has its own window of one name; a name is used again and again."""
 
@@ -210,6 +216,7 @@ def test_memory_that_cannot_be_mapped_is_reached_by_message(cluster: dectool.Clu
     same_as_sim(cluster, program, 4, "memory")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("way", WAYS)
 def test_nothing_is_left(cluster: dectool.Cluster, way: str) -> None:
     """No descriptor, no mapping, no thread, no name."""
@@ -269,6 +276,7 @@ def test_writing_to_a_freed_window_is_harmless(cluster: dectool.Cluster, way: st
     assert said == ("" if way == "memory" else "window 'w' was freed by rank 0")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("way", WAYS)
 def test_windows_that_live_shortly_are_not_mixed_up(cluster: dectool.Cluster, way: str) -> None:
     """One rank frees a window before its neighbor has mapped it, and opens the next."""

@@ -72,6 +72,7 @@ def put_to(comm: Any) -> None:
             comm.elapse(0.0)
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 @pytest.mark.parametrize(
     ("program", "way"),
@@ -88,6 +89,7 @@ def test_a_rank_that_dies_ends_the_run(cluster: dectool.Cluster, program: Any, w
         cluster.run(by_way(program, way), 2)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.timed
 @pytest.mark.parametrize("way", WAYS)
 def test_an_error_on_one_rank_stops_the_other(cluster: dectool.Cluster, way: str) -> None:
@@ -108,6 +110,7 @@ def test_an_error_on_one_rank_stops_the_other(cluster: dectool.Cluster, way: str
         assert all((slot == 1.0).all() for slot in got.values)
 
 
+@pytest.mark.rotating
 @pytest.mark.timed
 @pytest.mark.parametrize("way", WAYS)
 def test_waits_are_reported(cluster: dectool.Cluster, way: str) -> None:
@@ -166,6 +169,7 @@ def test_a_neighbor_that_returned_is_no_hope(cluster: dectool.Cluster, way: str)
         cluster.run(by_way(program, way), 2, args=(4,))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_rank_that_returned_still_serves(cluster: dectool.Cluster, way: str) -> None:
     def program(comm: Any) -> float:

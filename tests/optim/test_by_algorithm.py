@@ -39,6 +39,7 @@ def train(comm, algorithm, steps=STEPS):
 # Ranks that go on at their own pace begin a further step, which slower ones see; in step they are
 # equal, but for ADPSGD, where the order of averages at one time tells.
 @pytest.mark.slow
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("name", sorted(ALL.keys() - REFUSED - {"ADPSGD"}))
 def test_iterates_and_times_are_those_of_solve(name):
     compute = sim.Constant(1.0) if ALL[name].asynchronous else sim.Exponential(1.0)
@@ -61,7 +62,7 @@ def test_iterates_and_times_are_those_of_solve(name):
     assert max(times) == pytest.approx(solved.last["time"])
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_averages_of_pairs_train():
     result = dectool.run(
         lambda comm: train(comm, algorithms.ADPSGD(lr=0.01), 1000)[0],

@@ -12,6 +12,8 @@ from dectool import algorithms, compression, optim, sim, topology
 from dectool.errors import ArgumentError, ArgumentTypeError, DataError, UnsupportedOperation
 from tests.optim.networks import RING, N, flat, run, samples, wrapped
 
+pytestmark = pytest.mark.guarantee
+
 pytest.importorskip("safetensors")
 
 STEPS, STOP = 60, 30
@@ -125,6 +127,7 @@ def test_an_asynchronous_run_goes_on_in_the_simulator(tmp_path, strategy):
     assert equal(*both(tmp_path, strategy, compute=speeds))
 
 
+@pytest.mark.slow
 def test_simultaneous_asynchronous_updates_keep_their_order(tmp_path):
     assert equal(*both(tmp_path, optim.AsynchronousLocalSGD(7), compute=sim.Constant(0.1)))
 

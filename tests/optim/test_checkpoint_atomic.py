@@ -18,6 +18,8 @@ import dectool
 from dectool import optim, sim
 from dectool.errors import DataError
 
+pytestmark = pytest.mark.guarantee
+
 OPERATIONS = [
     *(
         (os, name)
@@ -166,6 +168,7 @@ def test_repeated_interruptions_lose_nothing_and_the_next_save_cleans_up(tmp_pat
     assert names == ["checkpoint", "frozen", "notes", "rank"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["rank-0001*", "frozen*"])
 @pytest.mark.parametrize("damage", ["mixed", "missing", "truncated", "bit flip"])
 def test_a_damaged_file_is_detected(tmp_path, pattern, damage):

@@ -15,6 +15,8 @@ import dectool
 from dectool import optim
 from dectool.errors import ArgumentError, ArgumentTypeError
 
+pytestmark = pytest.mark.guarantee
+
 FORMAT_1 = Path(__file__).parent / "checkpoint_format_1"
 """Written in format 1 by ``dectool.run(train, 2, args=(FORMAT_1, 0, 3))``."""
 
@@ -71,6 +73,7 @@ class Counting(nn.Linear):
         self.calls = state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["sim", pytest.param("mpi", marks=pytest.mark.slow)])
 def test_two_models_extra_state_and_all_generators_resume(tmp_path, backend, request):
     def program(comm, start):

@@ -37,7 +37,7 @@ CASES = builtin_cases() | {
 
 
 @pytest.mark.slow
-@pytest.mark.sample(5 * len(CASES))
+@pytest.mark.sample(33)
 @pytest.mark.parametrize("check", CHECKS)
 @pytest.mark.parametrize("name", CASES)
 def test_strategy_conforms(name, check):
@@ -51,12 +51,14 @@ def case_on_processes(request, cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.sample
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("check", CHECKS)
 def test_strategy_conforms_on_processes(case_on_processes, check):
     CHECKS[check](case_on_processes)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_random_events_with_all_reduce_equal_a_single_process(seed):
     case = CASES["AllReduce-buckets" if seed == 3 else "AllReduce"]
@@ -65,7 +67,7 @@ def test_random_events_with_all_reduce_equal_a_single_process(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(11)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", CASES)
 def test_random_events_with_sync_backward(name):
     check_random_events(CASES[name], seed=2 * list(CASES).index(name) + 5)
@@ -104,6 +106,7 @@ class Smoothed(optim.Strategy):
         return self.init(r) if self.mistake == "forgets" else State(**saved)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "check"),
     [

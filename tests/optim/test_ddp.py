@@ -42,6 +42,8 @@ def weights(*args):
     return [states[0]["weight"].tolist() for states in dectool.run(train, 3, args=args).values]
 
 
+@pytest.mark.slow
+@pytest.mark.guarantee
 @pytest.mark.parametrize("strategy", [optim.AllReduce(), optim.AWC(), optim.DiLoCo(2)], ids=repr)
 def test_it_equals_the_wrapped_optimizer_and_resumes_from_plain_state_dicts(strategy):
     expected = weights(strategy, "by hand")

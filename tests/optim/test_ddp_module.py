@@ -71,6 +71,8 @@ STATEFUL = [
 ]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", STATEFUL, ids=abbreviate)
 def test_the_state_survives_a_new_optimizer_and_the_old_one_is_freed(strategy):
     def program(comm):
@@ -87,6 +89,8 @@ def test_the_state_survives_a_new_optimizer_and_the_old_one_is_freed(strategy):
     assert torch.equal(run(program), run(by_hand, strategy))
 
 
+@pytest.mark.slow
+@pytest.mark.guarantee
 @pytest.mark.parametrize("strategy", STATEFUL, ids=abbreviate)
 @pytest.mark.parametrize("order", ["before wrapping", "after wrapping", "wrapped by hand"])
 def test_loaded_state_resumes_exactly(strategy, order):
@@ -112,6 +116,7 @@ def test_loaded_state_resumes_exactly(strategy, order):
     assert torch.equal(run(program), run(by_hand, strategy))
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("strategy", STATEFUL[:2], ids=abbreviate)
 def test_one_state_dict_holds_the_state_of_two_wrappers(strategy):
     def program(comm, interrupted):
@@ -324,6 +329,7 @@ def test_buffers_are_broadcast_at_the_end_of_each_round_only(strategy):
     assert (first == second).all(1).tolist() == [False, False, True] * 2
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "strategy",
     [optim.DiLoCo(2), optim.StreamingDiLoCo(4, fragments=2), optim.SparseLoCo(2, 16, 16, bits=32)],
@@ -407,6 +413,7 @@ def test_a_copy_communicates_once_it_is_trained(strategy, clone):
     assert torch.equal(run(program), run(by_hand, strategy))
 
 
+@pytest.mark.guarantee
 def test_the_state_dict_of_a_wrapping_optimizer_resumes_the_strategy():
     def program(comm, interrupted):
         saved = ()

@@ -108,6 +108,7 @@ def train(comm, strategy, passes, recomputed=False):
     ],
 )
 @pytest.mark.slow
+@pytest.mark.sample(2)
 def test_the_passes_add_up_to_that_of_the_sum(strategy, passes):
     found = run(train, strategy, passes)
     assert torch.equal(*found)
@@ -164,6 +165,7 @@ def test_a_rank_without_batches_follows_each_pass():
     torch.testing.assert_close(run(program, in_turn), run(program, together))
 
 
+@pytest.mark.slow
 def test_with_bagua_averages_each_pass():
     def script():
         import dectool.compat.bagua.torch_api as bagua

@@ -20,6 +20,7 @@ def train(comm, strategy, kind, options):
     return x.item()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [optim.GradientTracking(), algorithms.EXTRA(lr=1.0)])
 def test_an_adaptive_optimizer_is_warned_of_because_it_misses_the_optimum(strategy):
     with pytest.warns(RuntimeWarning, match="exact only with SGD: Adam rescales"):

@@ -14,6 +14,8 @@ from dectool import optim, sim, topology
 from dectool.errors import MessageLostError, PeerLostError, UnsupportedOperation
 from tests.optim import fault_schedules
 
+pytestmark = pytest.mark.guarantee
+
 FAULTS = [
     sim.MessageLoss(0.2),
     sim.Crash(2, at=2.5),
@@ -144,6 +146,7 @@ def test_the_average_is_that_of_the_survivors():
     assert run(train, sim.Crash(0, at=1.0), sim.MessageLoss(0.9)) == [None, 2.0, 2.0, 2.0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [optim.AWC(), optim.ADPSGD()], ids=repr)
 def test_checkpoints_at_every_step_survive_a_restart(strategy, tmp_path):
     def train(comm):
@@ -209,6 +212,7 @@ def test_diloco_follows_its_equation_among_the_ranks_of_each_round():
     assert values == pytest.approx([x] * 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ddp", [False, True], ids=["optimizer", "ddp"])
 @pytest.mark.parametrize("loop", ["range", "steps", "epochs"])
 def test_a_rejoined_rank_is_as_if_it_had_never_left(ddp, loop):

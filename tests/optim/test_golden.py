@@ -140,6 +140,7 @@ def figures(X):
     return X[0, 0], X[0, 1], X[3, 7], (X**2).sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", GOLDEN)
 def test_golden_numbers(name):
     (strategy, graph, options), expected = GOLDEN[name]
@@ -153,6 +154,7 @@ def test_outer_steps_are_not_heavy_ball_steps():
     assert min(abs(a - b) for a, b in zip(found, heavy_ball, strict=True)) > 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "algorithm", [algorithms.EXTRA(lr=LR), algorithms.ATCGradientTracking(lr=LR)]
 )

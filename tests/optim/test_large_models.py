@@ -34,7 +34,7 @@ def train(comm, strategy):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(9)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", CASES)
 def test_a_million_parameters_train(name):
     case = CASES[name]

@@ -146,7 +146,7 @@ class Noise(Dataset):
         return torch.rand(())
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_workers_draw_other_numbers_on_each_rank_in_each_epoch():
     def draws(seed, epoch=0):
         ranks = batches(Noise(), n=2, seed=seed, batch_size=4, num_workers=1, epoch=epoch)
@@ -261,6 +261,7 @@ def test_workers_do_not_change_the_batches_of_a_stream(splits):
     assert read(num_workers=2, persistent_workers=True) == expected
 
 
+@pytest.mark.slow
 def test_a_presharded_stream_is_not_split_again():
     for (epoch,) in batches(Stream(splits=True), 2, partition="presharded", num_workers=2):
         assert [sorted(batch) for batch in listed(epoch)] == [[*range(k, 12, 2)] for k in (0, 1)]
@@ -272,6 +273,7 @@ class Augmented(Noise):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("taken", [4, 5])
 @pytest.mark.parametrize(
     ("dataset", "options"),
@@ -302,6 +304,7 @@ class Preempted(Noise):
         return index
 
 
+@pytest.mark.slow
 def test_workers_outlive_a_sigterm_that_the_rank_handles():
     def program(comm):
         before = set(multiprocessing.active_children())

@@ -17,6 +17,7 @@ from tests.optim.networks import J, N, flat, network, run, samples, wrapped
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW])
 @pytest.mark.parametrize("clip", [None, 0.05])
 def test_mean_gradients_are_those_of_one_process_with_the_joined_batch(kind, clip):

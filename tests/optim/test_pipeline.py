@@ -74,6 +74,8 @@ def test_buckets_cover_every_element_once(most):
         assert 4 * span.numel <= (most if len(span.parts) > 1 else max(most, _spans.UNSPLIT))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("compressor", ["sign", "minmax8", "blocktopk:1,block=4", "qsgd:15"])
 @pytest.mark.parametrize(("n", "ranks_per_node"), [(3, 1), (4, 2), (5, 2)])
 def test_error_feedback_loses_nothing(compressor, n, ranks_per_node):
@@ -186,6 +188,8 @@ def test_buckets_are_sent_in_the_order_of_the_backward_pass():
     assert step_time(optim.AllReduce(), **how) == pytest.approx(1.5 + 4, abs=1e-3)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("strategy", "models"),
     [
@@ -282,6 +286,7 @@ class Attention(torch.nn.Sequential):
         return self[1](x, x, x)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [optim.ATC(), optim.ATC("minmax8"), optim.Hierarchical(PAIR)],
@@ -371,7 +376,7 @@ COMBINED = [
 
 
 @pytest.mark.slow
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", COMBINED, ids=abbreviate)
 def test_processes_match_the_simulator_with_several_buckets(cluster, strategy):
     how = {"topology": SCHEDULE, "ranks_per_node": 2, "args": (strategy,)}
@@ -396,7 +401,7 @@ def combination(request):
 
 
 @pytest.mark.slow
-@pytest.mark.sample
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("check", CHECKS)
 def test_combinations_conform(combination, check):
     CHECKS[check](combination)

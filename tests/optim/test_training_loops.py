@@ -64,6 +64,8 @@ def clamp(model):
 # -- loads and edits -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @each(*STATEFUL)
 def test_training_after_a_load_equals_a_new_run(strategy):
     def train(comm, how):
@@ -166,6 +168,8 @@ def test_the_optimizer_of_an_earlier_phase_stays_silent():
     assert run(train) == [0, 0]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @each(BUCKETS, optim.DiLoCo(1), optim.GradientTracking())
 def test_parameters_are_aligned_separate_and_freed(strategy):
     def train(comm):
@@ -228,6 +232,8 @@ def resumed(comm, strategy, dtype, files=None):
     return steps(comm, model, optimizer, range(3, 8)), file.getvalue()
 
 
+@pytest.mark.slow
+@pytest.mark.guarantee
 @pytest.mark.parametrize(
     ("strategy", "dtype"),
     [(Undeclared(2), torch.float32), *((one, torch.bfloat16) for one in STATEFUL)],
@@ -292,6 +298,8 @@ def ddp_loop(comm, strategy, sync="backward", batches=(4, 4)):
     return flat(model), scaler.get_scale()
 
 
+@pytest.mark.slow
+@pytest.mark.sample(2)
 @each(optim.AllReduce(), BUCKETS)
 @pytest.mark.parametrize("sync", ["step", "backward"])
 @pytest.mark.parametrize("batches", [(4, 4), (1, 4)])
@@ -301,6 +309,8 @@ def test_a_ddp_loop_equals_one_process(strategy, sync, batches):
     torch.testing.assert_close(first, ddp_loop(None, None, batches=batches))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @each(SIGN, optim.AllReduce(compressor="blocktopk:4"), optim.PowerSGD(1))
 @pytest.mark.parametrize("sync", ["step", "backward"])
 def test_error_feedback_ignores_skipped_steps_and_the_loss_scale(strategy, sync):

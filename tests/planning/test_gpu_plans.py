@@ -93,6 +93,7 @@ def test_a_counted_model_runs_on_a_gpu_as_it_is_planned():
     assert dectool.run(program, n=2, compute=PRODUCTS).time == pytest.approx(0.025)
 
 
+@pytest.mark.slow
 def test_the_optimizer_and_the_strategies_take_time():
     def exposed(candidate: Any, gpu: Any = TRAFFIC) -> float:
         return float(one(candidate, gpu).arithmetic)
@@ -116,7 +117,7 @@ def test_a_codec_applies_to_strategies_that_compress_by_themselves():
     assert any("no time" in note for note in dectool.plan(layer(), network=FAST, **options).notes)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_the_mean_effect_of_jitter_is_that_of_sampling_it():
     options: dict[str, Any] = {"network": sim.Fabric(8, nic=1e30), "step_time": 1}
     for candidate, steps in ((optim.AllReduce(), 100), (optim.LocalSGD(4), 200)):

@@ -56,6 +56,7 @@ def test_checkpointing_recomputes_all_products_or_every_second():
     assert all("forward" not in vars(one) for one in model.modules())
 
 
+@pytest.mark.rotating
 def test_selective_checkpointing_keeps_attention():
     def count(**options: Any) -> int:
         found = dectool.plan("gpt2", gpu="a100", batch="1x64", **options)._scenario.model.profile
@@ -179,6 +180,7 @@ def test_the_verdict_on_memory_has_three_levels():
     assert [(one.fits, one.tight) for one in verdicts] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "rows", "memory", "changes"),
     [
@@ -201,6 +203,7 @@ def test_what_does_not_fit_gets_a_recipe_that_does_and_no_other_advice(
     assert (fixed.fits, fixed.tight) == (True, False)
 
 
+@pytest.mark.rotating
 def test_the_cheapest_recipe_counts_the_communication_between_workers():
     """Shards within a node are the fastest worker, but all-reduce would then cross more links."""
     network = sim.Fabric(ranks_per_node=2, sites={"a": 2, "b": 2}, nic=1e9, wan=MB / 10)
@@ -233,6 +236,7 @@ def test_a_measured_step_carries_over_and_narrows_the_range():
     assert other.step_time == pytest.approx(carried.step_time * 31 / 23)
 
 
+@pytest.mark.slow
 def test_a_measured_step_includes_the_communication_of_its_ranks():
     options = {"network": sim.Fabric(4, nic=10 * MB), "candidates": [optim.AllReduce()]}
     assert plan(measured="4s,n=4", **options)[0].step_time == pytest.approx(4, rel=2e-3)

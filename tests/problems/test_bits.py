@@ -32,6 +32,7 @@ def points(p: problems.Problem, k: int, batch: tuple[int, ...], dtype: str, seed
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @settings(max_examples=examples(80), deadline=None)
 @given(n=sizes, d=dims, batch=batches, dtype=dtypes, seed=seeds)
 def test_all_ranks_equal_one_rank(make, kind, n, d, batch, dtype, seed):
@@ -46,6 +47,7 @@ def test_all_ranks_equal_one_rank(make, kind, n, d, batch, dtype, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @settings(max_examples=examples(40), deadline=None)
 @given(n=sizes, d=dims, batch=batches, seed=seeds, data=st.data())
 def test_any_ranks_in_any_order(make, kind, n, d, batch, seed, data):
@@ -59,6 +61,7 @@ def test_any_ranks_in_any_order(make, kind, n, d, batch, seed, data):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @settings(max_examples=examples(40), deadline=None)
 @given(n=sizes, d=dims, seed=seeds)
 def test_strides_of_x_do_not_matter(make, kind, n, d, seed):
@@ -72,6 +75,7 @@ def test_strides_of_x_do_not_matter(make, kind, n, d, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @settings(max_examples=examples(40), deadline=None)
 @given(n=sizes, d=dims, seed=seeds)
 def test_a_batch_entry_has_the_bits_of_its_own(make, kind, n, d, seed):
@@ -106,7 +110,7 @@ class Stacked:
         )
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @settings(max_examples=examples(40), deadline=None)
 @given(n=sizes, d=dims, batch=batches, b=st.integers(1, 9), seed=seeds)
 def test_minibatches_equal_one_rank(make, data_kind, n, d, batch, b, seed):

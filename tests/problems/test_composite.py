@@ -38,6 +38,7 @@ def composite(make, kind, r, n=4, d=3, seed=1):
     return Composite(make(kind, n, d, seed), r)
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("r", TERMS, ids=repr)
 def test_the_optimum_is_where_subgradients_hold_zero(make, kind, r):
     p = composite(make, kind, r)

@@ -116,6 +116,8 @@ class Plain(problems.Problem):
         return gradient(x, *SHARDS[rank]) + 0.3 * bump_slope(x)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 @pytest.mark.parametrize(
     "options", [{}, {"batch_size": 4}, {"method": algorithms.GTSAGA(0.05)}], ids=str

@@ -19,6 +19,7 @@ def central(f, x: np.ndarray, h: float = 1e-5) -> np.ndarray:
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @settings(max_examples=examples(30), deadline=None)
 @given(n=st.integers(1, 5), d=st.integers(1, 5), seed=seeds, weighted=st.booleans())
 def test_local_gradient_and_hessian(make, kind, n, d, seed, weighted):

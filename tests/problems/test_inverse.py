@@ -84,6 +84,7 @@ def test_proximal_points_are_firmly_nonexpansive_and_best(make, kind, n, d, seed
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @settings(max_examples=examples(20), deadline=None)
 @given(n=st.integers(1, 9), d=st.integers(1, 7), seed=seeds, batch=st.sampled_from([(), (3,)]))
 def test_all_ranks_equal_one_rank(make, kind, n, d, seed, batch):

@@ -48,6 +48,7 @@ def points(problem, *batch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("turn", [0, 1, 2])
 def test_gradients_are_those_of_autograd(turn):
     p = network()
@@ -120,6 +121,7 @@ def test_another_loss_and_layers_that_are_frozen():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.filterwarnings("ignore:There is a performance drop:UserWarning")
 @pytest.mark.parametrize(
     ("model", "shape"),
@@ -179,6 +181,7 @@ def test_backends_give_the_same_bits(dtype):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("threads", [1, 2])
 @pytest.mark.parametrize(("inside", "hidden"), [(784, 128), (64, 8)])
 def test_one_copy_has_the_bits_that_it_has_among_many(inside, hidden, threads):

@@ -16,6 +16,7 @@ seeds = st.integers(0, 2**16)
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @settings(max_examples=examples(25), deadline=None)
 @given(n=st.integers(1, 6), d=st.integers(1, 6), seed=seeds)
 def test_optimum_has_no_gradient(make, kind, n, d, seed):
@@ -164,7 +165,7 @@ def test_minibatch_gradient_is_unbiased(make, data_kind):
         assert p.sample_grad(x, rank, Every(), m) == pytest.approx(p.grad(x, rank), rel=1e-12)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_minibatch_draws_from_the_ranks_own_shard(make, data_kind):
     p = make(data_kind, 6, 3, 2)
     x = np.zeros(p.shape)

@@ -11,6 +11,8 @@ import pytest
 
 from tests.released.surface import arguments, surface
 
+pytestmark = pytest.mark.guarantee
+
 RELEASED = Path(__file__).with_name("surface.txt").read_text().splitlines()
 """The public surface of commits 3d4aa6b, 84492e4, 9b0b9dd and 97f494b; see ``surface.py``."""
 
@@ -46,6 +48,7 @@ def lost(then: str, now: str, *, named: bool = False) -> str:
     return ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", sorted({line.partition(":")[0] for line in RELEASED}))
 def test_released_names_and_arguments_are_there(module: str) -> None:
     here = importlib.import_module(module)

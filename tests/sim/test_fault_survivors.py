@@ -12,6 +12,8 @@ import pytest
 import dectool
 from dectool import sim
 
+pytestmark = pytest.mark.guarantee
+
 NETWORK = sim.AlphaBeta(latency=0.1, bandwidth=1e3)
 
 
@@ -138,6 +140,7 @@ def test_two_crashes_in_one_mean(algorithm):
                 check_agreement(values, {first, second})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [0.01, 1.0, np.inf])
 def test_both_sides_of_a_partition_never_commit_different_means(length):
     def program(comm):

@@ -61,6 +61,7 @@ WRITES = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("faults", [(), (sim.MessageLoss(1e-12),)], ids=["whole", "faulty"])
 @pytest.mark.parametrize("what", WRITES)
 def test_a_window_holds_its_slots_and_no_queue(what, faults):
@@ -144,6 +145,7 @@ def queue(comm, k):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("faults", [(), (sim.MessageLoss(1e-12),)], ids=["whole", "faulty"])
 @pytest.mark.parametrize("program", [unread_shares, unread_puts, queue])
 def test_work_grows_with_the_messages(program, faults):

@@ -35,7 +35,7 @@ def both():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(12)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.name)
 def test_conformance(check, monkeypatch):
     for name, module in list(sys.modules.items()):
@@ -56,6 +56,7 @@ def train(comm, strategy):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -77,6 +78,7 @@ def test_strategies(both, strategy):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [optim.AWC(), optim.WindowAverage()], ids=abbreviate)
 @pytest.mark.parametrize("restart", [None, 0.02])
 def test_crashes(both, strategy, restart):
@@ -86,6 +88,7 @@ def test_crashes(both, strategy, restart):
     assert inside == apart
 
 
+@pytest.mark.slow
 def test_pytorchs_refusal_of_a_fork_says_what_to_do():
     def program(comm):  # as backward() does once the parent has started autograd's threads
         raise RuntimeError("See https://github.com/pytorch/pytorch/wiki/Autograd-and-Fork")
@@ -94,11 +97,13 @@ def test_pytorchs_refusal_of_a_fork_says_what_to_do():
         dectool.run(program, 2, backend="sim-processes")
 
 
+@pytest.mark.slow
 def test_each_rank_has_its_own_process():
     pids = dectool.run(lambda comm: os.getpid(), 3, backend="sim-processes").values
     assert len({*pids, os.getpid()}) == 4
 
 
+@pytest.mark.slow
 def test_a_deadlock_names_the_line():
     def program(comm):
         return comm.recv(1 - comm.rank)
@@ -107,12 +112,13 @@ def test_a_deadlock_names_the_line():
         dectool.run(program, 2, backend="sim-processes")
 
 
+@pytest.mark.slow
 def test_a_process_that_dies_is_reported():
     with pytest.raises(BackendError, match="rank 0 died with exit code 7"):
         dectool.run(lambda comm: os._exit(7), 2, backend="sim-processes")
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.skipif(not os.path.exists("/proc/self/statm"), reason="memory is read from /proc")
 def test_ranks_that_do_not_fit_in_memory_are_refused(monkeypatch):
     def program(comm):

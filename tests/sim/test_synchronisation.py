@@ -78,6 +78,7 @@ EXACT = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", EXACT)
 def test_cycle_times_of_small_graphs(name: str) -> None:
     make, exact = EXACT[name]
@@ -94,7 +95,7 @@ def time_of_barriers(n: int, steps: int, backend: str) -> float:
     return dectool.run(program, n, backend=backend, compute=sim.Exponential(0.5), seed=2).time
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("n", [4, 16])
 def test_barrier_takes_the_harmonic_number(n: int) -> None:
     steps = 40_000 // n
@@ -102,7 +103,7 @@ def test_barrier_takes_the_harmonic_number(n: int) -> None:
     assert measured == pytest.approx(0.5 * harmonic(n), rel=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_stacked_has_the_same_times() -> None:
     """So what is measured on one holds for the other."""
     graphs = [make() for make, _ in EXACT.values()] + [directed_ring(n) for n in (2, 4, 5, 8)]

@@ -48,6 +48,7 @@ def named(kind, found):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("kind", DESCENTS, ids=lambda kind: kind.__name__)
 @settings(max_examples=examples(5), deadline=None, derandomize=True)
 @given(
@@ -77,7 +78,7 @@ def test_guarantees_hold(kind, n, d, mu, make, share, seed):
                 assert bound.check(history)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @settings(max_examples=examples(12), deadline=None, derandomize=True)
 @given(n=st.integers(2, 9), make=st.sampled_from(GRAPHS), seed=st.integers(0, 99))
 def test_averaging_keeps_its_bounds(n, make, seed):
@@ -199,7 +200,7 @@ def test_steps_that_are_the_largest():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_largest_stable_steps_are_above():
     for kind in (algorithms.DGD, algorithms.EXTRA, algorithms.D2, algorithms.ATCGradientTracking):
         most = theory.largest_stable_lr(kind(lr=0.1), QUADRATIC, RING.lazy())

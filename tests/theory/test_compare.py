@@ -15,6 +15,7 @@ NAMES += ["DmSGD", "QuasiGlobalMomentum", "DecentLaM"]
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", [*NAMES, "AllReduceGD", "LEAD", "BEER"])
 def test_every_iterate_is_predicted(name):
     extra = {"compressor": "identity"} if name in ("LEAD", "BEER") else {}
@@ -82,7 +83,7 @@ def test_every_step_of_a_period_is_predicted(algorithm, graph, period):
     assert max(check.error for check in agreement.checks) < 1e-12
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_other_problems_are_compared_by_rate():
     rng = np.random.default_rng(0)
     A = rng.normal(size=(80, 3)) * [3.0, 2.0, 1.0]
@@ -112,6 +113,7 @@ def test_averaging_from_its_own_start():
     assert theory.compare(history, theory.predict(algorithms.Gossip(), problem, RING)).verdict
 
 
+@pytest.mark.guarantee
 def test_a_loaded_history_and_its_plot(tmp_path):
     dgd = algorithms.DGD(lr=0.1)
     x0 = np.arange(8.0)[:, None]

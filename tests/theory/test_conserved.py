@@ -34,6 +34,7 @@ def test_without_compression_the_rate_is_that_of_the_method_itself(same, of):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["LEAD", "CEDAS", "BEER", "CHOCO", "DeepSqueeze", "EF21", "EFSGD"])
 def test_compressed_methods_end_where_they_are_predicted(name):
     algorithm = compressed(name)

@@ -51,6 +51,7 @@ RUNS = [
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("algorithm", "graph", "source"), RUNS, ids=abbreviate)
 @pytest.mark.parametrize("network", [NETWORK, LOGGP], ids=["AlphaBeta", "LogGP"])
 def test_a_run_costs_what_is_said(algorithm, graph, source, network):

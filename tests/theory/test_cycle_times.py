@@ -43,6 +43,8 @@ def karp(graph, c, d):
     return np.min([(walks[n] - walks[k]) / (n - k) for k in range(n)], axis=0).max()
 
 
+@pytest.mark.slow
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("seed", range(60))
 def test_cycle_time_is_that_of_the_worst_circuit(seed):
     rng = np.random.default_rng(seed)
@@ -59,6 +61,7 @@ def test_cycle_time_is_that_of_the_worst_circuit(seed):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "graph",
     [
@@ -90,7 +93,7 @@ def stale_clocks(graph, draw, staleness, steps):
     return np.array(times[staleness:])
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("staleness", [0, 1, 3])
 def test_staleness_against_the_recursion(staleness):
     graph, means = topology.path(4), np.array([1.0, 1.0, 1.5, 1.0])
@@ -145,7 +148,7 @@ def test_very_slow_rank():
     assert found > 1e6
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_too_many_states_say_what_to_do():
     with pytest.raises(ArgumentError, match=r"ring of 64 has at least .*Simulate instead"):
         theory.exponential_cycle_time(topology.ring(64))

@@ -45,6 +45,7 @@ def test_spectrum_is_that_of_the_block_matrix(name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", NAMES)
 def test_iterates_end_where_it_is_predicted(name):
     algorithm = algorithms.get(name, lr=LR)
@@ -75,7 +76,7 @@ def test_every_iterate_is_predicted_though_weights_settle_first(name):
     assert theory.compare(history, prediction).verdict
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("name", ["AB", "ATCPushPull", "PushDIGing"])
 def test_largest_stable_step(name):
     largest = theory.largest_stable_lr(algorithms.get(name, lr=LR), QUADRATIC, GRAPHS[name])

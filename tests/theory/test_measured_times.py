@@ -95,6 +95,7 @@ def measured(backend, graph, compute, copies, steps):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", GRAPHS)
 def test_stacked_clocks_have_the_exact_cycle_time(name):
     graph = GRAPHS[name]
@@ -104,6 +105,7 @@ def test_stacked_clocks_have_the_exact_cycle_time(name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", LARGE)
 def test_stacked_clocks_on_large_graphs(name):
     graph, expected, within = LARGE[name]
@@ -113,6 +115,7 @@ def test_stacked_clocks_on_large_graphs(name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", GRAPHS)
 def test_simulated_clocks_are_the_stacked_ones(name):
     """So the cycle times above are those of both."""
@@ -132,6 +135,7 @@ def test_unequal_means():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("delay", [0.0, 0.7])
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 @pytest.mark.parametrize("name", ["path 5", "directed ring 8", "one-peer exponential 8"])
@@ -184,7 +188,7 @@ def test_slowness_spreads_by_one_edge_a_step():
     np.testing.assert_allclose(steps, expected)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_barrier_costs_the_expected_maximum():
     steps, n, marks = 4000, 8, []
 

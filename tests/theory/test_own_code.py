@@ -84,6 +84,7 @@ AFFINE = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", AFFINE)
 def test_iterates_are_those_of_separate_ranks(name):
     algorithm, x0 = AFFINE[name], np.arange(8.0).reshape(4, 2)
@@ -103,7 +104,7 @@ def test_a_sum_couples_coordinates_and_not_ranks():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_the_largest_stable_learning_rate_sees_all_coordinates():
     @dataclass(frozen=True)
     class Scaled(algorithms.Algorithm):

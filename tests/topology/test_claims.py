@@ -157,6 +157,7 @@ CLAIMS = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", CLAIMS)
 @given(data=st.data())
 @settings(max_examples=examples(20), deadline=None)
@@ -183,6 +184,7 @@ def test_constructor(name, data):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", [name for name in CLAIMS if name not in ("named", "petersen")])
 @given(data=st.data())
 @settings(max_examples=examples(5), deadline=None)

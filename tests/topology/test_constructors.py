@@ -33,6 +33,7 @@ SIZED = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(70)
 @pytest.mark.parametrize("weights", WEIGHTS)
 @pytest.mark.parametrize("n", [1, 2, 3])
 @pytest.mark.parametrize("name", SIZED)

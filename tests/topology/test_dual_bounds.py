@@ -30,6 +30,7 @@ def centered(X):
     return X / np.maximum(np.linalg.norm(X, axis=0), 1e-300)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("mixing", [True, False])
 @pytest.mark.parametrize("make", [undirected, directed])
 def test_every_dual_point_is_a_bound(make, mixing):

@@ -68,6 +68,7 @@ PUBLISHED = [
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("graph", "weights", "value"), PUBLISHED)
 def test_published_values(graph, weights, value):
     t = topology.from_graph(graph, weights=weights)
@@ -114,6 +115,7 @@ TRANSITIVE = [
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("weights", [MIXING, AVERAGING])
 @pytest.mark.parametrize(("make", "sizes", "value"), TRANSITIVE)
 def test_edge_transitive(make, sizes, value, weights):
@@ -173,7 +175,7 @@ def least_norm(cp, matrix, limits):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(5)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(20))
 def test_semidefinite_solver(seed, monkeypatch):
     cp = pytest.importorskip("cvxpy", reason="the semidefinite solver is not installed")
@@ -211,7 +213,7 @@ def test_no_chain_without_self_loops_is_faster_on_the_wheel():
     assert least_norm(cp, matrix, limits) == pytest.approx(0.75, abs=1e-7)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_two_thousand_ranks(monkeypatch):
     monkeypatch.setattr(_fastest_smooth, "_GAP", 0.02)
     t = topology.random_regular(2000, 4, seed=1, weights=MIXING)
@@ -222,7 +224,7 @@ def test_two_thousand_ranks(monkeypatch):
     assert t.rho < topology.random_regular(2000, 4, seed=1, weights="best_constant").rho
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("weights", [MIXING, AVERAGING])
 def test_gradients_agree_with_barrier(weights, monkeypatch):
     graph = nx.random_regular_graph(3, 40, seed=3)
@@ -234,7 +236,7 @@ def test_gradients_agree_with_barrier(weights, monkeypatch):
     assert 1e-6 < t.certified_gap < (0.01 if weights == MIXING else 0.03)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("make", [topology.path, topology.star, topology.tree])
 def test_large_graphs_are_no_slower_than_by_a_rule(make):
@@ -256,7 +258,7 @@ def test_large_complete_graphs_are_done_at_once(weights):
     assert t.certified_gap < 1e-14
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_gradients_where_the_block_is_the_whole_space(monkeypatch):
     """The filter must not drown directions in the rounding of the largest ones."""
     graph = nx.random_labeled_tree(12, seed=6)

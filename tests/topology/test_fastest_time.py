@@ -52,6 +52,7 @@ def least_seconds(times, port):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_parallel_ports_are_solved_exactly(seed):
     graph = house()
@@ -64,6 +65,7 @@ def test_parallel_ports_are_solved_exactly(seed):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_serial_ports_are_bounded_and_not_far(seed):
     graph = house()
@@ -77,7 +79,7 @@ def test_serial_ports_are_bounded_and_not_far(seed):
     assert plan.seconds_per_round == pytest.approx(max(at))
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("port", ["parallel", "serial"])
 def test_the_bound_does_not_trust_the_weights(port, monkeypatch):
     """With poor weights but true bounds, the time is too long, and the bound still holds."""
@@ -97,6 +99,7 @@ def test_the_bound_does_not_trust_the_weights(port, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("port", ["parallel", "serial"])
 @pytest.mark.parametrize("weights", ["fastest_mixing", "fastest_averaging"])
 def test_what_a_plan_says(weights, port):

@@ -169,6 +169,7 @@ def test_rates_by_enumeration(name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", KNOWN)
 def test_law_is_that_of_the_steps(name):
     schedule, number = KNOWN[name][0], 300

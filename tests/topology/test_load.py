@@ -77,6 +77,7 @@ FILES = {
 }
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("form", FILES)
 def test_each_form_gives_the_graph(form, tmp_path):
     t = topology.load(written(tmp_path / "square.data", FILES[form]))

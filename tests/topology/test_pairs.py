@@ -34,6 +34,7 @@ def bluefog_exponential(nodes, devices, rank, k):
     return node * devices + (device + hop) % devices
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("nodes", [2, 3, 4, 8])
 @pytest.mark.parametrize("devices", [3, 4, 8, 9])
 @pytest.mark.parametrize(
@@ -115,6 +116,7 @@ def test_geographic_gossip_walks_toward_the_target():
 PARTS = topology.from_graph(nx.Graph([(0, 1), (2, 3)]), name="two pairs", require_connected=False)
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     ("call", "error", "message"),
     [

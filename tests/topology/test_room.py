@@ -52,6 +52,7 @@ MANY = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.timed
 @pytest.mark.parametrize("family", MANY)
 def test_more_ranks_than_fit_are_refused_at_once(family):

@@ -40,6 +40,7 @@ def computed(t):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("weights", ["metropolis_hastings", "metropolis_hastings_boyd", "uniform"])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_sparse_equals_dense(family, weights):
@@ -49,6 +50,7 @@ def test_sparse_equals_dense(family, weights):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("weights", ["max_degree", "best_constant", "lazy", "uniform_push"])
 @pytest.mark.parametrize("family", ["ring", "random_regular", "tree"])
 def test_sparse_equals_dense_for_other_rules(family, weights):
@@ -64,6 +66,7 @@ def directed(n):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "t",
     [
@@ -107,7 +110,7 @@ def test_factorizations_equal_dense(n, seed, weights):
     assert lowest == pytest.approx(values[0], abs=CLOSE)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_rings_of_ten_thousand():
     n = 10_000
     c = np.cos(2 * np.pi / n)
@@ -123,7 +126,7 @@ def test_rings_of_ten_thousand():
     assert topology.ring(n, weights="metropolis_hastings_boyd").rho == pytest.approx(1, abs=CLOSE)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_other_large_graphs():
     n = 10_000
     m = 100

@@ -8,6 +8,7 @@ from dectool.theory import claims
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "options",
     [

@@ -37,6 +37,7 @@ EXACT = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", EXACT)
 def test_sequences_average_exactly(name):
     assert EXACT[name]().verdict

@@ -11,6 +11,7 @@ RATES = (0.03125, 0.125)
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("graph", [topology.ring(8), topology.star(5), topology.complete(6)])
 @pytest.mark.parametrize("compressor", [compression.TopK(2), compression.QSGD(4)], ids=repr)
 def test_choco_gossip_keeps_its_bound(graph, compressor):

@@ -73,6 +73,7 @@ FAULTS = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_is_seen(fault, monkeypatch):
     claim, plant = FAULTS[fault]
@@ -100,7 +101,7 @@ def test_a_larger_step_breaks_the_bound(monkeypatch):
     assert "FAIL SSDA: rate: measured" in claims.ssda_is_its_block_matrix().verdict.text
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("claim", COUNTS)
 def test_counts(claim):
     found = claim()
@@ -113,6 +114,7 @@ def test_counts(claim):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("claim", COUNTS)
 def test_counts_on_other_graphs(claim):
     graphs = [topology.complete(4), topology.star(5), topology.path(4, weights="max_degree")]

@@ -22,6 +22,8 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
+@pytest.mark.sample(25)
 @pytest.mark.parametrize(("name", "argument", "wrong"), CASES)
 def test_what_is_of_another_type_is_refused_by_name(name, argument, wrong):
     with pytest.raises(ArgumentTypeError, match=r"topolog|problem"):

@@ -22,6 +22,7 @@ def test_tracking_on_many_graphs(graph):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("graph", DIRECTED, ids=lambda graph: graph.name)
 def test_tracking_on_many_digraphs(graph):
     assert claims.push_pull_is_its_block_matrix(graph, PLANE).verdict

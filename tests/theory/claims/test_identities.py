@@ -15,7 +15,7 @@ def failed(found):
     return {check.quantity.split(":")[0] for check in found.checks if not check}
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("problem", [PLANE, LOGISTIC], ids=lambda problem: type(problem).__name__)
 def test_identities_on_other_functions_and_graphs(problem):
     grid = topology.grid(2, 3)
@@ -38,6 +38,7 @@ def hasty(monkeypatch, kind):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["LEAD", "CEDAS", "CHOCO", "DCD", "BEER"])
 def test_a_slip_of_one_billionth_without_compression_is_seen(monkeypatch, name):
     hasty(monkeypatch, algorithms.ALGORITHMS[name])
@@ -45,6 +46,7 @@ def test_a_slip_of_one_billionth_without_compression_is_seen(monkeypatch, name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["AB", "PushPull", "ATCPushPull", "PushDIGing", "ADDOPT", "SGP"])
 def test_a_slip_of_one_billionth_on_digraphs_is_seen(monkeypatch, name):
     hasty(monkeypatch, algorithms.ALGORITHMS[name])

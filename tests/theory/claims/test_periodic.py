@@ -42,6 +42,7 @@ def test_rounds_that_begin_a_step_late_are_found(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("graph", [topology.ring(12), topology.grid(3, 4), topology.petersen()])
 def test_global_averages_help_up_to_one_over_the_gap(graph):
     assert claims.global_averages_help_up_to_one_over_the_gap(graph).verdict

@@ -16,13 +16,14 @@ GRAPHS = [*(topology.ring(n) for n in (12, 24, 48)), *(topology.grid(m, m) for m
 
 
 @pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("claim", CLAIMS)
 @pytest.mark.parametrize("heterogeneity", [1.0, 0.0])
 def test_transients_are_of_their_order(claim, heterogeneity):
     assert claim(heterogeneity=heterogeneity).verdict
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_other_topologies():
     assert claims.exact_diffusion_gains_after_n3_over_gap2(GRAPHS, heterogeneity=4.0).verdict
 
