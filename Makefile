@@ -91,7 +91,7 @@ demo: $(VENV)/.demo  ## algorithms against theory, then four strategies on a DDP
 	  verdict = dectool.Comparison.load('demo-output/study/comparison.json').ranking().verdict; \
 	  print('', textwrap.fill(verdict.splitlines()[0], 110), sep='\n')"
 
-test: $(VENV)/.dev  ## the fast tests of every package, all doctests, and one run on each real backend
+test: $(VENV)/.dev  ## the fast tests of every package, and one run on each real backend
 	$(call tests,fast,not slow) $(PARALLEL) $(SUBSET)
 
 test-slow: $(VENV)/.dev  ## the remaining tests, with a sample of the expensive ones

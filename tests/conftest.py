@@ -74,7 +74,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         has_processes = not _CLUSTERS.isdisjoint(fixtures)
         if has_processes or item.path.parent in _FOLDERS:
             item.add_marker(pytest.mark.processes)
-        if has_processes or "cuda_bodies" in fixtures or not markers.isdisjoint(_IMPLY_SLOW):
+        compiles = "cuda_bodies" in fixtures
+        if has_processes or compiles or not markers.isdisjoint(_IMPLY_SLOW):
             item.add_marker(pytest.mark.slow)
     if path := getattr(config, "workerinput", {}).get("process_tests"):
         groups = {item.nodeid: group for item in items if (group := _process_group(item))}

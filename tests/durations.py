@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import statistics
 import sys
@@ -16,11 +17,11 @@ from xml.etree import ElementTree
 ROOT = Path(__file__).parents[1]
 FILE = ROOT / "tests/durations.txt"
 
-BUDGETS = {"fast": 195, "slow": 1400, "timed": 60, "cuda": 100}
+BUDGETS = {"fast": 165, "slow": 1430, "timed": 60, "cuda": 100}
 """The most that the tests of each tier may take together [s].
 
-They are durations within ``.ci/run`` on the reference machine, where tests share two cores with each
-other and with Sphinx. At these sums it takes about 17 minutes, or 35 on a 2 GHz Xeon.
+They are durations within ``.ci/run`` on the reference machine, where tests share two cores with
+each other and with Sphinx. At these sums it takes about 17 minutes, or 35 on a 2 GHz Xeon.
 """
 
 Durations = dict[tuple[str, str], float]
@@ -74,7 +75,12 @@ def estimate_slowdown(measured: Durations, recorded: Durations) -> float:
 def merge_durations(measured: Durations, recorded: Durations) -> Durations:
     """Return the recorded durations, updated by a run on any machine."""
     slowdown = estimate_slowdown(measured, recorded)
-    return recorded | {key: seconds / slowdown for key, seconds in measured.items()}
+    merged = dict(recorded)
+    for key, seconds in measured.items():
+        # Noise would otherwise change every line of the file in every recording.
+        if not math.isclose(seconds / slowdown, recorded.get(key, -1.0), rel_tol=0.2, abs_tol=0.2):
+            merged[key] = seconds / slowdown
+    return merged
 
 
 def sum_by_tier(durations: Durations) -> dict[str, float]:

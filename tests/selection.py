@@ -18,6 +18,9 @@ import pytest
 TURNS = 10
 """A run has one of this many consecutive cases marked ``rotating``."""
 
+SLOW_DOCTESTS = ("dectool/algorithms/", "dectool/theory/claims/")
+"""Their examples solve problems, and take two thirds of the time of all doctests."""
+
 
 def has_gpu() -> bool:
     try:
@@ -87,6 +90,11 @@ def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
 def abbreviate(value: object) -> str:
     """Return the start of a value's text, for ``ids=``; pytest numbers those that are equal."""
     return getattr(value, "__name__", str(value))[:32]
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.nodeid.startswith(SLOW_DOCTESTS):
+        item.add_marker(pytest.mark.slow)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

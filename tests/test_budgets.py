@@ -37,6 +37,7 @@ def test_the_speed_of_the_recording_machine_cancels(slowdown):
     recorded = {("slow", f"{k}.py"): 1.0 + k for k in range(12)}
     true = recorded | {("slow", "3.py"): 50.0, ("fast", "new.py"): 2.0}
     measured = {key: slowdown * seconds for key, seconds in true.items()}
+    measured["slow", "9.py"] *= 1.1  # noise
     assert durations.merge_durations(measured, recorded) == true
 
 
