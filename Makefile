@@ -121,7 +121,7 @@ test-cuda: $(CUDA)/.tests  ## the GPU path on PyTorch's newest CUDA build, over 
 	$(call tests,cuda,not gpu) $(or $(TESTS),$(CUDA_TESTS))
 
 durations: $(VENV)/.dev  ## record how long the last runs' tests took, for the budget of each tier
-	$(BIN)/python -m tests.durations build/tests/*.xml
+	$(BIN)/python -m tests.durations $(wildcard build/tests/*.xml)
 
 # Caches the bytecode of the largest dependencies. Otherwise each pytest worker and Sphinx, which
 # start together, compile the same modules.

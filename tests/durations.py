@@ -10,7 +10,7 @@ import re
 import statistics
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -49,16 +49,34 @@ def read_reports(reports: Iterable[Path]) -> Durations:
     durations: Durations = {}
     for report in reports:
         seconds: Durations = defaultdict(float)
-        for case in ElementTree.parse(report).iter("testcase"):
-            values = {entry.get("name"): entry.get("value") for entry in case.iter("property")}
-            if "tier" in values:  # see tests.selection.label_for_budgets
-                # make test-cuda repeats tests of other tiers in its own environment.
-                tier = values["tier"]
-                if report.stem == "cuda":
-                    tier = re.sub("^[a-z]+", "cuda", tier)
-                seconds[tier, values["file"]] += float(values["weight"]) * float(case.get("time"))
+        for values, duration in _read_cases(report):
+            tier = values["tier"]
+            if report.stem == "cuda":  # it repeats tests of other tiers in its own environment
+                tier = re.sub("^[a-z]+", "cuda", tier)
+            seconds[tier, values["file"]] += float(values["weight"]) * duration
         durations |= seconds
     return durations
+
+
+def drop_obsolete(durations: Durations, reports: Iterable[Path]) -> Durations:
+    """Return the durations without those of deleted files, and of tiers that a file has left."""
+    tiers = {}
+    for report in reports:
+        for values, _ in _read_cases(report):
+            tiers[values["file"]] = values["tiers"].split()
+    return {
+        (tier, file): seconds
+        for (tier, file), seconds in durations.items()
+        if (ROOT / file).exists() and (tier.startswith("cuda") or tier in tiers.get(file, [tier]))
+    }
+
+
+def _read_cases(report: Path) -> Iterator[tuple[dict[str, str], float]]:
+    """Yield the seconds of each case that ``tests.selection.label_for_budgets`` has labeled."""
+    for case in ElementTree.parse(report).iter("testcase"):
+        values = {entry.get("name"): entry.get("value") for entry in case.iter("property")}
+        if "tier" in values:
+            yield values, float(case.get("time"))
 
 
 def estimate_slowdown(measured: Durations, recorded: Durations) -> float:
@@ -102,9 +120,9 @@ def list_overruns(durations: Durations, budgets: Mapping[str, float] = BUDGETS) 
 
 def main(reports: list[Path]) -> None:
     """Record the durations in some reports, and print the totals."""
-    measured = read_reports(sorted(reports, key=lambda report: report.stat().st_mtime))
-    durations = merge_durations(measured, read_durations())
-    durations = {key: seconds for key, seconds in durations.items() if (ROOT / key[1]).exists()}
+    reports = sorted(reports, key=lambda report: report.stat().st_mtime)
+    durations = merge_durations(read_reports(reports), read_durations())
+    durations = drop_obsolete(durations, reports)
     write_durations(durations)
     for tier, total in sum_by_tier(durations).items():
         print(f"{tier}: {total:.0f} of {BUDGETS[tier]} s")

@@ -21,6 +21,9 @@ TURNS = 10
 SLOW_DOCTESTS = ("dectool/algorithms/", "dectool/theory/claims/")
 """Their examples solve problems, and take two thirds of the time of all doctests."""
 
+_tiers_by_file: dict[str, set[str]] = defaultdict(set)
+"""The tiers in which each collected file has tests, whether they run or not."""
+
 
 def has_gpu() -> bool:
     try:
@@ -64,7 +67,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default="all",
         metavar="SEED",
         help="run only some cases of tests marked 'sample' or 'rotating', chosen by this "
-        "hexadecimal number (default: all)",
+        "number or commit hash (default: all)",
     )
 
 
@@ -72,6 +75,10 @@ def pytest_configure(config: pytest.Config) -> None:
     seed = config.getoption("sample")
     if not re.fullmatch("all|[0-9a-fA-F]+", seed):
         raise pytest.UsageError(f"--sample={seed} must be 'all', a number or a commit's hash")
+    # pytest-xdist would run no test at all, with the status of an empty selection.
+    for argument in config.args:
+        if not (config.invocation_params.dir / argument.partition("::")[0]).exists():
+            raise pytest.UsageError(f"file or directory not found: {argument}")
 
 
 def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
@@ -104,10 +111,16 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.line(f"not on this machine, so deselected: {', '.join(unavailable())}")
 
 
+def pytest_deselected(items: Sequence[pytest.Item]) -> None:
+    for item in items:
+        if isinstance(item, pytest.Item):
+            _tiers_by_file[name_file(item)].add(name_tier(item))
+
+
 @pytest.hookimpl(trylast=True)  # after -m and -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     seed = config.getoption("sample")
-    named = {arg.partition("::")[2] for arg in config.args}
+    named = {arg.rpartition("::")[2] for arg in config.args if "::" in arg}
     dropped = set()
     drawn = []
     for item in items:
@@ -122,8 +135,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if drawn:
         dropped |= find_unsampled(drawn, seed)
         sampled = [item for item in drawn if item not in dropped]
-        dropped |= find_out_of_turn(sampled, seed)
-        label_for_budgets(sampled, dropped)
+        dropped |= find_out_of_turn(drawn, seed)
+        label_for_budgets(config, sampled, dropped)
     if dropped:
         config.hook.pytest_deselected(items=[item for item in items if item in dropped])
         items[:] = [item for item in items if item not in dropped]
@@ -147,14 +160,15 @@ def find_unsampled(items: Sequence[pytest.Item], seed: str) -> set[pytest.Item]:
     """Return the cases of tests marked ``sample`` that a seed does not draw."""
     matrices = defaultdict(list)
     for item in items:
-        if item.get_closest_marker("sample"):
+        if item.get_closest_marker("sample") and hasattr(item, "callspec"):
             matrices[item.path, name_function(item)].append(item)
     unsampled = set()
     for (path, function), cases in matrices.items():
         # One generator per function: a new test does not change the samples of the others.
         rng = random.Random(f"{seed} {path.name} {function}")
         values = [case.callspec.params for case in cases]
-        kept = choose_cases(values, rng, *cases[0].get_closest_marker("sample").args)
+        marker = cases[0].get_closest_marker("sample")
+        kept = choose_cases(values, rng, *marker.args, **marker.kwargs)
         unsampled.update(case for index, case in enumerate(cases) if index not in kept)
     return unsampled
 
@@ -163,33 +177,47 @@ def find_out_of_turn(items: Sequence[pytest.Item], seed: str) -> set[pytest.Item
     """Return the cases marked ``rotating`` that belong to the turns of other seeds.
 
     The cases of a file take turns in order. Neighbors cost about the same, so all turns do too,
-    which independent draws would not ensure.
+    which independent draws would not ensure. A sampled test takes one turn with all its cases.
     """
-    counts: Counter[str] = Counter()
+    turn = int(seed, 10 if seed.isdecimal() else 16) % TURNS
+    positions: dict[str, dict[str, int]] = defaultdict(dict)
     out_of_turn = set()
     for item in items:
         if item.get_closest_marker("rotating"):
             file = name_file(item)
-            if (zlib.crc32(file.encode()) + counts[file]) % TURNS != int(seed, 16) % TURNS:
+            unit = (
+                item.nodeid.partition("[")[0] if item.get_closest_marker("sample") else item.nodeid
+            )
+            position = positions[file].setdefault(unit, len(positions[file]))
+            if (zlib.crc32(file.encode()) + position) % TURNS != turn:
                 out_of_turn.add(item)
-            counts[file] += 1
     return out_of_turn
 
 
-def label_for_budgets(items: Sequence[pytest.Item], out_of_turn: set[pytest.Item]) -> None:
+def label_for_budgets(
+    config: pytest.Config, items: Sequence[pytest.Item], out_of_turn: set[pytest.Item]
+) -> None:
     """Add what ``tests/durations.py`` reads to the report of each case that CI would run too.
 
     The weights turn the durations of a file's rotating cases into an estimate for the mean turn.
     """
     groups = defaultdict(list)
     for item in items:
-        if not (item.get_closest_marker("nightly") or item.get_closest_marker("large")):
+        _tiers_by_file[name_file(item)].add(name_tier(item))
+        # A part of a file would be recorded as all of it.
+        is_whole = not config.option.keyword and (
+            name_file(item) != "dectool" or "dectool" in config.args
+        )
+        if is_whole and not (
+            item.get_closest_marker("nightly") or item.get_closest_marker("large")
+        ):
             groups[name_file(item), name_tier(item)].append(item)
     for (file, tier), cases in groups.items():
         running = [case for case in cases if case not in out_of_turn]
         for case in running:
             weight = len(cases) / len(running) / TURNS if tier.endswith("rotating") else 1.0
             case.user_properties += [("file", file), ("tier", tier), ("weight", weight)]
+            case.user_properties.append(("tiers", " ".join(sorted(_tiers_by_file[file]))))
 
 
 def is_display_only(item: pytest.Item) -> bool:
@@ -214,7 +242,7 @@ def choose_cases(
     uses = Counter({value: 0 for case in values for value in case})
     left = rng.sample(range(len(cases)), len(cases))
     kept: set[int] = set()
-    while left and (0 in uses.values() if count is None else len(kept) < count):
+    while left and (0 in uses.values() if count is None else len(kept) < max(count, 1)):
         best = min(left, key=lambda index: sorted(uses[value] for value in values[index]))
         left.remove(best)
         kept.add(best)

@@ -6,7 +6,7 @@ import pytest
 
 from tests import durations
 
-NOT_IN_CI = re.compile(r"mark\.(nightly|large|slurm)\b")
+NOT_IN_CI = re.compile(r"^[^#\n]*\bmark\.(nightly|large|slurm)\b", re.MULTILINE)
 
 
 def test_each_tier_is_within_its_budget():
@@ -21,7 +21,7 @@ def test_every_test_file_has_a_recorded_duration():
         if path.parent.name != "gpu" and not NOT_IN_CI.search(path.read_text(encoding="utf-8"))
     }
     recorded = {file for _, file in durations.read_durations()}
-    assert not expected - recorded, "run the new files with make, and then make durations"
+    assert not expected - recorded, "run make durations, or add an estimate; see CONTRIBUTING.md"
 
 
 def test_an_overrun_names_its_tier():
@@ -58,3 +58,13 @@ def test_a_report_is_summed_by_tier_and_file(tmp_path):
     assert durations.sum_by_tier(expected) == {"fast": 1, "slow": 22, "timed": 0, "cuda": 23}
     durations.write_durations(expected, tmp_path / "durations.txt")
     assert durations.read_durations(tmp_path / "durations.txt") == expected
+
+
+def test_a_tier_that_a_file_has_left_is_dropped(tmp_path):
+    moved, other = "tests/test_budgets.py", "tests/test_run.py"
+    values = {"file": moved, "tier": "slow", "tiers": "slow timed"}
+    tags = "".join(f'<property name="{name}" value="{x}"/>' for name, x in values.items())
+    (report := tmp_path / "slow.xml").write_text(f'<testcase time="1">{tags}</testcase>')
+    kept = [("slow", moved), ("timed", moved), ("cuda", moved), ("fast", other)]
+    recorded = dict.fromkeys([*kept, ("fast", moved), ("fast", "tests/deleted.py")], 1.0)
+    assert list(durations.drop_obsolete(recorded, [report])) == kept

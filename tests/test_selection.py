@@ -33,7 +33,13 @@ ROTATING = """
 import pytest
 
 @pytest.mark.rotating
-@pytest.mark.parametrize("x", range(20))
+@pytest.mark.sample
+@pytest.mark.parametrize("x", range(3))
+@pytest.mark.parametrize("y", range(3))
+def test_sampled_too(x, y): ...
+
+@pytest.mark.rotating
+@pytest.mark.parametrize("x", range(19))
 def test_expensive(x): ...
 """
 
@@ -80,9 +86,11 @@ def test_the_seed_decides_and_a_named_test_runs(tmp_path):
 @pytest.mark.slow
 def test_consecutive_seeds_run_each_rotating_case_once(tmp_path):
     (tmp_path / "test_a.py").write_text(ROTATING)
-    turns = [collect(tmp_path, f"--sample={seed:x}") for seed in range(9, 9 + TURNS)]
-    assert [len(turn) for turn in turns] == [20 // TURNS] * TURNS
-    assert sorted(itertools.chain(*turns)) == sorted(collect(tmp_path))
+    turns = [collect(tmp_path, f"--sample={seed}") for seed in range(5, 5 + TURNS)]
+    single = [name for turn in turns for name in turn if "test_expensive" in name]
+    assert sorted(single) == sorted(collect(tmp_path, "test_a.py::test_expensive"))
+    assert sum(any("test_sampled_too" in name for name in turn) for turn in turns) == 1
+    assert sum(len(turn) == 2 for turn in turns) == TURNS - 1
 
 
 @pytest.mark.nightly
