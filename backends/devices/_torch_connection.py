@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from dectool._utils import _torch_compat
+from dectool.backends._interfaces import choose_interface, choose_route, find_host
+from dectool.backends._jobs._tcp_store import serve_tcp_store
 from dectool.backends.devices._device import Collective, Connection, Memory, Ranks
 from dectool.errors import BackendError
 
@@ -143,11 +145,18 @@ def _meet(ranks: Ranks, members: Sequence[int]) -> Any:
         else:
             (path,) = ranks.hear([ranks.listen(members[0], _TOPIC)])
         return torch.distributed.FileStore(path, len(members))  # type: ignore[attr-defined]
-    open_store: Any = torch.distributed.TCPStore  # type: ignore[attr-defined]
-    if ranks.rank == members[0]:
-        store = open_store("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-        for rank in members[1:]:
-            ranks.tell((ranks.node, socket.gethostname(), store.port), rank, _TOPIC)
+    first, *others = members
+    if ranks.rank == first:
+        for rank in others:
+            ranks.tell(socket.gethostname(), rank, _TOPIC)
+        interface = choose_interface(ranks.hear([ranks.listen(rank, _TOPIC) for rank in others]))
+        store = serve_tcp_store(interface)
+        for rank in others:
+            ranks.tell((interface, store.port), rank, _TOPIC)
         return store
-    ((node, host, port),) = ranks.hear([ranks.listen(members[0], _TOPIC)])
-    return open_store("127.0.0.1" if node == ranks.node else host, port)
+    (host,) = ranks.hear([ranks.listen(first, _TOPIC)])
+    found_at = find_host(host)
+    ranks.tell(found_at, first, _TOPIC)
+    ((interface, port),) = ranks.hear([ranks.listen(first, _TOPIC)])
+    connect: Any = torch.distributed.TCPStore  # type: ignore[attr-defined]
+    return connect(choose_route(interface, host, found_at), port)

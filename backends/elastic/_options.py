@@ -12,16 +12,20 @@ import os
 import re
 import socket
 import tempfile
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from dectool.backends._interfaces import list_interfaces
+from dectool.backends._interfaces import (
+    EVERY_INTERFACE,
+    is_local,
+    is_loopback,
+    list_interfaces,
+    resolve_interface,
+)
 from dectool.errors import ArgumentError
 
 TOKEN = "DECTOOL_TOKEN"
-EVERY_INTERFACE = "0.0.0.0"
 _SHORTEST_TOKEN = 16
 _PORTS_PER_WORKER = 2
 _TLS_SCHEMES = ("etcds", "etcd+https")
@@ -133,14 +137,6 @@ def restore_private_directory(path: str) -> None:
         raise PermissionError(errno.EACCES, "it belongs to another user", path)
 
 
-def is_loopback(host: str) -> bool:
-    """Return whether a host is written as one that only this machine can reach."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
-
-
 def read_token(location: Location, *, one_host: bool = False) -> str | None:
     """Return the token; ``None`` if the run is confined to this machine and has none.
 
@@ -167,13 +163,6 @@ def derive_key(token: str | None, purpose: str) -> bytes:
     return hashlib.sha256(f"dectool {purpose} {token or ''}".encode()).digest()
 
 
-def resolve_interface(host: str) -> str:
-    """Return the address to listen on, so that other machines reach this one as ``host``."""
-    address = str(socket.getaddrinfo(host, None, socket.AF_INET)[0][4][0])
-    # Debian maps a machine's own name to 127.0.1.1, which says nothing about how others see it.
-    return EVERY_INTERFACE if is_loopback(address) and not is_loopback(host) else address
-
-
 def check_addresses(options: ElasticOptions) -> tuple[str | None, str | None]:
     """Return the IPv4 addresses of ``address`` and ``bind``; this needs no store.
 
@@ -185,7 +174,7 @@ def check_addresses(options: ElasticOptions) -> tuple[str | None, str | None]:
         _resolve_option("address", options.address),
         _resolve_option("bind", options.bind),
     )
-    if bind is not None and not _is_local(bind):
+    if bind is not None and not is_local(bind):
         own = ", ".join(str(one.ip) for _, one in list_interfaces())
         raise ArgumentError(
             f"cannot listen on bind={options.bind!r}, which is not an address of this machine; "
@@ -198,7 +187,7 @@ def check_addresses(options: ElasticOptions) -> tuple[str | None, str | None]:
             f"address={options.address!r} is not one that peers can connect to; pass that of this "
             f"machine, and bind={EVERY_INTERFACE} to listen on all interfaces"
         )
-    if bind is None and not _is_local(address):
+    if bind is None and not is_local(address):
         for _, one in list_interfaces():
             if ipaddress.ip_address(address) in one.network:
                 raise ArgumentError(
@@ -221,7 +210,7 @@ def find_own_address(location: Location, options: ElasticOptions) -> tuple[str, 
             return bind, bind
         interface, host = _find_route([host for host, _ in location.servers])
         return bind or interface, host
-    if bind is not None or _is_local(address):
+    if bind is not None or is_local(address):
         return bind or address, options.address
     # A public address that is mapped to this machine. If the store is reached through loopback,
     # the route to that address leads to the interface where its traffic arrives.
@@ -244,7 +233,7 @@ def place_store(location: Location, options: ElasticOptions) -> Location:
         named = resolve_interface(location.servers[0][0])
     except OSError:
         return location  # another site's name may appear while this one waits for the store
-    if not _is_local(named):
+    if not is_local(named):
         is_own = named == address
         return location._replace(
             interface=find_own_address(location, options)[0] if is_own else None
@@ -291,12 +280,3 @@ def _find_route(hosts: list[str]) -> tuple[str, str]:
             "address of the interface to listen on in bind="
         )
     return inward[0]
-
-
-def _is_local(address: str) -> bool:
-    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        if address != EVERY_INTERFACE:
-            probe.bind((address, 0))
-            probe.connect((address, 9))  # with ip_nonlocal_bind, only this fails; nothing is sent
-        return True
-    return False

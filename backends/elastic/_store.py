@@ -20,7 +20,9 @@ from pathlib import Path
 from typing import Any, Protocol, final
 
 from dectool._utils._optional import require
+from dectool.backends._interfaces import resolve_interface
 from dectool.backends._jobs._meeting import meet_workers
+from dectool.backends._jobs._tcp_store import reach_locally, serve_tcp_store
 from dectool.backends.elastic._etcd import (
     Etcd,
     RefusalError,
@@ -30,11 +32,9 @@ from dectool.backends.elastic._etcd import (
 )
 from dectool.backends.elastic._events import logger
 from dectool.backends.elastic._options import (
-    EVERY_INTERFACE,
     TOKEN,
     Location,
     derive_key,
-    resolve_interface,
 )
 from dectool.errors import BackendError
 
@@ -104,7 +104,7 @@ class _File:
 class _TCPStore:
     def __init__(self, location: Location, timeout: float) -> None:
         ((host, port),) = location.servers
-        host = host if location.interface is None else _reach(location.interface)
+        host = host if location.interface is None else reach_locally(location.interface)
         # PyTorch's client would retry by itself, and print a stack trace each time.
         socket.create_connection((host, port), timeout).close()
         self._store = _import_tcp_store()(host, port, timeout=timedelta(seconds=timeout + _LOOKUP))
@@ -235,11 +235,6 @@ class Keys:
             answer.set_exception(error)
 
 
-def _reach(interface: str) -> str:
-    """Return where this machine connects to a server that listens on one of its interfaces."""
-    return "127.0.0.1" if interface == EVERY_INTERFACE else interface
-
-
 def _import_tcp_store() -> Any:  # its stubs take only text as values
     require("torch", extra="torch", purpose="join='HOST:PORT'")
     return require("torch.distributed", extra="torch", purpose="join='HOST:PORT'").TCPStore
@@ -265,18 +260,8 @@ def name_attempt(location: Location, rank: int, size: int, timeout: float) -> st
 def host_store(location: Location) -> object:
     """Start a ``TCPStore`` if the location is a free port of this machine; else return ``None``."""
     ((host, port),) = location.servers
-    create = _import_tcp_store()
+    _import_tcp_store()
     try:
-        # PyTorch would listen on all interfaces.
-        interface = location.interface or resolve_interface(host)
-        listener = socket.create_server((interface, port), backlog=1024)
+        return serve_tcp_store(location.interface or resolve_interface(host), port)
     except OSError:  # another machine's address, or another process hosts the store
         return None
-    own = _reach(interface)
-    # A script's init_process_group may use the same port.
-    options = {"is_master": True, "wait_for_workers": False, "multi_tenant": True}
-    descriptor = listener.detach()
-    try:
-        return create(own, port, master_listen_fd=descriptor, **options)
-    except RuntimeError:  # the libuv server of older versions cannot take over a socket
-        return create(own, port, master_listen_fd=descriptor, use_libuv=False, **options)

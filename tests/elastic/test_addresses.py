@@ -10,6 +10,7 @@ import types
 import pytest
 
 import dectool
+from dectool.backends import _interfaces
 from dectool.backends.elastic import _options
 from dectool.backends.elastic._options import find_own_address, parse_join, place_store
 from dectool.errors import ArgumentError
@@ -54,7 +55,8 @@ def resolve(host, *rest):
 def machine(monkeypatch):
     mock = types.SimpleNamespace(**{**vars(socket), "socket": Probe, "getaddrinfo": resolve})
     interfaces = [ipaddress.IPv4Interface(f"{one}/24") for one in (PRIVATE, SECOND)]
-    monkeypatch.setattr(_options, "socket", mock)
+    for module in (_options, _interfaces):
+        monkeypatch.setattr(module, "socket", mock)
     monkeypatch.setattr(_options, "list_interfaces", lambda: [("eth0", one) for one in interfaces])
 
 
@@ -119,4 +121,4 @@ def test_a_wrong_address_is_refused_before_the_store_is_asked(
 
 def test_the_real_machine_has_its_loopback_subnet():
     assert ipaddress.IPv4Interface("127.0.0.1/8") in [one for _, one in _options.list_interfaces()]
-    assert _options._is_local("127.0.0.1")
+    assert _interfaces.is_local("127.0.0.1")

@@ -41,7 +41,7 @@ _CONNECT, _PATIENCE = 2.0, 60.0
 class _Card(NamedTuple):
     """What a rank tells all others; it has no port if it wants no streams."""
 
-    hosts: Sequence[str]
+    host: str
     port: int | None
     name: str
 
@@ -111,10 +111,14 @@ def open_streams(
     streams = Streams(Credentials(secret, encrypts=False), _PATIENCE, MEMORY // 4)
     streams.listener.services["ping"] = lambda connection, hello: None
     hosts, port = _list_own_hosts(), None
-    if hosts and (count or (count is None and uses_tcp())):
+    # An address that another host has too, such as Docker's, would lead its ranks back to it.
+    everyone: list[list[str]] = world.allgather(hosts)
+    shared = {host for rank, theirs in enumerate(everyone) if rank not in near for host in theirs}
+    host = next((host for host in hosts if host not in shared), hosts[0] if hosts else "")
+    if host and (count or (count is None and uses_tcp())):
         with suppress(OSError):
-            port = streams.listener.listen(hosts[0] if len(hosts) == 1 else "0.0.0.0", 0)
-    cards: list[_Card] = world.allgather(_Card(hosts, port, streams.listener.name))
+            port = streams.listener.listen(host, 0)
+    cards: list[_Card] = world.allgather(_Card(host, port, streams.listener.name))
     if all(card.port for card in cards):
         return HostStreams(streams, cards, world.rank, near, count, tell)
     streams.close()
@@ -148,25 +152,21 @@ class HostStreams:
             return self._senders[dest]
 
     def _connect(self, dest: int) -> Sender | None:
-        card, own, problem = self._cards[dest], self._streams.listener, None
-        # An address that both hosts have, such as Docker's, would lead back to this one.
-        mine = self._cards[self._rank].hosts
-        for host in [one for one in card.hosts if one not in mine] or card.hosts:
-            address = Address(host, card.port, card.name)
-            try:
-                with closing(dial(address, _CONNECT, _PATIENCE)) as connection:
-                    connection.deadline = time.monotonic() + _PATIENCE / 4
-                    connection.greet(own.credentials, card.name, {"service": "ping"})
-            except OSError as error:
-                problem = f"{address} ({error.strerror or error})"
-            else:
-                return Sender(own, address, self._count)
-        self._has_failed = True
-        self._tell(
-            f"rank {self._rank} sends large arrays by MPI, which is slower over TCP, since it "
-            f"cannot connect to rank {dest} at {problem}; open the ports, or set {STREAMS}=0"
-        )
-        return None
+        card, own = self._cards[dest], self._streams.listener
+        address = Address(card.host, card.port, card.name)
+        try:
+            with closing(dial(address, _CONNECT, _PATIENCE)) as connection:
+                connection.deadline = time.monotonic() + _PATIENCE / 4
+                connection.greet(own.credentials, card.name, {"service": "ping"})
+        except OSError as error:
+            self._has_failed = True
+            self._tell(
+                f"rank {self._rank} sends large arrays by MPI, which is slower over TCP, since it "
+                f"cannot connect to rank {dest} at {address} ({error.strerror or error}); open the "
+                f"ports, select MPI's interface, or set {STREAMS}=0"
+            )
+            return None
+        return Sender(own, address, self._count)
 
     def ship(self, message: Message, dest: int) -> tuple[Shipment | None, list[Departure]]:
         """Start the transfers of a message, if it is large and the rank has streams."""

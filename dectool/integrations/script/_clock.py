@@ -148,6 +148,10 @@ def pause_timing() -> AbstractContextManager[None]:
     return active.stopwatch.paused() if active and active.is_programs_thread() else nullcontext()
 
 
+_LONGEST_POLL = 0.02
+"""Longest real sleep of a wait [s]. A poll of the store on MPI takes rank 0's GIL."""
+
+
 def wait_until(done: Callable[[], object], timeout: float) -> bool:
     """Poll on the script's clock; return whether ``done()`` became true within a time [s]."""
     waited = 0.0
@@ -156,8 +160,8 @@ def wait_until(done: Callable[[], object], timeout: float) -> bool:
             return False
         waited += (seconds := max(2e-5, waited / 50))
         if active is None:
-            time.sleep(min(seconds, 1e-3))
-            waited -= max(0.0, seconds - 1e-3)
+            time.sleep(min(seconds, _LONGEST_POLL))
+            waited -= max(0.0, seconds - _LONGEST_POLL)
         else:
             active.sleep(seconds)
     return True

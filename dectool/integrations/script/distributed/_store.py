@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import os
-import socket
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -16,41 +15,25 @@ import torch.distributed as dist
 
 from dectool._runtime._init import TIMEOUT
 from dectool._utils._script_patches import STORES
-from dectool.compat._common import broadcast_object
 from dectool.integrations.script import _clock, _state
+from dectool.integrations.script.distributed import _store_server
 
 if TYPE_CHECKING:
     from torch.distributed import Store  # type: ignore[attr-defined]
 
 _dist: Any = dist
-_FileStore, _TCPStore = _dist.FileStore, _dist.TCPStore
+_FileStore = _dist.FileStore
 
 
 @functools.cache
 def shared() -> Any:
-    """Return the store of the job; on MPI, the first call is collective."""
+    """Return the store of the job, which only its ranks can write; on MPI, collective at first."""
     rank = _state.current()
     if rank.directory is not None:
         return _FileStore(os.path.join(rank.directory, "store"), -1)
     if rank.comm.backend == "elastic":
         return rank.elastic_worker.open_store()
-    host = "127.0.0.1" if rank.nodes.count == 1 else socket.gethostname()
-    server = None
-    if rank.comm.rank == 0:
-        # It connects to itself, which must not depend on whether the host's name resolves.
-        server = _TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    address = broadcast_object(rank.comm, server and (host, server.port), 0)
-    return server or _Client(*address)
-
-
-class _Client:
-    """Connects on first use, as most scripts never use the store."""
-
-    def __init__(self, host: str, port: int) -> None:
-        self._connect = functools.cache(lambda: _TCPStore(host, port))
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._connect(), name)
+    return _store_server.open_store(rank.comm)
 
 
 _stores: list[ScriptStore] = []

@@ -1,0 +1,52 @@
+"""The store of a script on MPI serves its ranks, and nobody else."""
+
+import os
+
+import pytest
+import torch.distributed as dist
+
+from dectool.backends.bulk._credentials import Credentials
+from dectool.errors import BackendError
+from dectool.integrations.script.distributed._store_server import StoreClient, serve_store
+from tests.integrations.launch import DECTOOL, call, written
+
+
+def test_a_client_needs_the_secret():
+    store = dist.HashStore()
+    credentials = Credentials(os.urandom(32), encrypts=False)
+    listener, address = serve_store(store, credentials, "127.0.0.1")
+    client = StoreClient(address, credentials)
+    try:
+        value = bytes(range(256)) * 100_000  # longer than a message of a listener by default
+        client.set("job", value)
+        assert client.get("job") == store.get("job") == value
+        assert (client.add("count", 2), client.add("count", 3)) == (2, 5)
+        assert client.compare_set("count", "4", "x") == b"5"
+        assert (client.delete_key("count"), client.check(["job", "count"])) == (True, False)
+        with pytest.raises(dist.DistStoreError):
+            client.add("job", 1)
+        stranger = StoreClient(address, Credentials(bytes(32), encrypts=False))
+        with pytest.raises(BackendError, match="cannot connect to the script's store"):
+            stranger.set("job", b"not a pickle")
+        assert client.get("job") == value
+    finally:
+        client.close()
+        listener.close()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_workers_on_mpi_get_the_arguments_of_each_spawn(tmp_path):
+    text = """
+        import os, torch
+
+        def work(rank, parent, data):
+            os.write(1, f"worker {rank} of {parent}: {len(data)}\\n".encode())
+
+        for size in (1, 1 << 24):
+            torch.multiprocessing.spawn(work, (os.environ["RANK"], bytes(size)), nprocs=2)
+    """
+    output = call(*DECTOOL, written(tmp_path, text), "-n", 2, "--backend", "mpi")
+    for rank in range(2):
+        for size in (1, 1 << 24):
+            assert f"worker {rank} of 0: {size}\n" in output
