@@ -1,129 +1,100 @@
-"""The manual's batch script on a real Slurm with two nodes, both on this machine's loopback.
+"""The manual's commands on a real Slurm; see ``slurm.py``.
 
-It needs root and Debian's ``slurm-wlm`` and ``munge``, and MPICH: Debian's PMIx plugin does not
-start the Open MPI wheel reliably with two nodes on one host.
+It needs root and Debian's ``slurm-wlm``, ``munge`` and ``libpmix-dev``, and MPICH: Debian's PMIx
+plugin does not start the Open MPI wheel reliably with two nodes on one host.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import socket
 import subprocess
 import sys
 import tempfile
-import time
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from dectool.backends.mpi.job._command import _vendor
-from dectool.backends.mpi.job._variables import mpiexec
+from dectool.backends.mpi.job._libfabric import uses_wheel
+from tests.mpi.test_srun import TRAIN
 
 ROOT = Path(__file__).parents[2]
 pytestmark = [pytest.mark.slow, pytest.mark.slurm]
 
-CONFIGURATION = """
-ClusterName=test
-SlurmctldHost={host}(127.0.0.1)
-SlurmctldPort={0}
-CommunicationParameters=NoCtldInAddrAny,NoInAddrAny
-SlurmUser=root
-AuthInfo=socket={folder}/munge.socket
-StateSaveLocation={folder}
-SlurmdSpoolDir={folder}/%n
-TmpFS={folder}/%n
-SlurmctldPidFile={folder}/controller.pid
-SlurmdPidFile={folder}/%n.pid
-ProctrackType=proctrack/linuxproc
-SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU
-SlurmdParameters=config_overrides
-NodeName=first NodeHostname={host} NodeAddr=127.0.0.1 Port={1} CPUs=8
-NodeName=second NodeHostname={host} NodeAddr=127.0.0.1 Port={2} CPUs=8
-PartitionName=all Nodes=first,second Default=YES
-"""
 
-TRAIN = """
-import os, dectool
-comm = dectool.init()
-mean = comm.allreduce(float(comm.rank))
-threads = os.environ["OMP_NUM_THREADS"]
-os.write(1, f"rank {comm.rank} {comm.local_size} {threads} {mean}\\n".encode())
-"""
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
-
-
-@pytest.fixture(scope="module")
-def slurm():
-    """A function that runs a command of Slurm in a directory with ``train.py``."""
-    if _vendor(mpiexec()) != "MPICH":
+@pytest.fixture(scope="module", params=["none", "pmix"])
+def slurm(request):
+    """A function that runs a command in a directory with ``train.py``, for each ``MpiDefault``."""
+    if not uses_wheel():
         pytest.skip("Open MPI fails in MPI_Init when two Slurm nodes share one host")
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        ports, host = [free_port() for _ in range(3)], socket.gethostname().partition(".")[0]
-        (folder / "slurm.conf").write_text(CONFIGURATION.format(*ports, host=host, folder=folder))
-        for node in ("first", "second"):
-            (folder / node).mkdir()
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
         (folder / "train.py").write_text(TRAIN)
-        (folder / "munge.key").write_bytes(os.urandom(1024))
-        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        env = {**os.environ, "SLURM_CONF": f"{folder}/slurm.conf", "PATH": path}
-        # As the manual advises: with UCX, MPICH may send longer lines than Slurm's PMI reads.
-        how = {"cwd": folder, "env": env | {"MPIR_CVAR_CH4_NETMOD": "ofi"}}
-        files = [f"--{name}-file={folder}/munge.{name}" for name in ("key", "pid", "seed")]
-        for daemon in (
-            ["munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files],
-            ["slurmctld", "-D"],
-            ["slurmd", "-D", "-N", "first"],
-            ["slurmd", "-D", "-N", "second"],
-        ):
-            silent = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-            stack.callback(stack.enter_context(subprocess.Popen(daemon, **how, **silent)).terminate)
-            time.sleep(0.5)
+        env = {**os.environ, "SLURM_CONF": f"{folder}/slurm.conf"}
+        env["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{env['PATH']}"
+        server = [sys.executable, "-m", "tests.hosts.slurm", folder, request.param]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        command = ["unshare", "--net", "--mount", *server]
+        with subprocess.Popen(command, cwd=ROOT, env=env, **pipes) as cluster:
+            assert cluster.stdout.readline(), (folder / "daemons.log").read_text()
+            enter = ["nsenter", f"--target={cluster.pid}", "--net", "--mount", f"--wd={folder}"]
 
-        def run(*command, text=None):
-            done = subprocess.run(
-                command, input=text, text=True, capture_output=True, timeout=150, **how
-            )
-            output = "".join(file.read_text() for file in folder.glob("slurm-*.out"))
-            for file in folder.glob("slurm-*.out"):
-                file.unlink()
-            return done.returncode, output + done.stdout + done.stderr
+            def run(*command, text=""):
+                how = {"env": env, "text": True, "capture_output": True, "timeout": 150}
+                done = subprocess.run([*enter, *command], input=text, **how)
+                output = done.stdout + done.stderr
+                for file in folder.glob("slurm-*.out"):
+                    output += file.read_text()
+                    file.unlink()
+                return done.returncode, output
 
-        yield run
+            yield run
 
 
-def batch_script():
-    page = (ROOT / "docs/processes.md").read_text()
-    return re.search(r"```bash\n(#!.*?)```", page, re.DOTALL)[1]
+def list_ranks(output):
+    return sorted(re.findall(r"rank \d .*", output))
 
 
 def test_the_batch_script_is_one_job(slurm):
-    status, output = slurm("sbatch", "--wait", text=batch_script())
+    page = (ROOT / "docs/processes.md").read_text()
+    script = re.search(r"```bash\n(#!.*?)```", page, re.DOTALL)[1]
+    status, output = slurm("sbatch", "--wait", text=script)
     assert status == 0, output
-    ranks = sorted(line for line in output.splitlines() if line.startswith("rank "))
-    assert ranks == [f"rank {rank} 4 2 3.5" for rank in range(8)], output
+    assert list_ranks(output) == [f"rank {k} of 8 on node {k // 4}: 3.5" for k in range(8)], output
 
 
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    "command",
+    [
+        "srun --mpi=pmi2 python train.py",
+        "srun --mpi=pmix python train.py",
+        "dectool run train.py --backend mpi -n 2",
+        "mpiexec python train.py",
+    ],
+    ids=["pmi2", "pmix", "dectool run", "mpiexec"],
+)
+def test_every_launcher_starts_in_an_allocation(slurm, command):
+    status, output = slurm("salloc", "--nodes=2", "--ntasks-per-node=1", *command.split())
+    assert status == 0, output
+    assert list_ranks(output) == [f"rank {k} of 2 on node {k}: 0.5" for k in range(2)], output
+
+
+def test_a_failed_rank_ends_the_step(slurm):
+    code = f"{TRAIN}\nassert comm.rank == 0, 'on purpose'\nimport time; time.sleep(600)"
+    status, output = slurm("srun", "--nodes=2", "python", "-c", code)
+    assert status != 0
+    assert "AssertionError: on purpose" in output
+
+
+def test_one_task_is_one_rank(slurm):
+    status, output = slurm("srun", "--ntasks=1", "python", "train.py")
+    assert (status, list_ranks(output)) == (0, ["rank 0 of 1 on node 0: 0.0"]), output
+
+
+@pytest.mark.rotating
 def test_the_doctor_reports_once(slurm):
-    pmi = re.search(r"--mpi=\w+", batch_script())[0]
-    status, output = slurm(
-        "srun", pmi, "-N2", "--ntasks-per-node=2", "dectool", "doctor", "--cluster"
-    )
-    print(output)
-    assert status == 0
+    status, output = slurm("srun", "-N2", "--ntasks-per-node=2", "dectool", "doctor", "--cluster")
+    assert status == 0, output
     assert output.count("CPU; MPI network to 2, shared memory to 1") == 4
     assert output.count("correct;") == 4
-
-
-def test_srun_without_pmi_names_the_fix(slurm):
-    status, output = slurm("srun", "-n", "2", "python", "train.py")
-    assert status
-    assert "Use srun --mpi=pmi2" in output

@@ -122,8 +122,12 @@ def command(
             under_way = _UNDER_WAY_TO_HOSTS
     elif starts_here(n):
         words += _HERE.get(_vendor(words[0]), [])
-    if (hosts or allocation(variables)) and _vendor(words[0]) != "MPICH":
-        words += _export_options(variables, more)
+    if hosts or allocation(variables):
+        if _vendor(words[0]) == "MPICH":
+            # It starts its proxies with srun, and MPICH aborts if it also finds Slurm's PMIx.
+            variables["SLURM_MPI_TYPE"] = "none"
+        else:
+            words += _export_options(variables, more)
     # mpiexec fails on hosts that lack the driver's working directory, so ranks start in "/" and
     # change to that directory if it exists.
     words += ["-wdir", "/", "/bin/sh", "-c", _SHELL]

@@ -10,11 +10,11 @@ from typing import Any, NoReturn
 from dectool._utils._optional import require
 from dectool.backends._hosts import Host
 from dectool.backends.devices._choice import SHOW_ALL, assign_before_mpi
+from dectool.backends.mpi.job import _srun, _torchrun
 from dectool.backends.mpi.job._execute import check_outermost
 from dectool.backends.mpi.job._join import abort_job, join
 from dectool.backends.mpi.job._libfabric import load_mpi
 from dectool.backends.mpi.job._processes import Processes
-from dectool.backends.mpi.job._torchrun import bootstrap
 from dectool.backends.mpi.job._variables import check_slurm_step, inside_job, launcher_ends_job
 from dectool.communicator import Outcome, Settings
 from dectool.errors import ArgumentError
@@ -46,7 +46,9 @@ def run_mpi(
     require("mpi4py", extra="mpi", purpose="backend 'mpi'")
     require("cloudpickle", extra="mpi", purpose="backend 'mpi'")
     check_outermost()
-    bootstrap(settings.timeout)
+    _torchrun.bootstrap(settings.timeout)
+    if not hosts:
+        _srun.bootstrap(settings.timeout, settings.size)
     if inside_job():
         if hosts:
             raise ArgumentError(
@@ -75,7 +77,8 @@ def join_world(program: Callable[..., Any], settings: Settings) -> Outcome:
     The program is the rest of a script, so the global RNGs are not reseeded.
     """
     check_outermost()
-    bootstrap(settings.timeout)
+    _torchrun.bootstrap(settings.timeout)
+    _srun.bootstrap(settings.timeout)
     check_slurm_step()
     os.environ.update(SHOW_ALL)
     load_mpi(script=True)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import atexit
 import hashlib
-import importlib
+import importlib.util
 import os
 import shutil
 import site
@@ -49,6 +49,14 @@ def find_wheel() -> Path | None:
     prefixes = [sys.prefix, *([site.getuserbase()] if site.ENABLE_USER_SITE else [])]
     folders = (Path(prefix, "lib") for prefix in prefixes)
     return next((one for one in folders if (one / "mpich" / NAME).exists()), None)
+
+
+def uses_wheel() -> bool:
+    """Return whether MPI is the MPICH wheel; an mpi4py that was built from source has another."""
+    spec = importlib.util.find_spec("mpi4py")
+    folders = spec.submodule_search_locations if spec else None
+    is_binary = any(any(Path(folder).glob("MPI.mpich.*")) for folder in folders or ())
+    return is_binary and find_wheel() is not None
 
 
 def find_site_library() -> Path | None:

@@ -44,7 +44,12 @@ def inside_job() -> bool:
     if found == ["PMIX_RANK"] and not any(n.startswith("PMIX_SERVER_URI") for n in os.environ):
         return False
     in_step = "SLURM_STEP_ID" in os.environ or "SLURM_STEPID" in os.environ
-    return not (in_step and (told_size() == 1 or os.isatty(0)))
+    return not (in_step and (told_size() == 1 or is_in_srun_shell()))
+
+
+def is_in_srun_shell() -> bool:
+    """Return whether a user has started this process in a shell of ``srun --pty``."""
+    return os.isatty(0) and os.environ.get("SLURM_TASK_PID") != str(os.getpid())
 
 
 def launcher_ends_job() -> bool:

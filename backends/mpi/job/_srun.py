@@ -1,0 +1,186 @@
+"""Bootstraps the MPICH wheel in the tasks that Slurm's ``srun`` has started.
+
+The wheel does not start with Slurm's PMIx, and Slurm's PMI cuts off the long address that UCX has
+on a node with many network devices. So the tasks exchange addresses through a hub in the first one.
+Any other MPI was built for its site, and keeps the site's process manager.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import final
+
+from dectool.backends._interfaces import EVERY_INTERFACE, LOOPBACK, resolve_interface
+from dectool.backends._jobs._sigterm import SAVE_TIMEOUT
+from dectool.backends.mpi.job import _invitations, _pmi
+from dectool.backends.mpi.job._hub import Hub, Invitation, Member
+from dectool.backends.mpi.job._libfabric import uses_wheel
+from dectool.backends.mpi.job._variables import inside_job, is_in_srun_shell, launcher_ends_job
+
+_STEP = (
+    "SLURM_CLUSTER_NAME",
+    "SLURM_JOB_ID",
+    "SLURM_RESTART_COUNT",
+    "SLURM_STEP_ID",
+    "SLURM_SRUN_COMM_PORT",
+)
+"""These variables tell a step from all others, also from a requeued one that left its files."""
+
+_NOTICE = 60.0
+"""Time after which a task says that it finds no invitation [s]."""
+
+
+def bootstrap(timeout: float, size: int | None = None) -> None:
+    """Make a task of ``srun`` a rank of an MPI job; do nothing in any other process.
+
+    Args:
+        timeout: Time to wait for the other tasks [s].
+        size: The requested number of ranks. If it differs from the number of tasks, and Slurm has
+            not made them one MPI job, each task is assumed to launch a job of its own.
+    """
+    env = os.environ
+    if "SLURM_STEP_NUM_TASKS" not in env or "SLURM_PROCID" not in env or _pmi.SERVED in env:
+        return
+    if _pmi.is_initialized() or not uses_wheel():
+        return
+    if launcher_ends_job():
+        # mpiexec has started this rank through srun, and MPICH refuses two process managers.
+        _pmi.hide_launcher("PMIX_")
+        return
+    tasks = int(env["SLURM_STEP_NUM_TASKS"])
+    if tasks == 1:  # MPI needs no process manager
+        _pmi.hide_launcher("PMI_", "PMIX_")
+    elif inside_job() or (size in (None, tasks) and not is_in_srun_shell()):
+        step = hashlib.sha256(repr([*map(env.get, _STEP)]).encode()).hexdigest()[:16]
+        manager = int(env["PMI_FD"]) if "PMI_FD" in env else None
+        _pmi.start_server(_serve, step, int(env["SLURM_PROCID"]), tasks, step, manager, timeout)
+
+
+def _serve(
+    connection: socket.socket, rank: int, size: int, step: str, manager: int | None, timeout: float
+) -> None:
+    """Answer a rank's MPI; kill the rank if another fails, since ``srun`` would let it wait."""
+    parent = os.getppid()
+    is_terminating = threading.Event()
+    # Slurm signals every process of a step, and ranks that save a checkpoint still need MPI.
+    signal.signal(signal.SIGTERM, lambda number, frame: is_terminating.set())
+    for number in (signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
+    try:
+        exchange = _HubExchange(rank, size, step, manager, time.monotonic() + timeout)
+    except OSError as error:
+        _report(rank, _explain(error, size, timeout))
+        os.kill(parent, signal.SIGKILL)  # it waits inside MPI
+        return
+
+    def end_rank() -> None:
+        deadline = time.monotonic() + SAVE_TIMEOUT
+        while is_terminating.is_set() and os.getppid() == parent and time.monotonic() < deadline:
+            time.sleep(0.1)
+        if os.getppid() == parent:
+            os.kill(parent, signal.SIGKILL)
+
+    def watch() -> None:
+        exchange.member.await_end()
+        if not exchange.is_finalizing:
+            end_rank()
+
+    threading.Thread(target=watch, daemon=True).start()
+    with suppress(OSError):  # another rank has failed
+        if _pmi.answer_requests(connection, exchange):
+            return
+    exchange.member.close()
+    end_rank()
+
+
+@final
+class _HubExchange:
+    """A ``_pmi.Exchange`` through a hub in rank 0's server; creating it is collective.
+
+    Raises:
+        OSError: The hub cannot be reached, or not all tasks have come by the deadline.
+    """
+
+    def __init__(
+        self, rank: int, size: int, step: str, manager: int | None, deadline: float
+    ) -> None:
+        self.name = step
+        self.is_finalizing = False
+        self._known: dict[str, str] = {}
+        self._unsent: dict[str, str] = {}
+        is_one_node = os.environ.get("SLURM_STEP_NUM_NODES") == "1"
+        self._hub = Hub(LOOPBACK if is_one_node else _find_interface(), size) if rank == 0 else None
+        own = None if self._hub is None else self._hub.invitation
+        files = _invitations.list_files(step, is_one_node=is_one_node)
+        with ExitStack() as stack:
+            if manager is not None:
+                invitation = _invitations.share_by_pmi(manager, own, deadline)
+            elif own is not None:
+                stack.enter_context(_invitations.publish_in_files(files, own))
+                invitation = own
+            else:
+                invitation = _await_invitation(files, rank, deadline)
+            self.member = Member(invitation, rank)
+            nodes = self.member.allgather(os.environ.get("SLURM_NODEID"), deadline=deadline)
+        indices = {node: index for index, node in enumerate(dict.fromkeys(nodes))}
+        self.nodes = [indices[node] for node in nodes]
+
+    def put(self, key: str, value: str) -> None:
+        self._known[key] = self._unsent[key] = value
+
+    def get(self, key: str) -> str | None:
+        return self._known.get(key)
+
+    def barrier(self) -> None:
+        for values in self.member.allgather(self._unsent):
+            self._known |= values
+        self._unsent = {}
+
+    def finalize(self) -> None:
+        self.is_finalizing = True
+        self.member.allgather(None, is_last=True)
+        if self._hub is not None:  # it ends with this process
+            self._hub.close()
+
+
+def _find_interface() -> str:
+    try:
+        return resolve_interface(socket.gethostname())
+    except OSError:  # other nodes may still resolve the name
+        return EVERY_INTERFACE
+
+
+def _await_invitation(files: list[Path], rank: int, deadline: float) -> Invitation:
+    with suppress(TimeoutError):
+        return _invitations.await_in_files(files, min(deadline, time.monotonic() + _NOTICE))
+    folders = " or ".join(str(file.parent) for file in files)
+    _report(
+        rank,
+        f"still waiting for rank 0 to leave its address in {folders}; if the nodes share none of "
+        "these directories, or rank 0 cannot write there, pass --mpi=pmi2 to srun",
+    )
+    return _invitations.await_in_files(files, deadline)
+
+
+def _explain(error: OSError, size: int, timeout: float) -> str:
+    if isinstance(error, TimeoutError):
+        return (
+            f"not all {size} tasks of srun have joined within timeout={timeout:g} s; call "
+            "dectool.init() in every task, and check that no firewall is between the nodes"
+        )
+    return (
+        f"cannot join the other tasks of srun ({error.strerror or error}); if none of them has "
+        "failed, check that the nodes resolve each other's names, and reach each other's TCP ports"
+    )
+
+
+def _report(rank: int, text: str) -> None:
+    print(f"[{rank}] {text}", file=sys.stderr, flush=True)
