@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import importlib.util
+import logging
 import os
 import re
 import sys
 from collections.abc import Callable, Mapping, MutableMapping
+from functools import cache
 from pathlib import Path
 
 from dectool.backends.devices import _nccl_settings
@@ -33,6 +35,9 @@ _LOCAL_RANKS = (
 _MOCK = "dectool.testing.devices._checking"
 """Module of the mock device, which is loaded by name like a plugin."""
 
+_OLDEST_CUPY = 14
+"""The first major version with ``Stream.from_external``."""
+
 _offered = 1
 
 
@@ -57,7 +62,28 @@ def uses_torch() -> bool:
     """Return whether to access GPUs through PyTorch: if requested, or if CuPy is not usable."""
     if os.environ.get("DECTOOL_TRANSPORT") == "torch":
         return True
-    return _is_installed("torch") and (not _is_installed("cupy") or _count_amd() > 0)
+    if not _is_installed("torch"):
+        return False
+    return not _is_installed("cupy") or _count_amd() > 0 or not _check_cupy()
+
+
+@cache
+def _check_cupy() -> bool:
+    """Return whether the installed CuPy imports and is new enough; if not, log why, once."""
+    try:
+        version = importlib.import_module("cupy").__version__
+    except Exception as error:  # a missing CUDA library raises one of several types
+        fault = f"does not import ({type(error).__name__}: {' '.join(str(error).split())[:200]})"
+    else:
+        if int(version.partition(".")[0]) >= _OLDEST_CUPY:
+            return True
+        fault = f"has version {version}, and dectool needs {_OLDEST_CUPY} or later"
+    logging.getLogger("dectool").warning(
+        "CuPy %s, so tensors travel by torch.distributed; install the extra cuda12 or cuda13 to "
+        "use CuPy, or set DECTOOL_TRANSPORT=torch to hide this note",
+        fault,
+    )
+    return False
 
 
 def _is_installed(module: str) -> bool:
@@ -164,7 +190,7 @@ def assign_gpu(local_rank: int) -> None:
     global _offered
     if not has_device():
         return
-    _nccl_settings.set_defaults()
+    _configure_nccl()
     _offered = max(_offered, len(visible(os.environ)))
     if SHOW_ALL.items() <= os.environ.items():
         return
@@ -177,11 +203,17 @@ def assign_gpu(local_rank: int) -> None:
 def select_gpu(local_rank: int) -> None:
     """Make the GPU of a local rank the current one, if the process sees several."""
     if has_device():
-        _nccl_settings.set_defaults()
+        _configure_nccl()
         device = own_device(local_rank)
         count = device.listed() or len(visible(os.environ))
         if count > 1:
             device.select(local_rank % count)
+
+
+def _configure_nccl() -> None:
+    # AMD's RCCL reads the same variables, and crashes with an implicit launch order in ROCm 7.2.
+    if not _count_amd():
+        _nccl_settings.set_defaults()
 
 
 def claim_gpu(local_rank: int, environment: MutableMapping[str, str], nodes: Path = NODES) -> None:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import os
+import sys
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -188,12 +191,35 @@ def test_the_choice_of_a_device(monkeypatch, tmp_path, installed, request_, amd,
     monkeypatch.setattr(_choice, "NODES", tmp_path)
     monkeypatch.setattr(_choice, "AMD_TOPOLOGY", tmp_path)
     monkeypatch.setattr(_choice, "_is_installed", installed.__contains__)
+    monkeypatch.setattr(_choice, "_check_cupy", lambda: True)
     monkeypatch.setattr(os, "environ", {"DECTOOL_TRANSPORT": request_})
     assert type(_choice.own_device()).__name__ == expected
     assert _choice.visible({}, tmp_path) == ["0", "1"][:amd]
     environment = {"HIP_VISIBLE_DEVICES": "4,5"}
     _choice.claim_gpu(1, environment, tmp_path)
     assert environment == {"HIP_VISIBLE_DEVICES": "5" if amd else "4,5"}
+    monkeypatch.setattr(os, "environ", {"DECTOOL_DEVICE": "checking", "HOME": str(tmp_path)})
+    _choice.select_gpu(0)
+    assert any(name.startswith("NCCL_") for name in os.environ) == (not amd)
+
+
+@pytest.mark.parametrize(
+    ("source", "note"),
+    [
+        ("__version__ = '14.0.0rc1'", None),
+        ("__version__ = '13.6.0'", "CuPy has version 13.6.0, and dectool needs 14 or later, so"),
+        ("raise OSError('no libcudart')", "CuPy does not import (OSError: no libcudart), so"),
+    ],
+)
+def test_an_unusable_cupy_is_passed_over_with_one_note(source, note, tmp_path, monkeypatch, caplog):
+    (tmp_path / "cupy.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(_choice, "_check_cupy", functools.cache(_choice._check_cupy.__wrapped__))
+    with mock.patch.dict(sys.modules):
+        sys.modules.pop("cupy", None)
+        assert [_choice.uses_torch(), _choice.uses_torch()] == [note is not None] * 2
+    assert [text[: len(note)] for text in caplog.messages] == ([note] if note else [])
 
 
 def test_ranks_on_one_gpu_are_staged_and_transports_do_not_mix():
