@@ -285,6 +285,8 @@ def _create_context(credentials: Credentials) -> ssl.SSLContext:
             f"ETCDCTL_CACERT={authority!r} cannot be loaded: {error.strerror}; set it to the path "
             "of a PEM file"
         ) from None
+    # From Python 3.13 on, the default refuses an authority without a key usage, which etcd accepts.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     try:
         if certificate or key:  # without a password, OpenSSL would ask for one on the terminal
             context.load_cert_chain(certificate, key or None, password="")

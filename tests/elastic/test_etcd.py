@@ -7,6 +7,7 @@ import http.server
 import json
 import os
 import socket
+import ssl
 import subprocess
 import threading
 import time
@@ -15,6 +16,7 @@ import urllib.request
 import pytest
 
 import dectool
+from dectool.backends.elastic import _etcd
 from dectool.backends.elastic._options import parse_join
 from dectool.backends.elastic._store import RUN, Keys, StoreUnreachableError
 from dectool.errors import ArgumentError, BackendError
@@ -258,3 +260,12 @@ def test_a_login_in_the_address_is_not_repeated(join):
     with pytest.raises(ArgumentError, match="a login belongs in ETCDCTL_USER") as raised:
         dectool.Elastic(join)
     assert "sesame" not in str(raised.value)
+
+
+def test_an_authority_needs_no_key_usage_even_if_python_is_strict(monkeypatch):
+    strict = ssl.create_default_context()
+    strict.verify_flags |= ssl.VERIFY_X509_STRICT
+    monkeypatch.setattr(ssl, "create_default_context", lambda cafile: strict)
+    context = _etcd._create_context(_etcd.read_credentials())
+    assert not context.verify_flags & ssl.VERIFY_X509_STRICT
+    assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
