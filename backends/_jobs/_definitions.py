@@ -8,7 +8,6 @@ value too.
 from __future__ import annotations
 
 import io
-import pickle
 import sys
 from collections.abc import Callable
 from multiprocessing.context import get_spawning_popen
@@ -17,6 +16,7 @@ from types import FunctionType
 from typing import Any
 
 from dectool._utils._patches import CHILD_PICKLER
+from dectool._utils._unpickling import create_unpickler
 from dectool.backends._jobs._pack import dump_with_names, load_with_names, pickler_class
 
 
@@ -70,7 +70,7 @@ class _Receiver:
 
     def __init__(self) -> None:
         self._file = io.BytesIO()
-        self._unpickler = pickle.Unpickler(self._file)
+        self._unpickler = create_unpickler(self._file, "parent or child")
 
     def load(self, piece: bytes) -> Any:
         start = self._file.tell()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pickle
 import re
 import signal
 import traceback
@@ -14,6 +13,7 @@ from typing import NamedTuple
 
 from dectool._display._tracebacks import SourceLine, lines_of, mark
 from dectool._utils._text import listing
+from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._endings import Ended, StalledError
 from dectool.backends._jobs._pack import dumps
 from dectool.backends._jobs._report import deadlock
@@ -55,7 +55,7 @@ def failure_of(error: BaseException) -> Failure:
     text = "".join(traceback.format_exception(type(error), error, _of_program(error)))
     lines, message = lines_of(error), "".join(traceback.format_exception_only(error))
     try:
-        copy = pickle.loads(dumps(error))
+        copy = unpickle(dumps(error), "this process")
     except Exception:
         copy = None
     copy = copy if type(copy) is type(error) else None

@@ -30,6 +30,7 @@ from multiprocessing.connection import Connection
 from typing import final
 
 from dectool._utils._processes import ONE_THREAD, build_command, kill_group, start_method
+from dectool._utils._unpickling import unpickle
 from dectool.backends.devices import has_device
 
 Preload = Callable[[], object]
@@ -127,7 +128,7 @@ class ForkServer:
     def _read_exits(self) -> None:
         with suppress(EOFError, OSError):
             while True:
-                kind, handle, value = self._connection.recv()
+                kind, handle, value = unpickle(self._connection.recv_bytes(), "parent or child")
                 if kind == "started":
                     self._pids[handle] = value
                 else:
@@ -170,7 +171,7 @@ def serve(channel: int, forks: bool) -> None:
                         code = os.waitstatus_to_exitcode(ended[1])
                         connection.send(("ended", children.pop(ended[0]), code))
                 continue
-            kind, handle, argument = connection.recv()
+            kind, handle, argument = unpickle(connection.recv_bytes(), "parent or child")
             if kind == "signal":
                 for pid in (pid for pid, one in children.items() if one == handle):
                     os.kill(pid, argument)
@@ -180,7 +181,7 @@ def serve(channel: int, forks: bool) -> None:
             if forks:
                 if preload is not None:
                     with suppress(Exception):  # the worker does what it needs, and reports errors
-                        pickle.loads(preload)()
+                        unpickle(preload, "parent or child")()
                 gc.freeze()  # a collection in a worker would copy every page with an object
                 if (pid := os.fork()) == 0:
                     connection.close()

@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 from dectool._utils._optional import require
+from dectool._utils._unpickling import create_unpickler, unpickle
 from dectool.backends.devices import has_device
 from dectool.communicator import Settings
 from dectool.errors import ArgumentTypeError, BackendError
@@ -56,7 +57,9 @@ def pack_job(program: Callable[..., Any], args: Sequence[Any], settings: Setting
 
 def unpack_job(packed: bytes) -> tuple[Callable[..., Any], Sequence[Any], Settings]:
     """Return the arguments of :func:`pack_job`."""
-    program, args, settings = load_with_names(pickle.Unpickler(io.BytesIO(packed)))
+    program, args, settings = load_with_names(
+        create_unpickler(io.BytesIO(packed), "parent or child")
+    )
     return program, args, settings
 
 
@@ -94,7 +97,7 @@ def unpack_values(packed: Sequence[bytes]) -> list[Any]:
 
 def _unpack(packed: bytes, rank: int) -> Any:
     try:
-        return pickle.loads(packed)
+        return unpickle(packed, "parent or child")
     except Exception as error:
         raise BackendError(
             f"the return value of rank {rank} cannot be unpickled: {type(error).__name__}: {error}"

@@ -28,6 +28,7 @@ from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes
 from dectool._utils._processes import exit_like_an_interpreter
 from dectool._utils._script_patches import RECORDED_WARNINGS
+from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._forkserver import ForkServer, Preload
 from dectool.backends._jobs._output import forward_output
 from dectool.errors import BackendError
@@ -195,7 +196,7 @@ class _Worker:
             if self._code == -signal.SIGKILL:
                 text += ", possibly out of memory; use fewer ranks, or DECTOOL_CORES=1"
             return _Outcome(error=BackendError(text))
-        outcome: _Outcome = pickle.loads(data)
+        outcome: _Outcome = unpickle(data, "parent or child")
         return outcome
 
     def close(self) -> None:
@@ -239,13 +240,13 @@ def _serve(caller: Connection) -> None:
     packed, jobs = b"", list[Job]()
     with exit_like_an_interpreter(), suppress(EOFError, OSError, KeyboardInterrupt):
         while True:
-            number, cores, setup = caller.recv()
+            number, cores, setup = unpickle(caller.recv_bytes(), "parent or child")
             os.environ["DECTOOL_CORES"] = str(cores)
             sys.argv, packed = setup or (sys.argv, packed)
             with record_runtime_warnings() as warned:
                 try:
                     with UsersTraceback():
-                        jobs, packed = jobs or pickle.loads(packed), b""
+                        jobs, packed = jobs or unpickle(packed, "parent or child"), b""
                         data = cloudpickle.dumps(_Outcome(jobs[number](), warned=warned))
                 except (Exception, SystemExit) as error:
                     data = _pack_error(error, warned)
@@ -261,7 +262,7 @@ def _pack_error(error: BaseException, warned: Sequence[str]) -> bytes:
     plain = BackendError(f"{type(error).__name__}: {error}")
     for outcome in (_Outcome(None, error, cause, warned), _Outcome(None, error, None, warned)):
         with suppress(Exception):
-            pickle.loads(data := cloudpickle.dumps(outcome))
+            unpickle(data := cloudpickle.dumps(outcome), "this process")
             return bytes(data)
     for note in getattr(error, "__notes__", ()):
         plain.add_note(note)

@@ -22,6 +22,7 @@ from multiprocessing.connection import Connection
 from typing import Literal, NamedTuple, NoReturn, final
 
 from dectool._utils._processes import finalize_process
+from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._failure import Failure, failure_of
 from dectool.backends._jobs._pack import dumps, pack_value, unpack_job
 from dectool.backends._jobs._trace import TraceRecorder
@@ -122,7 +123,7 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
     def observe(self, step: int, *record: object) -> None:
         if self._observes is not None:
             self.send("record", step, *record)
-        if self._observes and self._connection.recv():
+        if self._observes and unpickle(self._connection.recv_bytes(), "parent or child"):
             raise StopRun
 
     def end(self, *, restarts: bool) -> NoReturn:
@@ -140,7 +141,7 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
         progress: Descriptor of the file for :data:`PROGRESS`.
         keys: Descriptor of the run's keys, if they are in a file.
     """
-    assignment: Assignment = connection.recv()
+    assignment: Assignment = unpickle(connection.recv_bytes(), "parent or child")
     launcher = _LauncherConnection(connection, assignment, progress)
     logger.handlers, logger.propagate = [launcher], False
     os.environ.clear()

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool._utils._optional import require
+from dectool._utils._unpickling import unpickle_tensors
 from dectool.communicator import Communicator
 from dectool.errors import UnsupportedOperation
 
@@ -30,7 +31,7 @@ def broadcast_object(comm: Communicator, value: Any, root: int) -> Any:
         torch.save(value, file)
     size = int(comm.broadcast(np.array(file.tell()), root))
     data = comm.broadcast(np.frombuffer(file.getvalue().ljust(size), np.uint8), root)
-    return torch.load(io.BytesIO(data.tobytes()), map_location="cpu", weights_only=False)
+    return unpickle_tensors(data.tobytes(), "communicator")
 
 
 def broadcast_optimizer(comm: Communicator, optimizer: torch.optim.Optimizer, root: int) -> None:

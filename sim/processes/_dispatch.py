@@ -17,6 +17,7 @@ from typing import Any, final
 
 import greenlet
 
+from dectool._utils._unpickling import create_unpickler
 from dectool.sim.processes._output import OutputRelay
 from dectool.sim.processes._peer import ClockState, ConnectionClosed, Endpoint, Header
 
@@ -115,7 +116,7 @@ class SimulatorPeer(Endpoint):
         except (EOFError, OSError):
             self.is_running, self.is_closed = False, True
         else:
-            header = Header(*pickle.load(file))
+            header = Header(*create_unpickler(file, "parent or child").load())
             self._inboxes[header.conversation].append((header, file))
             self.unread += 1
             self.is_running = not header.waits

@@ -21,6 +21,7 @@ import cloudpickle
 import greenlet
 
 from dectool._utils._greenlets import create_greenlet
+from dectool._utils._unpickling import create_unpickler, unpickle
 from dectool.errors import BackendError
 from dectool.sim.processes._output import Files, OutputFiles
 from dectool.sim.processes._stopwatch import Stopwatch
@@ -156,7 +157,7 @@ class Endpoint(abc.ABC):
         pickler.dump(value)
 
     def _load(self, file: io.BytesIO) -> Any:
-        unpickler = pickle.Unpickler(file)
+        unpickler = create_unpickler(file, "parent or child")
         unpickler.persistent_load = self._object_of  # type: ignore[method-assign]
         return unpickler.load()
 
@@ -264,7 +265,7 @@ class RankPeer(Endpoint):
         # During a background task, the simulator may be behind what the program has told it.
         if conversation == self.main or not self.runs_ahead:
             self.state = ClockState(*state)
-        for key in pickle.load(file):
+        for key in create_unpickler(file, "parent or child").load():
             del self._objects[key]
         self.stopwatch.resume()
         return conversation, kind, content
@@ -293,7 +294,7 @@ class RankPeer(Endpoint):
         if not isinstance(error, SystemExit) and not hasattr(error, "remote_traceback"):
             error.remote_traceback = "".join(traceback.format_exception(error))  # type: ignore[attr-defined]
         try:
-            pickle.loads(cloudpickle.dumps(error))
+            unpickle(cloudpickle.dumps(error), "this process")
         except Exception:
             return BackendError("".join(traceback.format_exception(error)))
         return error

@@ -30,6 +30,7 @@ from dectool._utils._processes import (
     kill_group,
 )
 from dectool._utils._text import format_size
+from dectool._utils._unpickling import create_unpickler
 from dectool.communicator import (
     Clock,
     Communicator,
@@ -308,7 +309,7 @@ def _serve_spawned(channel: int, job_file: int, parent: int) -> None:
     end_with_parent(parent)
     os.set_inheritable(channel, False)
     with open(job_file, "rb") as file:
-        sys.argv, load = pickle.load(file)
+        sys.argv, load = create_unpickler(file, "parent or child").load()
     job, connection = load(), Connection(channel)
     connection.send_bytes(b"loaded")
     _serve(connection, job)

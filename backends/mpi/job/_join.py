@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import pickle
 import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._endings import StalledError, Unsettled
 from dectool.backends._jobs._failure import Failure, error_of, failure_of
 from dectool.backends._jobs._pack import dumps, values_on_demand
@@ -87,12 +87,13 @@ def join(
     own.Free()
     packed = world.allgather((MPI.Get_processor_name(), dumps(mine[0] if mine else None)))
     places = {rank: host for rank, (host, _) in enumerate(packed)}
-    found = {rank: pickle.loads(failure) for rank, (_, failure) in enumerate(packed)}
+    found = {rank: unpickle(failure, "communicator") for rank, (_, failure) in enumerate(packed)}
     failure = error_of({rank: each for rank, each in found.items() if each}, world.size, places)
     if failure is not None:
         raise failure
     # The observer may hold functions of a script, which pickle cannot send.
-    shared: Outcome = pickle.loads(broadcast(world, None if outcome is None else dumps(outcome)))
+    packed_outcome = broadcast(world, None if outcome is None else dumps(outcome))
+    shared: Outcome = unpickle(packed_outcome, "communicator")
     return shared._replace(values=values_on_demand(shared.values))
 
 

@@ -19,7 +19,6 @@ import dataclasses
 import importlib
 import marshal
 import os
-import pickle
 import site
 import sys
 import sysconfig
@@ -34,6 +33,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._utils._unpickling import unmarshal_code, unpickle
 from dectool.backends._jobs._pack import dumps
 from dectool.backends.mpi.job._fingerprints import fingerprint
 
@@ -161,7 +161,7 @@ def apply(sent: Sequence[bytes]) -> None:
     for content in sent:
         # If a module is missing on this host, the program itself fails with a clearer error.
         with suppress(Exception):
-            (name, *outer, last), value = pickle.loads(content)
+            (name, *outer, last), value = unpickle(content, "parent or child")
             owner: Any = importlib.import_module(name)
             for part in outer:
                 owner = getattr(owner, part)
@@ -172,7 +172,8 @@ def _put(owner: Any, name: str, value: Any, scope: dict[str, Any]) -> None:
     """Set an attribute; containers are updated in place, since other modules may refer to them."""
     before = vars(owner).get(name)
     if isinstance(value, _Function):
-        made = FunctionType(marshal.loads(value.code), scope, value.name, value.defaults)
+        code = unmarshal_code(value.code, "parent or child")
+        made = FunctionType(code, scope, value.name, value.defaults)
         made.__kwdefaults__, made.__module__ = value.keywords, scope["__name__"]
         setattr(owner, name, made)
     elif type(before) is type(value) is list:

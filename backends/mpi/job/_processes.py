@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from dectool._utils._processes import kill_group
+from dectool._utils._unpickling import unpickle
 from dectool.backends._hosts import Host
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends._jobs._failure import Failure, error_of, line_of_stack
@@ -165,7 +166,7 @@ class Processes:
         self._streams.flush()
         if run.outcome is not None and len(run.settled) == run.size:
             content, run.outcome = run.outcome, None
-            outcome: Outcome = pickle.loads(content)
+            outcome: Outcome = unpickle(content, "parent or child")
             return outcome
         if len(run.settled) < run.size:
             self._look_at(run)
@@ -191,7 +192,7 @@ class Processes:
             elif kind == "ready":
                 self._ready.add(rank)
             elif kind == "settings":
-                warn_of_differences(pickle.loads(content), self._changed)
+                warn_of_differences(unpickle(content, "parent or child"), self._changed)
             elif kind == "read":
                 self._streams.allow(int(content))
             elif run is not None and kind == "lies":
@@ -337,7 +338,7 @@ class _Run:
         elif kind == "step" and self.observer is not None:
             self.observer.advance(int(content))
         elif kind == "error":
-            self.failures.setdefault(rank, Failure(*pickle.loads(content)))
+            self.failures.setdefault(rank, Failure(*unpickle(content, "parent or child")))
             self.limit = min(self.limit, time.monotonic() + GRACE)
         elif kind == "ended":
             self.failures[rank] = Failure("ended", None, content.decode())

@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from dectool._utils._processes import end_with_parent
+from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._definitions import send_definitions_to_children
 from dectool.backends._jobs._endings import Unsettled
 from dectool.backends._jobs._failure import failure_of
@@ -165,7 +166,7 @@ class _Rank:
         return self._groups[size]
 
     def _run(self, packed: Any, world: MPI.Intracomm) -> None:
-        paths, sources, terms, changed, modules, job = pickle.loads(packed)
+        paths, sources, terms, changed, modules, job = unpickle(packed, "parent or child")
         for name, lines in sources.items():
             linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
         sys.path[:] = [path for path in paths if path not in sys.path] + sys.path

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dectool._utils._unpickling import unpickle
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.communicator import Channel, Message
 
@@ -32,7 +33,7 @@ def post_object(engine: MPIEngine, content: Any, dest: int, channel: Channel) ->
 def receive_objects(engine: MPIEngine, sources: Sequence[int], channel: Channel) -> list[Any]:
     """Receive one object from each source."""
     receipts = [engine.expect(source, channel) for source in sources]
-    return [pickle.loads(message.buffers[0]) for message in engine.wait(receipts)]
+    return [unpickle(message.buffers[0], "communicator") for message in engine.wait(receipts)]
 
 
 def gather(comm: MPI.Intracomm, content: Any) -> list[Any] | None:
@@ -58,7 +59,7 @@ def gather(comm: MPI.Intracomm, content: Any) -> list[Any] | None:
     if comm.rank:
         return None
     parts = (room.data[end - size : end] for size, end in zip(sizes[1:], ends[1:], strict=True))
-    return [content, *map(pickle.loads, parts)]
+    return [content, *(unpickle(part, "communicator") for part in parts)]
 
 
 def broadcast(comm: MPI.Intracomm, data: bytes | memoryview | None) -> Any:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._utils._unpickling import unpickle
 from dectool.backends.bulk._streams import Shipment
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom
@@ -101,7 +102,7 @@ def encode(
 def decode(message: _Bytes) -> tuple[Header, _Bytes]:
     """Return the header of a first packet, and the data in it."""
     length = int.from_bytes(message[:8].tobytes(), "little")
-    header: Header = pickle.loads(message[8 : 8 + length].data)
+    header: Header = unpickle(message[8 : 8 + length].data, "communicator")
     return header, message[8 + length :]
 
 
@@ -169,7 +170,7 @@ def layout_of(packed: bytes) -> Layout | None:
     """Unpickle a layout; equal bytes return the same object."""
     if not packed:
         return None
-    leaves, structure, code = pickle.loads(packed)
+    leaves, structure, code = unpickle(packed, "communicator")
     return Layout(tuple(Leaf(*leaf) for leaf in leaves), structure, code)
 
 
@@ -197,5 +198,5 @@ def unpack_layout(
 
 @lru_cache(maxsize=4096)
 def _unpickle(packed: bytes) -> tuple[bytes, _Specs]:
-    layout, specs = pickle.loads(packed)
+    layout, specs = unpickle(packed, "communicator")
     return layout, specs

@@ -7,12 +7,12 @@ messages are copied to the host and sent as ordinary messages.
 
 from __future__ import annotations
 
-import pickle
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, final
 
 from dectool._utils._text import listing
+from dectool._utils._unpickling import unpickle
 from dectool.backends.devices import Links
 from dectool.backends.devices._device import TRANSFER, Collective
 from dectool.backends.devices._links import IPC, NCCL, STAGED
@@ -53,7 +53,9 @@ class ProcessRanks:
         return self._engine.expect(self._world(source), self._channel_of(topic))
 
     def hear(self, receipts: Sequence[Any]) -> list[Any]:
-        return [pickle.loads(message.buffers[0]) for message in self._engine.wait(receipts)]
+        return [
+            unpickle(message.buffers[0], "communicator") for message in self._engine.wait(receipts)
+        ]
 
     def settled(self, receipts: Sequence[Any]) -> bool:
         return all(one.complete or self._engine.has_heard_all(one.source) for one in receipts)

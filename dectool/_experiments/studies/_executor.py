@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import pickle
 import queue
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._workers import Job, Results
 from dectool.errors import ArgumentTypeError
 
@@ -57,4 +57,4 @@ def _as_done(futures: list[Any]) -> Results:
 
 
 def _run_sent(pickled: bytes) -> Any:
-    return pickle.loads(pickled)()
+    return unpickle(pickled, "executor")()

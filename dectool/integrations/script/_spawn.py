@@ -21,6 +21,7 @@ import torch.distributed as dist
 import torch.multiprocessing
 
 from dectool._utils._script_patches import FABRIC_LAUNCH, SPAWN
+from dectool._utils._unpickling import unpickle
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _clock, _state
@@ -54,7 +55,7 @@ def _spawn(
         _clock.wait_until(functools.partial(store.check, [key]), math.inf)
         if not (job := store.get(key)):
             raise _state.Dismissed
-        _run_worker(index, *(pickle.loads(job) or (fn, args)))
+        _run_worker(index, *(unpickle(job, "script store") or (fn, args)))
         store.set(f"{key}/done", "")
     _workers, number = members[1:], next(_numbers)
     for worker in _workers:

@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from dectool._utils._unpickling import unpickle
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.integrations.script.distributed._group import ScriptProcessGroup
@@ -29,7 +30,7 @@ def _encode(value: object) -> Tensor:
 
 
 def _decode(x: Tensor) -> Any:
-    return pickle.loads(to_bytes(x))
+    return unpickle(to_bytes(x), "communicator")
 
 
 def _find_root(group: ScriptProcessGroup, given: Given, name: str) -> int:
@@ -58,7 +59,7 @@ def _broadcast(group: ScriptProcessGroup, given: Given) -> None:
         return ranks[source], members.broadcast(data, source)
 
     if (recorded := record.read()) is not None:
-        values = pickle.loads(recorded)
+        values = unpickle(recorded, "communicator")
     else:
         if me == root:  # a rank that joins late may come here before the others are done
             record.write([encode()])
@@ -88,7 +89,7 @@ def _scatter(group: ScriptProcessGroup, given: Given) -> None:
         return encode()[comm.rank], True
 
     if (recorded := record.read(comm.rank)) is not None:
-        output[0] = pickle.loads(recorded)
+        output[0] = unpickle(recorded, "communicator")
     elif comm.rejoining:
         output[0] = inputs[comm.rank]
     else:

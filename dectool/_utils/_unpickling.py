@@ -1,0 +1,53 @@
+"""The only module that unpickles. Unpickling runs code, so each caller names its channel.
+
+Nothing from another channel may get here: no file that a user names, and no value from a port that
+does not authenticate, such as that of a ``TCPStore``. The linter (rules S301 and S302) and
+``tests/test_unpickling.py`` keep other modules from unpickling.
+"""
+
+from __future__ import annotations
+
+import io
+import marshal
+import pickle
+from types import CodeType
+from typing import IO, TYPE_CHECKING, Any, Literal
+
+from dectool._utils._optional import require
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
+
+Channel = Literal["this process", "parent or child", "communicator", "script store", "executor"]
+"""Why only the user's own processes can have written the data.
+
+- ``"this process"``: it has pickled them itself.
+- ``"parent or child"``: an inherited pipe, socket pair or file, or the streams of ``mpiexec``.
+- ``"communicator"``: a message of a rank. The elastic backend admits ranks by its token, and MPI by
+  its launcher.
+- ``"script store"``: a private directory in the simulator, signed values on the elastic backend,
+  and a server that demands a secret on MPI.
+- ``"executor"``: the user's executor, which unpickles the call itself.
+"""
+
+
+def unpickle(data: Buffer, channel: Channel) -> Any:
+    """Return the object in some bytes."""
+    return pickle.loads(data)
+
+
+def create_unpickler(file: IO[bytes], channel: Channel) -> pickle.Unpickler:
+    """Return an unpickler of the objects in a file."""
+    return pickle.Unpickler(file)
+
+
+def unpickle_tensors(data: bytes, channel: Channel) -> Any:
+    """Return the object that ``torch.save`` has written, with its tensors on the CPU."""
+    torch = require("torch", extra="torch", purpose="a broadcast of objects")
+    return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False)
+
+
+def unmarshal_code(data: bytes, channel: Channel) -> CodeType:
+    """Return the code object that ``marshal.dumps`` has written."""
+    code: CodeType = marshal.loads(data)
+    return code
