@@ -18,6 +18,7 @@ import dectool
 from benchmarks._lab import Lab
 from dectool import topology
 from dectool.cli._app import app
+from tests.backends.listeners import TABLE, list_listeners
 
 pytestmark = pytest.mark.slow
 
@@ -149,3 +150,12 @@ def test_the_doctor_checks_two_hosts(lab, monkeypatch):
     assert result.exit_code == 0
     assert result.output.count("CPU; MPI network to 2, shared memory to 1") == 4
     assert result.output.count("correct;") == 4
+
+
+def test_streams_listen_on_one_interface(cluster: dectool.Cluster, lab: Lab) -> None:
+    def program(comm: Any) -> list[str]:
+        port = comm._operations.engine.streams._cards[comm.rank].port
+        return [address for address, number in list_listeners() if number == port]
+
+    _, ports = TABLE["streams"]
+    assert cluster.run(program).values == [[lab.addresses[k // 2]] * ports for k in range(4)]

@@ -1,0 +1,46 @@
+"""The listening TCP sockets of processes, from Linux's ``/proc`` and from the manual."""
+
+import os
+import re
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+_PAGE = (Path(__file__).parents[2] / "docs/ports.md").read_text(encoding="utf-8")
+_ROWS = re.findall(r"^\| ([\w ]+) \| [^|]+ \| ([^|]+) \| (\d+) \|", _PAGE, re.MULTILINE)
+TABLE = {name: (process, int(ports)) for name, process, ports in _ROWS}
+"""By listener of the manual, the process that has it and its number of ports."""
+
+_LISTEN = "0A"
+
+
+def list_listeners(pid="self"):
+    """Return the address and port of each listening socket of a process; "*" is every interface."""
+    own = set()
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(OSError):  # it has been closed meanwhile
+            own.add(os.readlink(link))
+    listeners = []
+    for table in Path(f"/proc/{pid}/net").glob("tcp*"):
+        for row in map(str.split, table.read_text().splitlines()[1:]):
+            if row[3] == _LISTEN and f"socket:[{row[9]}]" in own:
+                host, port = row[1].split(":")
+                address = socket.inet_ntoa(bytes.fromhex(host[-8:])[::-1])
+                listeners.append((address if int(host, 16) else "*", int(port, 16)))
+    return listeners
+
+
+def list_addresses():
+    """Return the addresses on which this process and its children listen."""
+    children = Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()
+    inherited = list_listeners(os.getppid())  # mpiexec leaves its own socket open in the ranks
+    listeners = [listener for pid in ("self", *children) for listener in list_listeners(pid)]
+    return [address for address, port in listeners if (address, port) not in inherited]
+
+
+def report(comm):
+    """A program that returns the addresses of its rank."""
+    comm.allreduce(1.0)
+    addresses = list_addresses()
+    comm.barrier()
+    return addresses
