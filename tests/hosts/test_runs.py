@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -159,3 +160,23 @@ def test_streams_listen_on_one_interface(cluster: dectool.Cluster, lab: Lab) -> 
 
     _, ports = TABLE["streams"]
     assert cluster.run(program).values == [[lab.addresses[k // 2]] * ports for k in range(4)]
+
+
+@pytest.mark.rotating
+def test_the_store_of_a_script_listens_where_the_other_host_finds_it(
+    cluster: dectool.Cluster, lab: Lab
+) -> None:
+    def program(comm: Any, names: list[str]) -> tuple[int, list[str]]:
+        from dectool.integrations.script.distributed._store_server import open_store
+
+        before = list_listeners()
+        # No resolver knows the hosts' names, so their addresses serve as names.
+        with mock.patch.object(socket, "gethostname", return_value=names[comm.node_rank]):
+            store = open_store(comm)
+        store.add("count", 1 + comm.rank)
+        comm.barrier()
+        opened = [address for address, port in list_listeners() if (address, port) not in before]
+        return store.add("count", 0), opened
+
+    values = cluster.run(program, args=[lab.addresses]).values
+    assert values == [(10, [lab.addresses[0]]), (10, []), (10, []), (10, [])]
