@@ -57,9 +57,8 @@ def pack_job(program: Callable[..., Any], args: Sequence[Any], settings: Setting
 
 def unpack_job(packed: bytes) -> tuple[Callable[..., Any], Sequence[Any], Settings]:
     """Return the arguments of :func:`pack_job`."""
-    program, args, settings = load_with_names(
-        create_unpickler(io.BytesIO(packed), "parent or child")
-    )
+    unpickler = create_unpickler(io.BytesIO(packed), "parent or child")
+    program, args, settings = load_with_names(unpickler)
     return program, args, settings
 
 

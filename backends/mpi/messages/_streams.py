@@ -152,7 +152,8 @@ class HostStreams:
             return self._senders[dest]
 
     def _connect(self, dest: int) -> Sender | None:
-        card, own = self._cards[dest], self._streams.listener
+        card = self._cards[dest]
+        own = self._streams.listener
         address = Address(card.host, card.port, card.name)
         try:
             with closing(dial(address, _CONNECT, _PATIENCE)) as connection:
