@@ -138,7 +138,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 raise ArgumentError("parameters sharded by FSDP need their model; pass model=model")
             workers = find_workers(comm, parameters_of(optimizer), worker_topology)
             optimizer = shards = ShardOptimizer(optimizer, model, workers)
-            comm, model = workers.peers, shards.module
+            comm = workers.peers
+            model = shards.module
         elif worker_topology is not None:
             raise ArgumentError(
                 "worker_topology applies only to parameters sharded by FSDP2; pass the topology "
@@ -349,7 +350,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         with ``sync="backward"``. With ``sync="step"``, ``AllReduce(bucket_bytes=...)`` requires it.
         """
         passes = self._replica.passes
-        before, passes.in_no_sync = passes.in_no_sync, True
+        before = passes.in_no_sync
+        passes.in_no_sync = True
         try:
             yield
         finally:
@@ -440,7 +442,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if not replica.passes.any and all(p.grad is None for p in parameters_of(self._inner)):
             self._warn_of_no_gradients()
         # GradScaler sets these two attributes for the duration of the call.
-        overflow, scale = vars(self).get("found_inf", False), vars(self).get("grad_scale")
+        overflow = vars(self).get("found_inf", False)
+        scale = vars(self).get("grad_scale")
         taken = self._stepper.scaled_step(bool(overflow), scale)
         self._stepper.end_step()
         return taken

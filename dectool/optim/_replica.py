@@ -234,7 +234,8 @@ class Replica:
             self._cut(nbytes)
 
     def _cut(self, auto_bytes: int) -> None:
-        self.auto_bytes, self.spans = auto_bytes, _spans.split_evenly(self.x, auto_bytes)
+        self.auto_bytes = auto_bytes
+        self.spans = _spans.split_evenly(self.x, auto_bytes)
         self.pipeline.lay_out()
 
     def start(self, init: Callable[[Replica], _S]) -> _S:
@@ -247,7 +248,8 @@ class Replica:
             window.fence()
             window.free()
         self.windows.clear()
-        comm, registry = self.comm, self.comm._windows
+        comm = self.comm
+        registry = self.comm._windows
         hidden = {name: one for name, one in registry.items() if one in _strategy_windows}
         known = registry.keys() - hidden.keys()
         for name in hidden:
@@ -451,7 +453,8 @@ class Replica:
 
     def mix(self) -> None:
         r"""Replace ``x`` by its average with the neighbors: :math:`x = W x`."""
-        comm, ops = self.comm, self.comm._operations
+        comm = self.comm
+        ops = self.comm._operations
         if len(self.x) > 1 and not ops.one_by_one:
             comm.neighbor_allreduce(self.x, out=self.x)
         else:
@@ -501,7 +504,8 @@ class Replica:
         message sent at the end of the previous step, and no message stays in flight after the last
         step or across a loaded checkpoint. Between hosts :class:`Overlap` has started it.
         """
-        started, self.started = self.started, None
+        started = self.started
+        self.started = None
         request = start() if started is None else started
         self.compute()
         return request.wait()

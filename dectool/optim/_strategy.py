@@ -198,7 +198,8 @@ class Strategy(abc.ABC, Generic[S]):
         if self.kinds is None or r.windows:
             r.x = allreduce_survivors(r.comm, r.x)
             return self.reanchored(r, s)
-        old, new = self.saved(r, s), self.saved(r, start_from_mean(self, r))
+        old = self.saved(r, s)
+        new = self.saved(r, start_from_mean(self, r))
         for name in old.keys() & self.kinds.keys():
             kept = self.kinds[name] == "counter"
             new[name] = old[name] if kept else _extend(r, old[name], new.get(name))
@@ -312,7 +313,9 @@ class PendingAllReduce:
     def __init__(
         self, r: Replica, value: Buckets, out: Buckets | None = None, **options: Any
     ) -> None:
-        self.value, self._out, self._comm = value, out, r.comm
+        self.value = value
+        self._out = out
+        self._comm = r.comm
         self._mean: Buckets | None = None
         self.count = 0
         if out is not None:
@@ -340,7 +343,9 @@ class PendingAllReduce:
         if flat:
             value, mean = (_flat.as_buckets([*map(_flat.read, one)]) for one in (value, mean))
         pending = cls.__new__(cls)
-        pending.value, pending._mean, pending.count = value, mean, count
+        pending.value = value
+        pending._mean = mean
+        pending.count = count
         pending._out = None if flat else mean
         return pending
 

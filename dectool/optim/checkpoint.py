@@ -80,13 +80,15 @@ def _save(
     owner: str | None = None,
 ) -> None:
     """Save; without ``base_model``, leave out frozen weights, which a framework stores itself."""
-    directory, optimizers = _check_path(path), _check_optimizers(optimizer, others)
+    directory = _check_path(path)
+    optimizers = _check_optimizers(optimizer, others)
     comm = optimizer._comm
     if comm._operations.rejoining:
         return  # a restarted rank is alone until it has caught up, and must not replace the others'
 
     def write(members: Communicator, ranks: Sequence[int]) -> None:
-        group, captured = LiveRanks(members, ranks), []
+        group = LiveRanks(members, ranks)
+        captured = []
 
         def capture() -> int:
             captured.append(_state.capture(optimizer, others, base_model=base_model))
@@ -127,7 +129,8 @@ def load(
             corrupt or from another save (format 1 has no checksums to detect that).
         UnsupportedOperation: Called inside ``averaged()``.
     """
-    directory, optimizers = _check_path(path), _check_optimizers(optimizer, others)
+    directory = _check_path(path)
+    optimizers = _check_optimizers(optimizer, others)
     rest: dict[str, Any] = {}
 
     def read(members: Communicator, ranks: Sequence[int]) -> Any:
@@ -184,7 +187,8 @@ def _leave_together(comm: Communicator) -> None:
     """
 
     def release(members: Communicator, ranks: Sequence[int]) -> None:
-        private, others = members._dup("release"), range(1, members.size)
+        private = members._dup("release")
+        others = range(1, members.size)
         if private.rank:
             private.sendrecv(0.0, 0, 0)
             return

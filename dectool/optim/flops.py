@@ -147,19 +147,23 @@ def profile(
 
     def record(plain: torch.nn.Module, tensors: dict[str, torch.Tensor], batch: Any) -> Profile:
         operators: list[Operator] = []
-        fuses, ready, peaks = compile or plain is not model, dict[str, int](), dict[str, int]()
+        fuses = compile or plain is not model
+        ready = dict[str, int]()
+        peaks = dict[str, int]()
         memory = LiveMemory(fuses=fuses)
         meter = Meter(lambda one: operators.append(one.fuse() if fuses else one), memory)
         meter.tf32 = tf32
 
         def note(name: str) -> None:
-            ready[name], peaks[name] = len(operators), memory.peak
+            ready[name] = len(operators)
+            peaks[name] = memory.peak
             memory.forget(tensors[name].grad)  # type: ignore[arg-type]
             memory.peak = memory.allocated
 
         rules: AbstractContextManager[Any] = CudaRules(meter, half, fused_attention=fused_attention)
         if not next(iter(tensors.values())).is_meta:
-            rules, meter.half = nullcontext(), half
+            rules = nullcontext()
+            meter.half = half
         with meter, rules:
             forward = _run(plain, tensors, batch, lambda: len(operators), note)
         if plain is not model:
@@ -227,7 +231,8 @@ def _run(
 class _Passes(torch.nn.Module):
     def __init__(self, model: torch.nn.Module, progress: Callable[[], int]) -> None:
         super().__init__()
-        self.model, self._progress = model, progress
+        self.model = model
+        self._progress = progress
 
     def forward(self, args: Any, kwargs: Any) -> int:
         out = self.model(*args, **kwargs)

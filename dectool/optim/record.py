@@ -106,7 +106,8 @@ class Record:
                 f"{', '.join(self._previous) or 'no names'}; to log a further metric of the same "
                 "step, call record.add(...)"
             )
-        numbers, self._previous = self._numbers(values), list(values)
+        numbers = self._numbers(values)
+        self._previous = list(values)
         self._latest |= numbers
         if self._step % self._every == 0:
             self._sums = numbers
@@ -118,7 +119,8 @@ class Record:
             if not self._is_dry:
                 self._rows.append(self._row(self._step, self._spent().tolist(), means))
             self._advance(self._step, ", ".join(f"{k} {mean:.4g}" for k, mean in means.items()))
-            self._sums, self._latest = {}, {}
+            self._sums = {}
+            self._latest = {}
         if self._step == self._steps:
             self._bar.close()
 
@@ -197,9 +199,12 @@ class Record:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the records; step, time and bytes continue from their saved values."""
-        self._step, self._rows, self._sums = state["step"], list(state["rows"]), dict(state["sums"])
+        self._step = state["step"]
+        self._rows = list(state["rows"])
+        self._sums = dict(state["sums"])
         self._names = dict.fromkeys(state.get("names", self._sums))
-        self._initial, self._latest = dict(state.get("initial", {})), dict(state.get("latest", {}))
+        self._initial = dict(state.get("initial", {}))
+        self._latest = dict(state.get("latest", {}))
         self._offset += np.array(state["spent"]) - self._spent()
 
     def curves(self) -> Curves:
@@ -275,7 +280,8 @@ class Curves(ColumnTable):
             ArgumentError: There is no such column.
         """
         self._check_column(column, self.ranks)
-        values, present = self.ranks[column], self.logged[column]
+        values = self.ranks[column]
+        present = self.logged[column]
         if column == "time":
             return np.asarray(values.max(axis=0, where=present, initial=-np.inf))
         with np.errstate(invalid="ignore", over="ignore"):

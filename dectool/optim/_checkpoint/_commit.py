@@ -60,7 +60,8 @@ def commit(
     """
 
     def survey() -> tuple[int, str, str]:
-        old, proposal = read_manifest(directory), f"pending-{secrets.token_hex(8)}"
+        old = read_manifest(directory)
+        proposal = f"pending-{secrets.token_hex(8)}"
         return (old.generation, old.staging, proposal) if old else (0, "", proposal)
 
     generations, in_use, proposals = zip(*group.run(survey).values(), strict=True)

@@ -29,7 +29,8 @@ FORMAT = 1
 
 logger = logging.getLogger("dectool.elastic")
 
-_WAITS, _GRACE = 5, 25
+_WAITS = 5
+_GRACE = 25
 """Seconds after SIGTERM in which a step may still end, and after which the process ends anyway."""
 
 
@@ -47,8 +48,10 @@ class RunCheckpoint:
         with suppress(OSError, TypeError):
             source = Path(getattr(sys.modules["__main__"], "__file__", None)).read_bytes()  # type: ignore[arg-type]
         key = hashlib.sha256(repr((site.command or sys.argv, about, source)).encode()).hexdigest()
-        self._directory, self._stem = Path(site.directory), f"run-{key[:12]}"
-        self._every, self._written_at = site.every, time.monotonic()
+        self._directory = Path(site.directory)
+        self._stem = f"run-{key[:12]}"
+        self._every = site.every
+        self._written_at = time.monotonic()
         self._thread: threading.Thread | None = None
 
     def _list(self) -> list[tuple[int, Path]]:
@@ -157,7 +160,9 @@ class Notice:
     """
 
     def __init__(self, save: Callable[[], bool]) -> None:
-        self._save, self._pid, self._seconds = save, os.getpid(), 0
+        self._save = save
+        self._pid = os.getpid()
+        self._seconds = 0
         self.is_given = False
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
@@ -168,7 +173,8 @@ class Notice:
         if os.getpid() != self._pid or self._seconds >= _GRACE:  # a fork inherits the handler
             self.end()
         elif is_own:  # else a framework has called this from its handler, and decides itself
-            self.is_given, self._seconds = True, self._seconds + 1
+            self.is_given = True
+            self._seconds = self._seconds + 1
             timer = threading.Timer(1.0, os.kill, (self._pid, signal.SIGTERM))
             timer.daemon = True
             timer.start()

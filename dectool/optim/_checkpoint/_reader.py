@@ -42,7 +42,9 @@ class Reader:
         lowest rank's strategy state, which the optimizer reshards, no RNG state, and the rest from
         one of the saved ranks.
         """
-        group, manifest, size = self._group, self._manifest, self._optimizer._comm.size
+        group = self._group
+        manifest = self._manifest
+        size = self._optimizer._comm.size
         saved = manifest.saved_ranks
         newcomers = set(group.ranks) - set(saved if manifest.ranks == size else ())
         if newcomers and isinstance(self._optimizer._replica.optimizer, ShardOptimizer):
@@ -107,7 +109,8 @@ class Reader:
                 for name, tensor in sorted(tensors.items()):
                     if _WEIGHT.match(name) and tensor.is_floating_point() and name not in shared:
                         term = tensor.double() if terms else tensor.double().zero_()
-                        sums[name], dtypes[name] = sums.get(name, 0.0) + term, tensor.dtype
+                        sums[name] = sums.get(name, 0.0) + term
+                        dtypes[name] = tensor.dtype
 
         self._group.run(add_up)
         totals = self._group.comm.allreduce(sums, "sum") if sums else {}

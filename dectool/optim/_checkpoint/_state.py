@@ -78,7 +78,8 @@ def _capture_optimizer(optimizer: DistributedOptimizer, kept: Collection[Any] | 
 
 
 def _capture_rng(optimizer: DistributedOptimizer) -> _Tree:
-    state, device = _rng.get_state(), optimizer._replica.trained[0].device
+    state = _rng.get_state()
+    device = optimizer._replica.trained[0].device
     numpy = state["numpy"]["state"]
     if "key" in numpy:  # older versions of safetensors lack uint32
         numpy["key"] = numpy["key"].tolist()
@@ -170,13 +171,15 @@ def restore(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, A
 def _parts(
     tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, Any]
 ) -> list[tuple[DistributedOptimizer, _Tree]]:
-    further, saved = distributed_optimizers(others), tree["optimizers"]
+    further = distributed_optimizers(others)
+    saved = tree["optimizers"]
     return [(optimizer, tree), *((one, saved[n]) for n, one in further.items() if n in saved)]
 
 
 def _tensors(optimizer: DistributedOptimizer, part: _Tree) -> list[tuple[str, torch.Tensor, Any]]:
     """Return name, tensor and saved value of everything that is restored by copying."""
-    model, parameters = optimizer._model, parameters_of(optimizer)
+    model = optimizer._model
+    parameters = parameters_of(optimizer)
     names = {} if model is None else {one: name for name, one in model.named_parameters()}
     named = [(names.get(one, str(i)), local(one)) for i, one in enumerate(parameters)]
     if "parameters" in part:

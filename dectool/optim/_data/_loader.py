@@ -197,9 +197,11 @@ def _balance(
 
     All ranks draw the same groups, so the rank's own generator is not used.
     """
-    common, groups = np.random.default_rng(order.common_seed(epoch)), -(-len(costs) // comm.size)
+    common = np.random.default_rng(order.common_seed(epoch))
+    groups = -(-len(costs) // comm.size)
     if noise is None:
-        ranking, turns = np.argsort(costs, kind="stable"), np.arange(groups)
+        ranking = np.argsort(costs, kind="stable")
+        turns = np.arange(groups)
     else:
         ties, jitter = common.random((2, len(costs)))
         ranking = np.lexsort((ties, costs + noise * np.ptp(costs) * jitter))
@@ -237,20 +239,24 @@ class Loader(DataLoader[Any]):
 
     def __iter__(self) -> Any:
         """Start the next epoch, or resume the one that was loaded."""
-        order, init, self._moved = self._order, self.worker_init_fn, False
+        order = self._order
+        init = self.worker_init_fn
+        self._moved = False
         epoch, first = order.starting = order.advance()
         position = self._position = {"epoch": epoch, "batch": first}
         seed, _ = order.randomness(epoch)
         self.generator.manual_seed(seed)
         stream = self.dataset if isinstance(self.dataset, ShardedStream) else None
         if stream is not None:
-            stream.seeds[0], stream.seeds[1] = order.common_seed(epoch), seed
+            stream.seeds[0] = order.common_seed(epoch)
+            stream.seeds[1] = seed
         handles_sigterm = callable(signal.getsignal(signal.SIGTERM))
         self.worker_init_fn = partial(_init_worker, init, os.getpid() if handles_sigterm else None)
         try:
             batches = super().__iter__()
         finally:
-            order.starting, self.worker_init_fn = None, init
+            order.starting = None
+            self.worker_init_fn = init
         if stream is not None and first:
             with _rng.preserve():
                 next(itertools.islice(batches, first, first), None)
@@ -336,13 +342,15 @@ class _EpochOrder:
     def __init__(self, comm: Communicator, epoch: int) -> None:
         self._comm = comm
         self._number = _created[comm] = _created.get(comm, -1) + 1
-        self.epoch, self.first = epoch, 0
+        self.epoch = epoch
+        self.first = 0
         self.starting: tuple[int, int] | None = None
 
     def advance(self) -> tuple[int, int]:
         """Return the epoch and first batch of a new iteration."""
         start = self.epoch, self.first
-        self.epoch, self.first = self.epoch + 1, 0
+        self.epoch = self.epoch + 1
+        self.first = 0
         return start
 
     def randomness(self, epoch: int) -> tuple[int, np.random.Generator]:

@@ -38,7 +38,8 @@ class ShardedStream(IterableDataset[list[Any]]):
         self._rank, self._size = shard or (0, 1)
         self._batch_size = batch_size
         self._drop_last = drop_last
-        self._worker, self._workers = 0, 1
+        self._worker = 0
+        self._workers = 1
 
     def __len__(self) -> int:
         full, rest = divmod(len(self.dataset), self._size * self._batch_size)
@@ -50,7 +51,8 @@ class ShardedStream(IterableDataset[list[Any]]):
         Some datasets split themselves among workers and others do not. Both kinds yield the whole
         stream if every worker appears to be the only one.
         """
-        self._worker, self._workers = info.id, info.num_workers
+        self._worker = info.id
+        self._workers = info.num_workers
         shown = {"dataset": self.dataset}
         if not self._presharded:
             shown |= {"id": 0, "num_workers": 1, "seed": int(self.seeds[0])}
@@ -84,14 +86,16 @@ class ShardedStream(IterableDataset[list[Any]]):
 
     def _rounds(self) -> Iterator[tuple[list[Any], Any]]:
         """Yield this rank's samples of each global batch, and that batch's last sample."""
-        batch, count = [], 0
+        batch = []
+        count = 0
         for sample in self.dataset:
             if count % self._size == self._rank:
                 batch.append(sample)
             count += 1
             if count == self._size * self._batch_size:
                 yield batch, sample
-                batch, count = [], 0
+                batch = []
+                count = 0
         if count and not self._drop_last:
             yield batch, sample
 

@@ -27,7 +27,8 @@ class _Anchor(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, zeros: Callable[[Tensor], Tensor], *parameters: Tensor) -> Tensor:
-        ctx.zeros, ctx.parameters = zeros, parameters
+        ctx.zeros = zeros
+        ctx.parameters = parameters
         return torch.zeros(())
 
     @staticmethod
@@ -40,7 +41,8 @@ class _Attach(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, output: Tensor, anchor: Tensor, *inputs: Tensor) -> Tensor:
-        ctx.anchor, ctx.inputs = anchor, inputs
+        ctx.anchor = anchor
+        ctx.inputs = inputs
         return output.clone()
 
     @staticmethod
@@ -157,7 +159,8 @@ class CachedForward:
             return copy.deepcopy(output, shared)
 
     def _record_example(self, output: object, sizes: tuple[int, ...]) -> _Example:
-        tensors, differentiable = [], []
+        tensors = []
+        differentiable = []
 
         def keep(x: Tensor) -> Tensor:
             tensors.append(x.detach().clone())
@@ -169,7 +172,9 @@ class CachedForward:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def __call__(self, inputs: Sequence[object], keywords: Mapping[str, object]) -> object:
         """Return the output of the module, or one like it."""
-        kinds, numbers, sources = list[object](), list[int](), list[Tensor]()
+        kinds = list[object]()
+        numbers = list[int]()
+        sources = list[Tensor]()
         for path, x in _find_leaves((inputs, keywords)):
             if isinstance(x, Tensor):
                 kinds.append((path, x.dim(), x.dtype))
@@ -178,8 +183,10 @@ class CachedForward:
             else:
                 kinds.append((path, x if isinstance(x, (bool, str)) else type(x)))
                 numbers += [x] if type(x) is int else []
-        key, sizes = repr(kinds), tuple(numbers)
-        examples, shapes = self._examples.get(key, []), None
+        key = repr(kinds)
+        sizes = tuple(numbers)
+        examples = self._examples.get(key, [])
+        shapes = None
         example = next((one for one in examples if one.sizes == sizes), None)
         if example is None and len(examples) >= _MIN_EXAMPLES:
             shapes = _infer_shapes(examples, sizes)

@@ -66,7 +66,9 @@ class DDPEngine:
         workers: Workers | None = None,
     ) -> None:
         self.local = ModuleOptimizer(parameters)
-        self._strategy, self._forwards, self._after_pass = strategy, forwards, after_pass
+        self._strategy = strategy
+        self._forwards = forwards
+        self._after_pass = after_pass
         self._averages = averages_gradients(strategy)
         buffers = "first" if shares_buffers else "own"
         optimizer: torch.optim.Optimizer = self.local
@@ -80,7 +82,8 @@ class DDPEngine:
         self._passes = self.stepper.r.passes
         self._passes.in_no_sync = True
         self._passes.report_to(self, end=True)
-        self._armed = self.bypassed = False
+        self._armed = False
+        self.bypassed = False
         self._step_greenlet: greenlet.greenlet | None = None
         self._hidden_gradients: list[tuple[torch.Tensor, torch.Tensor | None]] = []
 
@@ -100,7 +103,8 @@ class DDPEngine:
 
     def arm(self, *, synchronized: bool) -> None:
         """Expect a backward pass, which averages gradients if any forward pass asked for it."""
-        self._armed, self.bypassed = True, False
+        self._armed = True
+        self.bypassed = False
         self._passes.in_no_sync &= not synchronized
         self._passes.claim()
 
@@ -141,7 +145,8 @@ class DDPEngine:
                 self.stepper.spread_overflow()
                 self._after_pass()
         finally:
-            self._armed, self._passes.in_no_sync = False, True
+            self._armed = False
+            self._passes.in_no_sync = True
 
     def report_pass(self) -> None:
         """Handle a whole backward pass that has ended, if no hook of a parameter has seen it."""
@@ -206,7 +211,8 @@ class DDPEngine:
     def abandon_step(self) -> None:
         """Forget a step in which the optimizer has raised an exception."""
         self._hidden_gradients = []
-        suspended, self._step_greenlet = self._step_greenlet, None
+        suspended = self._step_greenlet
+        self._step_greenlet = None
         if suspended is not None:
             suspended.parent = greenlet.getcurrent()
             suspended.throw()
@@ -224,6 +230,7 @@ class DDPEngine:
             result = suspended.switch()
         finally:
             if suspended.dead:
-                self._step_greenlet = self.local.take_step = None
+                self._step_greenlet = None
+                self.local.take_step = None
         if isinstance(result, greenlet.GreenletExit):  # the simulation has ended this rank
             raise result

@@ -42,7 +42,8 @@ class ForwardPasses:
     def end(self) -> None:
         """Note that the forward pass has ended, if one has begun."""
         if self._begun is not None:
-            (first, synchronized), self._begun = self._begun, None
+            (first, synchronized) = self._begun
+            self._begun = None
             self._ranges.append((range(first, next_node_number()), synchronized))
 
     def clear(self) -> None:

@@ -41,7 +41,8 @@ class OptimizerHandle(DistributedOptimizer):
     def __init__(self, optimizer: torch.optim.Optimizer | None, engine: DDPEngine) -> None:
         self._optimizer = (lambda: None) if optimizer is None else weakref.ref(optimizer)
         self.assign(engine, [], set())
-        self.forwards = self.passes = 0
+        self.forwards = 0
+        self.passes = 0
         shards = self._tensors.shards
         self._comm = self._replica.comm if shards is None else shards.workers.world
         self._model = self._tensors.module
@@ -57,7 +58,9 @@ class OptimizerHandle(DistributedOptimizer):
         self, engine: DDPEngine, parameters: list[torch.nn.Parameter], members: set[torch.Tensor]
     ) -> None:
         """Bind the optimizer to an engine, and record the parameters that both have now."""
-        self.engine, self.parameters, self.members = engine, parameters, members
+        self.engine = engine
+        self.parameters = parameters
+        self.members = members
         self.selected = engine.local.parameters
 
     @property

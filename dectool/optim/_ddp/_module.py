@@ -86,8 +86,12 @@ class WrappedModule:
         is_synchronized: Callable[[], bool | None],
         workers: Workers | None = None,
     ) -> None:
-        self.module, self.strategy, self.comm, self.workers = module, strategy, comm, workers
-        self._broadcast, self._shares_buffers = broadcast, shares_buffers
+        self.module = module
+        self.strategy = strategy
+        self.comm = comm
+        self.workers = workers
+        self._broadcast = broadcast
+        self._shares_buffers = shares_buffers
         self._ignored = ignored_by_ddp(module)
         self.engines: list[DDPEngine] = []
         self.handles: list[OptimizerHandle] = []
@@ -98,8 +102,11 @@ class WrappedModule:
         self._known_optimizers: weakref.WeakKeyDictionary[torch.optim.Optimizer, OptimizerHandle]
         self._known_optimizers = weakref.WeakKeyDictionary()
         self._optimized: set[torch.Tensor] = set()
-        self._forward_count = self._forwards_at_step = self._backward_count = 0
-        self._awaits_backward = self._warned = False
+        self._forward_count = 0
+        self._forwards_at_step = 0
+        self._backward_count = 0
+        self._awaits_backward = False
+        self._warned = False
         self._all_parameters: list[torch.nn.Parameter] = []
         self.parameters: list[torch.nn.Parameter] = []
         self.members: set[torch.Tensor] = set()
@@ -110,7 +117,8 @@ class WrappedModule:
         for earlier in find_modules(own):
             if earlier.members <= own:
                 earlier._retire_engines(earlier.engines)
-                earlier._forwards_at_step, earlier._warned = earlier._forward_count, True
+                earlier._forwards_at_step = earlier._forward_count
+                earlier._warned = True
         # Before the loop begins, which a rejoining rank shortens.
         get_recovery(comm, strategy, workers)
         self._adopt_new_tensors(buffers=True)
@@ -149,10 +157,12 @@ class WrappedModule:
         if self._broadcast and (new or buffers):
             with torch.no_grad():
                 run_among_survivors(self.comm, exchange)
-        self._all_parameters, self.names = every, {p: name for name, p in parameters.items()}
+        self._all_parameters = every
+        self.names = {p: name for name, p in parameters.items()}
         floating = [p for p in parameters.values() if p.is_floating_point() or p.is_complex()]
         if set(floating) != self.members:  # else reparametrization has only changed their order
-            self.parameters, self.members = floating, set(floating)
+            self.parameters = floating
+            self.members = set(floating)
             for engine in list(self.engines):
                 kept = [p for p in engine.local.parameters if p in self.members]
                 added = [p for p in floating if p not in known]
@@ -230,7 +240,8 @@ class WrappedModule:
             engine.arm(synchronized=synchronized)
 
     def _after_pass(self) -> None:
-        self._awaits_backward, self._backward_count = False, self._backward_count + 1
+        self._awaits_backward = False
+        self._backward_count = self._backward_count + 1
         if not self.handles or (self.updates.is_new and not self.strategy.only_averages_gradients):
             stateful = bool(self.engines[0].stepper.lifecycle.state)
             self.updates.record(
@@ -274,10 +285,12 @@ class WrappedModule:
 
     def note_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Record that an optimizer has used the forward passes so far."""
-        self._forwards_at_step, self._awaits_backward = self._forward_count, False
+        self._forwards_at_step = self._forward_count
+        self._awaits_backward = False
         if optimizer in self._known_optimizers:
             handle = self._known_optimizers[optimizer]
-            handle.forwards, handle.passes = self._forward_count, self._backward_count
+            handle.forwards = self._forward_count
+            handle.passes = self._backward_count
 
     def awaits_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether a backward pass has ended since an optimizer's last step."""

@@ -64,7 +64,8 @@ def _check_supported(optimizer: torch.optim.Optimizer, module: WrappedModule) ->
 
 def _warn_of_weight_copies(optimizer: torch.optim.Optimizer, engine: DDPEngine) -> None:
     """Warn if an optimizer's state has a copy of the weights, which no strategy averages."""
-    stepper, kind = engine.stepper, type(optimizer)
+    stepper = engine.stepper
+    kind = type(optimizer)
     if (
         not stepper.differs_between_ranks
         or stepper.r.comm.rank
@@ -120,7 +121,8 @@ class StepCall:
     """One call of an optimizer's ``step``, with the engines that act around it."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, modules: list[WrappedModule]) -> None:
-        self.optimizer, self._modules = optimizer, modules
+        self.optimizer = optimizer
+        self._modules = modules
         self.frame = next(_torch_compat.optimizer_step_frames(), None)
         self._engines: list[DDPEngine] | None = None
         self._is_first = modules[0].find_handle(optimizer) is None
@@ -131,7 +133,8 @@ class StepCall:
         """Run the strategies up to their local step, once the gradients are complete."""
         if self._engines is not None:
             return
-        self._engines, optimizer = [], self.optimizer
+        self._engines = []
+        optimizer = self.optimizer
         with torch.no_grad():
             engines = _find_engines(optimizer, self._modules)
             # For a fused optimizer, GradScaler sets these two attributes and always calls step().
@@ -224,7 +227,8 @@ def _before_step(
     if _torch_compat.is_initializing_state():
         return None
     # With a closure, there are no gradients until the optimizer has evaluated it.
-    step, (args, kwargs) = StepCall(optimizer, modules), arguments
+    step = StepCall(optimizer, modules)
+    (args, kwargs) = arguments
     if len(args) > 1 and callable(args[1]):
         return (args[0], step.wrap_closure(args[1]), *args[2:]), kwargs
     if callable(kwargs.get("closure")):

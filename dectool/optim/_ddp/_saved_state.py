@@ -60,7 +60,8 @@ def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
         return
     indices: dict[torch.Tensor, int] = {p: i for i, p in enumerate(parameters_of(optimizer))}
     entries = plain.split_entries(state.pop(KEY, None))  # loaded, and not handed over yet
-    stateful, known = bool(entries), _known_handles(optimizer)
+    stateful = bool(entries)
+    known = _known_handles(optimizer)
     for module, handle in known:
         stepper = handle.engine.stepper
         try:
@@ -68,9 +69,11 @@ def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
         except ArgumentTypeError as error:
             warnings.warn(f"state_dict() omits the strategy: {error}", RuntimeWarning, stacklevel=3)
             continue
-        own, names = stepper.r.parameters.all, stepper.model.names
+        own = stepper.r.parameters.all
+        names = stepper.model.names
         if module.workers is not None:  # the stepper has copies
-            own, names = handle.engine.local.parameters, module.names
+            own = handle.engine.local.parameters
+            names = module.names
         entry["trained"] = {
             indices.get(own[i], names[own[i]]): size for i, size in entry["trained"].items()
         }

@@ -37,7 +37,8 @@ _ATTRIBUTE = "_dectool_root"
 
 def _watch_zero_grad() -> None:
     """Count it as a step if a worker drops its gradients, as after a spike of their norm."""
-    drop, drop_of_module = torch.optim.Optimizer.zero_grad, torch.nn.Module.zero_grad
+    drop = torch.optim.Optimizer.zero_grad
+    drop_of_module = torch.nn.Module.zero_grad
 
     def skip_if_due(optimizer: torch.optim.Optimizer) -> None:
         parameters = parameters_of(optimizer)
@@ -75,7 +76,8 @@ class ShardedTraining:
 
     def __init__(self, strategy: Strategy, workers: Workers) -> None:
         check_strategy(strategy)
-        self.strategy, self.workers = strategy, workers
+        self.strategy = strategy
+        self.workers = workers
         self._hooks: dict[int, RemovableHandle] = {}
         self._unreported: dict[_Root, None] = {}
         _optimizer_hooks.install()
@@ -108,7 +110,8 @@ class ShardedTraining:
     @contextmanager
     def _follow_pass(self, backward: BackwardPass) -> Iterator[None]:
         yield
-        roots, self._unreported = self._unreported, {}
+        roots = self._unreported
+        self._unreported = {}
         for root in roots:
             root.report_pass()
 
@@ -118,7 +121,9 @@ class _Root:
     """A module that is sharded as a whole."""
 
     def __init__(self, module: torch.nn.Module, strategy: Strategy, workers: Workers) -> None:
-        self._module, self._strategy, self._workers = module, strategy, workers
+        self._module = module
+        self._strategy = strategy
+        self._workers = workers
         self._wrapped: WrappedModule | None = None
         self._is_fsdp2 = hasattr(module, "reshard")
 
@@ -139,7 +144,8 @@ class _Root:
         if not any(p.requires_grad for p in self._module.parameters()):
             return False
         # load_state_dict(assign=True) replaces the shards, which then need new engines.
-        wrapped, shards = self._wrapped, _torch_compat.list_fsdp2_shards(self._module)
+        wrapped = self._wrapped
+        shards = _torch_compat.list_fsdp2_shards(self._module)
         if wrapped is None or any(p not in wrapped.names for p in shards):
             wrapped = self._wrapped = self._start()
         _optimizer_hooks.abandon_failed_step(wrapped)

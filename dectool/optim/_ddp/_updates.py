@@ -35,7 +35,8 @@ class UpdateWatch:
         self._strategy = strategy
         self._watched: list[torch.nn.Parameter] = []
         self._fingerprint: str | None = None
-        self._passes = self._changes = 0
+        self._passes = 0
+        self._changes = 0
         self._rank_greenlet: object = None
         self._master_optimizer: str | None = None
         self.has_overflowed = False
@@ -68,7 +69,9 @@ class UpdateWatch:
         """Stop watching parameters for which an optimizer has turned up."""
         rest = [p for p in self._watched if p not in parameters]
         if len(rest) < len(self._watched):
-            self._watched, self._changes, self._fingerprint = rest, 0, fingerprint(rest)
+            self._watched = rest
+            self._changes = 0
+            self._fingerprint = fingerprint(rest)
 
     def check_for_master_weights(
         self, optimizer: torch.optim.Optimizer, foreign: Sequence[torch.Tensor]
@@ -90,7 +93,8 @@ class UpdateWatch:
         Raises:
             UnsupportedOperation: It has, and the strategy acts on parameters.
         """
-        watched, self._watched = self._watched, []
+        watched = self._watched
+        self._watched = []
         changed = bool(watched) and (self._is_certain or self._fingerprint != fingerprint(watched))
         self._changes += changed
         if not changed or self._strategy.only_averages_gradients:

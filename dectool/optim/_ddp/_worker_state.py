@@ -74,7 +74,8 @@ def add_record(
                 stacklevel=1,
             )
         return
-    parameters, shapes = parameters_of(optimizer), _list_shapes(optimizer)
+    parameters = parameters_of(optimizer)
+    shapes = _list_shapes(optimizer)
     matching = _find_optimizers(shapes)
     record = {
         "shapes": shapes,
@@ -96,7 +97,8 @@ def restore_records(members: Collection[torch.Tensor], workers: Workers) -> None
         if not matching or not any(p in members for p in parameters_of(matching[0])):
             continue
         _dcp.pending_records[:] = [one for one in _dcp.pending_records if one is not record]
-        optimizer, parameters = matching[0], parameters_of(matching[0])
+        optimizer = matching[0]
+        parameters = parameters_of(matching[0])
         # The script may have loaded other weights than those of this checkpoint.
         is_other = "weights" not in record and record["fingerprint"] != fingerprint(parameters)
         is_other = bool(allreduce_survivors(workers.world, np.int8(is_other), "max"))
@@ -163,8 +165,10 @@ def install(workers: Workers) -> None:
     """Make DCP's default planners store and load the records, for the rest of the process."""
 
     def patch(planners: ModuleType) -> None:
-        saving, loading = planners.DefaultSavePlanner, planners.DefaultLoadPlanner
-        set_up, plan = saving.set_up_planner, loading.create_local_plan
+        saving = planners.DefaultSavePlanner
+        loading = planners.DefaultLoadPlanner
+        set_up = saving.set_up_planner
+        plan = loading.create_local_plan
         commit = loading.commit_tensor
 
         @WORKER_STATE.replace(saving, "set_up_planner")
@@ -182,7 +186,8 @@ def install(workers: Workers) -> None:
             if is_planner_of_everything(planner):
                 return plan(planner)
             _pop_records(planner)
-            keys, saved = _select_records(planner, workers), planner.metadata.state_dict_metadata
+            keys = _select_records(planner, workers)
+            saved = planner.metadata.state_dict_metadata
             given = plan(planner)
             wanted = {key: torch.empty(saved[key].size, dtype=torch.uint8) for key in keys}
             # The flat state is the planner's own, so the script's does not get these keys.

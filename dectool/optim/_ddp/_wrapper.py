@@ -101,7 +101,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         [1.0, 1.0]
     """
 
-    find_unused_parameters = static_graph = False
+    find_unused_parameters = False
+    static_graph = False
 
     def __init__(
         self,
@@ -117,8 +118,10 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         torch.nn.Module.__init__(self)  # PyTorch's reducer is never created
         if not isinstance(module, torch.nn.Module):
             raise ArgumentTypeError(f"module is a {type(module).__name__}; pass a torch.nn.Module")
-        self.module, self.device_ids = module, device_ids
-        self.require_backward_grad_sync = self.require_forward_param_sync = True
+        self.module = module
+        self.device_ids = device_ids
+        self.require_backward_grad_sync = True
+        self.require_forward_param_sync = True
         self._strategy = as_strategy(strategy)
         self.process_group = options.pop("process_group", None)
         self._comm: Communicator | None = _select_communicator(comm, self.process_group)
@@ -145,7 +148,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         _optimizer_hooks.install()
         _dcp.load_saved_entries()
         _torch_compat.replace_join(DistributedDataParallel)
-        self._comm, self._origin = comm, _Origin(comm, comm.size)
+        self._comm = comm
+        self._origin = _Origin(comm, comm.size)
         self._wrapped = WrappedModule(
             self.module,
             self._strategy,
@@ -164,7 +168,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         trains = self.module.training and any(p.requires_grad for p in self.module.parameters())
         if self._origin is None or not trains:
             return None
-        script, (comm, size) = _ambient.script, self._origin
+        script = _ambient.script
+        (comm, size) = self._origin
         comm = comm or _ambient.program.get() or (script.comm if script else None)
         if comm is not None and comm.size != size:
             raise ArgumentError(
@@ -312,7 +317,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
             return
         wrapped.prepare()
         # An older optimizer may be garbage that only some ranks have collected.
-        seen, found = set[torch.Tensor](), []
+        seen = set[torch.Tensor]()
+        found = []
         for optimizer in reversed(list(_plain_optimizers.created)):
             own = wrapped.members.intersection(parameters_of(optimizer))
             if own and seen.isdisjoint(own):

@@ -102,7 +102,8 @@ def check_topology(strategy: Strategy, comm: Communicator) -> None:
 
 def check_tolerance(strategy: Strategy, ops: Fallible) -> None:
     """Raise if a strategy cannot survive the faults of a run; warn if they degrade it."""
-    tolerance, hazards = strategy.tolerance, ops.hazards
+    tolerance = strategy.tolerance
+    hazards = ops.hazards
     if fatal := [text for name, text in _HAZARD_NAMES.items() if name in hazards & tolerance.fatal]:
         raise UnsupportedOperation(
             f"{strategy!r} cannot survive {' or '.join(fatal)}, which this run may have; use a "
@@ -140,5 +141,6 @@ def collect_tensors(
 
 def describe_tensor(name: str, tensor: torch.Tensor) -> str:
     """Return one line with the name, dtype, shape and memory format of a tensor."""
-    shape, strides = list(tensor.shape), list(memory_format(tensor))
+    shape = list(tensor.shape)
+    strides = list(memory_format(tensor))
     return f"{name}, {dtype_name(tensor)}{shape} with strides {strides}"

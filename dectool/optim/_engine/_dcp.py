@@ -68,10 +68,8 @@ def pop_entry(state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any] | N
     first = dict(groups[0]) if isinstance(groups, list) and groups else {}
     for key in (KEY, RECORD):
         if groups and isinstance(first.get(key), bytes):
-            entry, rest = (
-                read_entry(first.pop(key)),
-                {**state, "param_groups": [first, *groups[1:]]},
-            )
+            entry = read_entry(first.pop(key))
+            rest = {**state, "param_groups": [first, *groups[1:]]}
             if key == KEY:
                 return rest, entry
             pending_records.append(entry)
@@ -110,7 +108,8 @@ def _patch_save_planner() -> None:
         def create_global_plan(self: DefaultSavePlanner, all_plans: list[SavePlan]) -> object:
             if not _has_differing_replica(all_plans):
                 return create(self, all_plans)
-            given, self.dedup_save_to_lowest_rank = self.dedup_save_to_lowest_rank, True
+            given = self.dedup_save_to_lowest_rank
+            self.dedup_save_to_lowest_rank = True
             try:
                 return create(self, all_plans)
             finally:

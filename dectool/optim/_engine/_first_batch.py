@@ -58,7 +58,8 @@ class FirstBatch:
     """
 
     def __init__(self, model: torch.nn.Module | None) -> None:
-        self.pending, self.digest = True, 0
+        self.pending = True
+        self.digest = 0
         self._handles: list[RemovableHandle] = []
         watched = _ambient.script is not None or not sys.modules.keys().isdisjoint(_FRAMEWORKS)
         if model is not None and watched:

@@ -43,7 +43,8 @@ def _among_founders(comm: Communicator, work: Callable[[Communicator], _T]) -> _
 def find_newest(comm: Communicator, loaded: int, saved: int) -> Newest:
     """Compare the steps that the programs have loaded and that the sites have saved; collective."""
     rows = _among_founders(comm, lambda group: group.allgather(np.array([loaded, saved])))
-    step, is_loaded = int(rows.max()), bool(rows[:, 0].max() == rows.max())
+    step = int(rows.max())
+    is_loaded = bool(rows[:, 0].max() == rows.max())
     return Newest(step, is_loaded, bool(rows[:, 0 if is_loaded else 1].min() == step))
 
 

@@ -21,7 +21,8 @@ def read_variables(names: Collection[str] | None = None) -> dict[str, object]:
     """Return the variables of the user's frames, or some of them, as "function:variable"."""
     found: dict[str, object] = {}
     for frame, _ in traceback.walk_stack(sys._getframe()):
-        code, module = frame.f_code, str(frame.f_globals.get("__name__"))
+        code = frame.f_code
+        module = str(frame.f_globals.get("__name__"))
         if code.co_filename.startswith(LIBRARIES) or module.partition(".")[0] == "dectool":
             # These start a program: integrations/script/_rank.py and communicator/_ambient.py.
             if code.co_name in ("run_rank", "call") and found:

@@ -90,13 +90,17 @@ class ShardOptimizer(torch.optim.Optimizer):
     """
 
     def __init__(self, inner: torch.optim.Optimizer, model: torch.nn.Module, workers: Workers):
-        self.inner, self.workers, self._model = inner, workers, model
+        self.inner = inner
+        self.workers = workers
+        self._model = model
         self._copies: dict[torch.Tensor, torch.nn.Parameter] = {}
         self._hooks: dict[torch.Tensor, RemovableHandle] = {}
         self.on_gradient_ready: Callable[[torch.Tensor], None] = lambda copy: None
         self.before_read: Callable[[], None] = lambda: None
         self.on_caught_up: Callable[[], None] = lambda: None
-        self._after_step = self._skips_copies = self._copies_are_stale = False
+        self._after_step = False
+        self._skips_copies = False
+        self._copies_are_stale = False
         hook = ModuleHook(bind_weakly(self._catch_up))
         for module in model.modules():  # stale copies would make local steps look like a load
             module.register_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
@@ -133,7 +137,8 @@ class ShardOptimizer(torch.optim.Optimizer):
             self._copies[parameter] = torch.nn.Parameter(local(parameter).detach().clone())
             if is_sharded(parameter):  # FSDP1 calls the hooks before it reduces the gradient
                 # PyTorch accepts a hook only while the parameter requires a gradient.
-                trained, parameter.requires_grad = parameter.requires_grad, True
+                trained = parameter.requires_grad
+                parameter.requires_grad = True
                 hook = bind_weakly(self._on_gradient_accumulated)
                 self._hooks[parameter] = parameter.register_post_accumulate_grad_hook(hook)
                 parameter.requires_grad = trained
@@ -156,7 +161,8 @@ class ShardOptimizer(torch.optim.Optimizer):
             if not self._skips_copies:
                 copy.data.copy_(local(parameter))
             copy.grad = local(parameter.grad)
-        was_stale, self._copies_are_stale = self._copies_are_stale, self._skips_copies
+        was_stale = self._copies_are_stale
+        self._copies_are_stale = self._skips_copies
         if was_stale and not self._skips_copies:
             self.on_caught_up()
 
@@ -185,7 +191,8 @@ class ShardOptimizer(torch.optim.Optimizer):
         """
         # FSDP1, which has no hooks here, gathers its parameters before a state_dict could catch up.
         skips = local_step and self._after_step and bool(self._hooks)
-        outer, self._skips_copies = self._skips_copies, skips
+        outer = self._skips_copies
+        self._skips_copies = skips
         try:
             self.read_shards()
             yield
@@ -193,7 +200,8 @@ class ShardOptimizer(torch.optim.Optimizer):
             for copy in self._copies.values() if step else ():
                 copy.grad = None  # or the model's zero_grad() would free nothing
         finally:
-            self._skips_copies, self._after_step = outer, step
+            self._skips_copies = outer
+            self._after_step = step
 
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Take the real optimizer's step from the copies."""

@@ -33,7 +33,8 @@ def warn_of_host_copies(strategy: object, r: Replica) -> None:
     C = vars(strategy).get("compressor")
     gossips = isinstance(strategy, (ATC, AWC, CHOCO))
     if isinstance(strategy, ByAlgorithm) and type(strategy.algorithm) not in LINEAR:
-        what, fix = strategy.name, "a strategy of dectool.optim"
+        what = strategy.name
+        fix = "a strategy of dectool.optim"
     elif C is None or (type(C) is BlockTopK and gossips):
         return
     elif missing := sorted({bucket.dtype for bucket in r.x} - set(resident_with(C))):

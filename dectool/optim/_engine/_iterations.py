@@ -62,7 +62,8 @@ class Iterations:
     """
 
     def __init__(self, comm: Communicator, generators: Mapping[str, object]) -> None:
-        self._comm, self._generators = comm, generators
+        self._comm = comm
+        self._generators = generators
         self._loaders = cast(Fallible, comm._operations).survivors.loaders
         self._origins: dict[str, str] = {}
         self.loop = -1

@@ -58,7 +58,8 @@ class Join:
         self._r = stepper.r
         self.missed = 0
         self.lagging = False
-        self._idle = self._uneven = False
+        self._idle = False
+        self._uneven = False
         self._last_step = 0
         self._first_options: list[float] = []
 
@@ -69,7 +70,8 @@ class Join:
         self._stepper.resume_from_newest_state()  # collective; an idle rank takes no step
         blocks = _open_blocks.setdefault(r.comm, [])
         blocks.append(self)
-        r.passes.joining, self._first_options = True, self._get_options()
+        r.passes.joining = True
+        self._first_options = self._get_options()
         try:
             yield
             with torch.no_grad():
@@ -78,11 +80,14 @@ class Join:
                     self._finish_uneven_block()
         finally:
             blocks.remove(self)
-            r.passes.joining = self._idle = self._uneven = False
+            r.passes.joining = False
+            self._idle = False
+            self._uneven = False
 
     def announce(self, event: JoinEvent) -> None:
         """Tell the idle ranks what this rank does next, if it trains inside a block."""
-        r, sync = self._r, self._stepper.sync
+        r = self._r
+        sync = self._stepper.sync
         if r.passes.joining and not self._idle:
             index = _open_blocks[r.comm].index(self)
             message = [event, index, sync.done, sync.pending is not None, 0]
@@ -98,10 +103,12 @@ class Join:
 
     def _shadow_event(self, event: JoinEvent, *, done: bool, pending: bool) -> None:
         """Take part in an event without a gradient of this rank's own."""
-        r, stepper = self._r, self._stepper
+        r = self._r
+        stepper = self._stepper
         if not pending or not self._idle:
             stepper.drop_gradients()
-        self._idle = self._uneven = True
+        self._idle = True
+        self._uneven = True
         stepper.sync.done = done
         if event is JoinEvent.SYNCHRONIZE:
             stepper.synchronize(again=True)
@@ -130,7 +137,8 @@ class Join:
 
     def before_step(self) -> None:
         """Give idle ranks what the code that they skip would have set; collective."""
-        r, replicas = self._r, self._stepper.replicas
+        r = self._r
+        replicas = self._stepper.replicas
         if self._uneven or self.lagging:
             ranks = r.comm if self._uneven or replicas is None else replicas
             options = fetch_from_leader(

@@ -48,7 +48,8 @@ class Lifecycle:
     def __init__(
         self, r: Replica, strategy: Strategy, model: torch.nn.Module | None, *, follows_module: bool
     ) -> None:
-        self._r, self._model = r, model
+        self._r = r
+        self._model = model
         # Such a strategy's step ends before the optimizer changes the weights.
         self._sees_updates = not (follows_module and strategy.only_averages_gradients)
         self._strategy = strategy
@@ -60,7 +61,8 @@ class Lifecycle:
                     "model; pass model=model to DistributedOptimizer, or omit overlap=True"
                 )
             r.pipeline.deferred = Deferred(r, model)
-        self.state, self.started = State(), False
+        self.state = State()
+        self.started = False
         hooked = None if follows_module else model  # a wrapper reports its forward passes
         self.overlap = Overlap(r, hooked, strategy, lambda: strategy.send_early(r, self.state))
         self._loads: LoadDetector | None = None
@@ -73,7 +75,8 @@ class Lifecycle:
         Args:
             equal: Whether the ranks are known to have the same weights.
         """
-        r, strategy = self._r, self._strategy
+        r = self._r
+        strategy = self._strategy
         self.state = r.start(strategy.init) if equal else start_from_mean(strategy, r)
         if has_state(strategy, r, self.state):
             self._loads = LoadDetector(r, self._model, by_value=self._sees_updates)
@@ -81,16 +84,19 @@ class Lifecycle:
 
     def update(self) -> bool:
         """Apply what user code has changed since the last step; return whether it changed any."""
-        r, changed = self._r, self._loaded is not None
+        r = self._r
+        changed = self._loaded is not None
         self.resume()
         outdated = r.parameters.outdated()
         load = Load.NONE if self._loads is None else self._loads.poll()
         # Rank 0 may load its own weights, which are new only to the others.
         if load is not Load.NONE and self._any_rank("weights", load is Load.NEW_VALUES)[0]:
-            self.state, changed = self._strategy.reanchored(r, self.state), True
+            self.state = self._strategy.reanchored(r, self.state)
+            changed = True
         if outdated:
             r.refresh()
-            self.state, changed = self._strategy.resized(r, self.state), True
+            self.state = self._strategy.resized(r, self.state)
+            changed = True
         if changed:
             self._reset_tracking()
         return changed
@@ -133,7 +139,8 @@ class Lifecycle:
 
     def fence(self) -> None:
         """Wait until no message to the strategy's windows is in flight; collective."""
-        comm, windows = self._r.comm, self._r.windows.values()
+        comm = self._r.comm
+        windows = self._r.windows.values()
         for window in windows:
             window.flush()
         if windows:  # not Window.fence, which also waits for neighbors that rejoin at a later step
@@ -141,7 +148,8 @@ class Lifecycle:
 
     def rejoin(self, received: dict[str, Any]) -> None:
         """Continue from the present model and what a peer's strategy has handed over."""
-        r, strategy = self._r, self._strategy
+        r = self._r
+        strategy = self._strategy
         if self.started:
             r.select_graph(r.k)
             # Windows were opened from the same model, and to open them again is collective.
@@ -181,7 +189,8 @@ class Lifecycle:
         if self._loaded is not None:
             self._notice_later_load()
             return dict(_serialization.encode(self._loaded, "strategy"))
-        r, trained = self._r, set(self._r.trained)
+        r = self._r
+        trained = set(self._r.trained)
         r.show_windows()
         watching = self._loads is not None and not self.overlap.paused
         load = self._loads.poll(consume=False) if self._loads and watching else Load.NONE
@@ -252,14 +261,16 @@ class Lifecycle:
         self.finish_average()
         self._r.show_windows()
         self._notice_later_load()
-        saved, self._loaded = self._loaded, None
+        saved = self._loaded
+        self._loaded = None
         if saved is not None:
             with torch.no_grad():
                 self._resume(saved)
                 self._reset_tracking()
 
     def _resume(self, saved: dict[str, Any]) -> None:
-        r, strategy = self._r, self._strategy
+        r = self._r
+        strategy = self._strategy
         foreign, replaced, begun = self._any_rank(
             "optimizer state",
             (saved["rank"], saved["world_size"]) != (r.comm.rank, r.comm.size),

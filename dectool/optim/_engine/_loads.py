@@ -54,7 +54,8 @@ class LoadDetector:
 
     def restart(self) -> None:
         """Take the current parameters and their values as the reference."""
-        rng, self._indices = np.random.default_rng(0), []
+        rng = np.random.default_rng(0)
+        self._indices = []
         for bucket in self._r.x:
             group = bucket.layout.groups[0]
             rows = [
@@ -67,7 +68,8 @@ class LoadDetector:
                 self._indices.append((bucket.flat, indices))
         for handle in self._handles:
             handle.remove()
-        trained, hook = set(self._r.trained), ModuleHook(bind_weakly(self._before_load))
+        trained = set(self._r.trained)
+        hook = ModuleHook(bind_weakly(self._before_load))
         self._handles = [
             _torch_compat.before_load_state_dict(module, hook)
             for module in ([] if self._model is None else self._model.modules())
@@ -121,7 +123,8 @@ class LoadDetector:
 
     def _classify(self, now: _Sample) -> Load:
         # Weights that were swapped out and restored, as to evaluate an EMA, are no load.
-        unchanged, before_load = _equal(now, self._reference), self._before_first_load
+        unchanged = _equal(now, self._reference)
+        before_load = self._before_first_load
         if before_load is not None and not _equal(now, before_load):
             return Load.NONE if unchanged else Load.NEW_VALUES
         if not unchanged and self._was_replaced(now):
@@ -130,11 +133,13 @@ class LoadDetector:
 
     def _was_replaced(self, now: _Sample) -> bool:
         """Return whether any parameter has values that are unrelated to its previous ones."""
-        old, new = _to_rows(self._reference), _to_rows(now)
+        old = _to_rows(self._reference)
+        new = _to_rows(now)
         # After a divergence, only a load can make the weights finite again.
         if not old.isfinite().all():
             return bool(new.isfinite().all())
-        size, jump = old.norm(dim=1), (new - old).norm(dim=1)
+        size = old.norm(dim=1)
+        jump = (new - old).norm(dim=1)
         replaced = jump > 0.1 * size.clamp(min=float(size.mean()))
         if self._last_step is None:
             return bool(replaced.any())

@@ -48,9 +48,12 @@ class Model:
             raise ArgumentError(f"buffers={buffers!r} needs the model; pass model=model")
         self.module = module
         self.names: dict[torch.nn.Parameter, str] = {}
-        self.optimizer, self.comm, self.strategy = optimizer, comm, strategy
+        self.optimizer = optimizer
+        self.comm = comm
+        self.strategy = strategy
         self.broadcast = broadcast
-        self._buffers, self._ignored = buffers, ignored
+        self._buffers = buffers
+        self._ignored = ignored
         self._optimized: list[torch.nn.Parameter] = []
 
     @property
@@ -73,7 +76,8 @@ class Model:
         Returns:
             Whether ``vote`` is true on all ranks.
         """
-        optimizer, known = self.optimizer, {*self._optimized, *self.names}
+        optimizer = self.optimizer
+        known = {*self._optimized, *self.names}
         buffers = {} if known else self._named_buffers()
         if self.module is not None:
             named = self.module.named_parameters()

@@ -85,7 +85,8 @@ class ModuleOptimizer(torch.optim.Optimizer):
 
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Take the local step."""
-        take_step, self.take_step = self.take_step, None
+        take_step = self.take_step
+        self.take_step = None
         if take_step is not None:
             take_step()
             return

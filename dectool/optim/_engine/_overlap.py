@@ -120,8 +120,11 @@ class Overlap:
         Raises:
             UnsupportedOperation: The parameters have changed since.
         """
-        r, graph, request = self._r, self._graph, self._request
-        self._graph = self._request = None
+        r = self._r
+        graph = self._graph
+        request = self._request
+        self._graph = None
+        self._request = None
         if self._may_send_early is False:
             return request if self._sent_checksums == self._checksums(request) else None
         if r.on_device:
@@ -163,7 +166,8 @@ class Overlap:
 
     def forget(self) -> None:
         """Discard the pending request, as all ranks do when they load weights."""
-        self._graph = self._request = None
+        self._graph = None
+        self._request = None
 
 
 @final

@@ -137,7 +137,8 @@ def _patch_state_dict() -> None:
 
 def _patch_at_import() -> None:
     SCHEDULER_REGISTRY.set(LRScheduler, "optimizer", _SchedulerOptimizer())
-    construct, load = Optimizer.__init__, Optimizer.load_state_dict
+    construct = Optimizer.__init__
+    load = Optimizer.load_state_dict
 
     @OPTIMIZER_REGISTRY.replace(Optimizer, "__init__")
     def __init__(optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:  # noqa: N807

@@ -95,22 +95,29 @@ class Recovery:
     """
 
     def __init__(self, comm: Communicator, workers: Workers | None, *, by_node: bool) -> None:
-        self._comm, self._workers = comm, workers
+        self._comm = comm
+        self._workers = workers
         self._ops = ops = cast(Fallible, comm._operations)
         self._steppers: weakref.WeakValueDictionary[int, Stepper] = weakref.WeakValueDictionary()
         self._positions: dict[int, int] = {}
-        self._registry, self._counters = Registry(), StepCounters()
+        self._registry = Registry()
+        self._counters = StepCounters()
         self._iterations = Iterations(comm, self._registry.generators)
-        self._created = self._loop_depth = self._skips = 0
+        self._created = 0
+        self._loop_depth = 0
+        self._skips = 0
         self._received: RunState | None = None
         self._last_step_end: tuple[RunState, dict[int, dict[str, Any]]] | None = None
         self._progress: Callable[[], tuple[int, object] | None] = lambda: None
         self._framework_loops = 0
         self._newest_position: int | None = None
-        self._has_skipped_ahead = self._is_in_step = self._skips_step = False
+        self._has_skipped_ahead = False
+        self._is_in_step = False
+        self._skips_step = False
         node = ops.node if by_node else None
         self._is_donor = node is None or node.rank == 0  # only that rank has the state of its node
-        self._checkpoint = self._notice = None
+        self._checkpoint = None
+        self._notice = None
         if (site := ops.site) is not None:
             self._checkpoint = RunCheckpoint(site, (comm.size, comm._clock.seed))
             self._notice = Notice(self._save_between_steps)
@@ -149,7 +156,8 @@ class Recovery:
 
     def add(self, stepper: Stepper) -> int:
         """Follow a new stepper; return its number, which is the same on all ranks."""
-        number, self._created = self._created, self._created + 1
+        number = self._created
+        self._created = self._created + 1
         self._steppers[number] = stepper
         self._positions.setdefault(number, 0)
         return number
@@ -208,7 +216,8 @@ class Recovery:
 
     def forget_step(self) -> None:
         """Undo :meth:`begin_step`; an update without an optimizer is not counted."""
-        self._is_in_step = self._skips_step = False
+        self._is_in_step = False
+        self._skips_step = False
 
     def end_step(self, number: int) -> None:
         """Count a step; then take over the state, save it, admit ranks or pause, as is due."""
@@ -258,7 +267,8 @@ class Recovery:
 
     def _has_requests(self) -> bool:
         """Return whether to answer a rank now; the shards of a worker join at the same step."""
-        ops, workers = self._ops, self._workers
+        ops = self._ops
+        workers = self._workers
         if workers is not None and workers.own.size > 1 and ops.site is not None:
             ready = np.zeros(ops.size, np.int8)
             ready[ops.list_joiners() if self._can_serve() else []] = 1
@@ -315,7 +325,8 @@ class Recovery:
 
     def _capture_state(self, progress: RunState, *, whole: bool) -> RunState:
         """Add the state to a position; unless ``whole``, only what a rank needs for dry steps."""
-        steppers, mark = dict(self._steppers), progress["mark"]
+        steppers = dict(self._steppers)
+        mark = progress["mark"]
         setups = {n: _snapshot.describe(one) for n, one in steppers.items()}
         mark = mark and mark.to_plain()
         state: RunState = {**progress, "mark": mark, "setups": setups, "objects": None}
@@ -347,7 +358,8 @@ class Recovery:
 
     def _end_dry_step(self, number: int, received: RunState) -> None:
         """Ask to join once the loop is close, and apply the state at the step that it is of."""
-        ops, is_restoring = self._ops, self._ops.survivors.is_restoring
+        ops = self._ops
+        is_restoring = self._ops.survivors.is_restoring
         if self._notice is not None and self._notice.is_given:
             self._notice.end()
         if not self._has_skipped_ahead:  # a script may have resumed its own step counter
@@ -393,7 +405,9 @@ class Recovery:
                 stacklevel=1,
             )
         self._positions.update(received["positions"])
-        self._received, self._has_skipped_ahead, self.is_behind = None, False, False
+        self._received = None
+        self._has_skipped_ahead = False
+        self.is_behind = False
         if self._ops.survivors.is_restoring and self._leads_site:
             logger.warning(
                 "the run has caught up, and continues after step %d", self._total_position()
@@ -457,7 +471,8 @@ class Recovery:
         """
         if self._has_checked_resume or self._checkpoint is None:
             return
-        self._has_checked_resume, ops = True, self._ops
+        self._has_checked_resume = True
+        ops = self._ops
         if not getattr(ops.site, "resume", True):
             self._checkpoint.discard()
         # The wrapper hands a plain optimizer's loaded state to its stepper only at the first step.
@@ -472,7 +487,8 @@ class Recovery:
             logger.warning(text, ops.me, max(own, saved), newest.step)
         if newest.is_loaded:
             # A state is handed over at the end of a step, so all skip their first one, alone.
-            self._newest_position, self._skips_step = newest.step + 1, True
+            self._newest_position = newest.step + 1
+            self._skips_step = True
             ops.survivors.is_restoring = True
             return
         state = (
@@ -486,7 +502,9 @@ class Recovery:
         )
 
     def _share_loaded_state(self, number: int) -> None:
-        state, newest, self._newest_position = None, self._newest_position, None
+        state = None
+        newest = self._newest_position
+        self._newest_position = None
         if self._total_position() == newest:
             for stepper in self._steppers.values():
                 stepper.lifecycle.resume()
@@ -500,7 +518,8 @@ class Recovery:
         if self._leads_site:
             logger.warning("until it has caught up, what the program prints is not of the run")
         self._received = state
-        self.is_behind = self._ops.survivors.is_restoring = True
+        self.is_behind = True
+        self._ops.survivors.is_restoring = True
 
     # -- frameworks ------------------------------------------------------------------------------
 
@@ -519,11 +538,13 @@ class Recovery:
         self.resume_from_newest_state()
         if (received := self._received) is None or received["progress"] is None:
             return None
-        (number, position), (theirs, counters) = received["after"], received["progress"]
+        (number, position) = received["after"]
+        (theirs, counters) = received["progress"]
         ahead = {n for n, one in received["positions"].items() if one != self._positions.get(n, 0)}
         if theirs != loop or counters is None or not ahead <= {number}:
             return None
-        self._positions[number], self._has_skipped_ahead = position - 1, True
+        self._positions[number] = position - 1
+        self._has_skipped_ahead = True
         return counters
 
     # -- comm.steps ------------------------------------------------------------------------------
@@ -553,7 +574,8 @@ class Recovery:
         mark = IterationStart(*received["mark"])
         if mark.loop != self._iterations.loop or (mark.step < step and not may_return):
             return step
-        received["mark"], self._has_skipped_ahead = None, True
+        received["mark"] = None
+        self._has_skipped_ahead = True
         self._positions.update(mark.positions)
         if received["objects"] is not None:  # a registered iterator yields the right batch at once
             self._registry.restore(copy.deepcopy(received["objects"]))

@@ -55,7 +55,8 @@ class LossScale:
             averaged: Whether the gradients were averaged while scaled. That is valid only with
                 equal scales; otherwise the step is skipped and all ranks take the lowest.
         """
-        self.voters, scaler = voters, None if overflow is None else self.scaler
+        self.voters = voters
+        scaler = None if overflow is None else self.scaler
         # One all-reduce of maxima gives the flag, the highest scale and the lowest.
         scales = [-math.inf] * 2 if scaler is None else [scaler.get_scale(), -scaler.get_scale()]
         skip, highest, negated = allreduce_survivors(

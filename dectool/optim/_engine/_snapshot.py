@@ -59,7 +59,9 @@ class RunState(TypedDict, total=False):
 
 def encode(state: RunState, *, copy: bool) -> Message:
     """Return a state as a message; meta tensors count with the size that they stand for."""
-    flat, buffers, described = flatten(state, lenient=True), list[Any](), {}
+    flat = flatten(state, lenient=True)
+    buffers = list[Any]()
+    described = {}
     for name, x in flat.tensors.items():
         # In memory order, which needs no copy of a tensor in another memory format.
         order = sorted(range(x.ndim), key=x.stride, reverse=True)
@@ -78,7 +80,8 @@ def _view_bytes(x: torch.Tensor) -> Any:
 
 def decode(message: Message, *, copy: bool) -> RunState:
     """Invert :func:`encode`."""
-    (structure, described), tensors = json.loads(np.asarray(message.buffers[0]).tobytes()), {}
+    (structure, described) = json.loads(np.asarray(message.buffers[0]).tobytes())
+    tensors = {}
     for (name, (kind, shape, order)), data in zip(
         described.items(), message.buffers[1:], strict=True
     ):
@@ -99,7 +102,8 @@ def save(stepper: Stepper, path: Path) -> None:
     """Write the model and the optimizers as a plain PyTorch checkpoint, without communication."""
     stepper.lifecycle.finish_average()
     stepper.read_shards()
-    module, local = stepper.model.module, stepper.r.optimizer
+    module = stepper.model.module
+    local = stepper.r.optimizer
     states = [one.state_dict() for one in stepper.model.list_optimizers()]
     # The optimizers of a wrapped module add the entry themselves.
     if not isinstance(unwrap(local), ModuleOptimizer):
@@ -174,10 +178,14 @@ def capture_schedules(stepper: Stepper) -> dict[str, Any]:
 
 def capture(stepper: Stepper) -> dict[str, Any]:
     """Return the state of a stepper at the end of a step; it waits for means in flight."""
-    r, lifecycle, optimizers = stepper.r, stepper.lifecycle, stepper.model.list_optimizers()
+    r = stepper.r
+    lifecycle = stepper.lifecycle
+    optimizers = stepper.model.list_optimizers()
     lifecycle.finish_average()
     stepper.read_shards()
-    tensors, trained, buckets = list_tensors(stepper), set(r.trained), r.pipeline.buckets
+    tensors = list_tensors(stepper)
+    trained = set(r.trained)
+    buckets = r.pipeline.buckets
     scaler = stepper.loss_scale.scaler
     with torch.no_grad():
         state = stepper.strategy.hand_over(r, lifecycle.state) if lifecycle.started else {}
@@ -227,7 +235,8 @@ def _restore(stepper: Stepper, saved: Mapping[str, Any]) -> None:
     r = stepper.r
     stepper.adopt_parameters()
     r.parameters.take_back()
-    tensors, optimizers = list_tensors(stepper), stepper.model.list_optimizers()
+    tensors = list_tensors(stepper)
+    optimizers = stepper.model.list_optimizers()
     own, theirs = ({n: x.shape for n, x in one.items()} for one in (tensors, saved["tensors"]))
     groups = [len(one.param_groups) for one in optimizers]
     if own != theirs or groups != [len(one["param_groups"]) for one in saved["optimizers"]]:
@@ -260,7 +269,8 @@ def _restore(stepper: Stepper, saved: Mapping[str, Any]) -> None:
     if stepper.loss_scale.scaler is not None and saved["scaler"]:
         stepper.loss_scale.scaler.load_state_dict(saved["scaler"])
     stepper.loss_scale.restore(saved["loss_scale_factor"])
-    r.k, (r.timing.steps, r.timing.exposed) = saved["step"], saved["timing"]
+    r.k = saved["step"]
+    (r.timing.steps, r.timing.exposed) = saved["timing"]
     stepper.lifecycle.rejoin(_serialization.decode(saved["strategy"], r))
     if r.pipeline.buckets is not None:
         r.pipeline.buckets.restore_order(*saved["buckets"])

@@ -74,8 +74,11 @@ class Stepper:
         follows_module: bool = False,
         loaded: Mapping[str, Any] | None = None,
     ) -> None:
-        optimizer, comm, strategy = model.optimizer, model.comm, model.strategy
-        self.model, self.strategy = model, strategy
+        optimizer = model.optimizer
+        comm = model.comm
+        strategy = model.strategy
+        self.model = model
+        self.strategy = strategy
         if model.module is not None:
             finish_averages(model.module)
         if check:
@@ -186,7 +189,8 @@ class Stepper:
         return nullcontext() if self.model.shards is None else self.model.shards.shards_synced()
 
     def _synced_step(self) -> AbstractContextManager[None]:
-        r, shards = self.r, self.model.shards
+        r = self.r
+        shards = self.model.shards
         if shards is None:
             return nullcontext()
         shards.on_caught_up = bind_weakly(self.lifecycle.accept_weights)
@@ -221,7 +225,8 @@ class Stepper:
 
     def _check_capture(self) -> None:
         """Raise if replaying a CUDA graph would differ from taking the next steps."""
-        r, strategy = self.r, self.strategy
+        r = self.r
+        strategy = self.strategy
         if not strategy.capturable or r.passes.joining or schedule_of(r.comm) is not None:
             raise UnsupportedOperation(
                 f"a CUDA graph repeats one step, and the steps of {strategy.name} differ here; use "
@@ -258,7 +263,8 @@ class Stepper:
 
         Averaged gradients have that property anyway. Without replicas, nothing happens.
         """
-        r, voters = self.r, self.replicas
+        r = self.r
+        voters = self.replicas
         if self._averages or voters is None or voters.size == 1 or r.trained[0].is_meta:
             return
         with torch.no_grad():
@@ -293,7 +299,8 @@ class Stepper:
 
     def scaled_step(self, overflow: bool, scale: torch.Tensor | None) -> bool:
         """Step with gradients that are multiplied by ``scale``; return whether a step was taken."""
-        r, voters = self.r, self.loss_scale.voters
+        r = self.r
+        voters = self.loss_scale.voters
         if overflow:
             # If all ranks have voted, they all skip, and nobody waits for a message.
             if r.comm.size == 1 or (voters is not None and voters.size >= r.comm.size):
@@ -381,7 +388,8 @@ class Stepper:
             kept = [tensor.clone() for tensor in tensors]
             self.r.vector = allreduce_survivors(self.r.comm, iterate)
             self.model.share_buffers("mean")
-        paused, overlap.paused = overlap.paused, True
+        paused = overlap.paused
+        overlap.paused = True
         try:
             yield
         finally:

@@ -75,7 +75,8 @@ class GradientSync:
         self._lifecycle.overlap.before_gradient_average()
         factor = self._factor()
         if r.pipeline.buckets is not None:  # they apply it while they add the error feedback
-            r.pipeline.buckets.factor, factor = factor, 1.0
+            r.pipeline.buckets.factor = factor
+            factor = 1.0
         if factor != 1.0:
             self.scale(factor)
         with np.errstate(invalid="ignore", over="ignore"):  # mixed precision overflows routinely
@@ -88,11 +89,13 @@ class GradientSync:
         """Make the pending state the strategy's state."""
         if self.pending is not None:
             self._lifecycle.state = self.pending
-        self.done, self.pending = False, None
+        self.done = False
+        self.pending = None
 
     def discard(self) -> None:
         """Forget the current gradients, as if they had never been averaged."""
-        self.done, self.pending = False, None
+        self.done = False
+        self.pending = None
         self._baselines.clear()
         self._versions.clear()
         self._r.pipeline.discard()
@@ -108,7 +111,8 @@ class GradientSync:
     def begin_pass(self, first: torch.Tensor) -> None:
         """Start a backward pass, whose first gradient is that of ``first``."""
         self.done = False
-        r, buckets = self._r, self._r.pipeline.buckets
+        r = self._r
+        buckets = self._r.pipeline.buckets
         # model.zero_grad() bypasses the optimizer, so dropped gradients show only here.
         matters = self.pending is not None and (self.pending or r.passes.joining)
         if (matters or (buckets is not None and buckets.begun)) and self._was_cleared(first):
@@ -165,7 +169,8 @@ class GradientSync:
         for parameter, mark in self._baselines.items():
             gradient = parameter.grad
             if gradient is not None and self._was_edited(gradient, mark) and gradient.any():
-                self._watches_edits, self._baselines = False, {}
+                self._watches_edits = False
+                self._baselines = {}
                 warnings.warn(
                     f"gradients were modified before {self._strategy.name} averaged them, so an "
                     "operation such as clip_grad_norm_ applied to each rank's own gradient; to "

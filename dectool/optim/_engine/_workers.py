@@ -38,7 +38,8 @@ def divide(
     Raises:
         UnsupportedOperation: The peers are not a dimension of a mesh of all ranks.
     """
-    count, stride = len(peers), peers[1] - peers[0] if len(peers) > 1 else 1
+    count = len(peers)
+    stride = peers[1] - peers[0] if len(peers) > 1 else 1
     index = world.rank // max(1, stride) % count
     first = world.rank - index * stride
     if (

@@ -14,7 +14,8 @@ from dectool.errors import UnsupportedOperation
 
 _KINDS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
-_FIRST, _EVERY = 3, 100
+_FIRST = 3
+_EVERY = 100
 """On a GPU, the first few checks and then every so many compare values; the others, versions."""
 
 

@@ -70,7 +70,8 @@ def runs(bucket: Bucket, start: int, stop: int | None) -> list[slice]:
     found: list[slice] = []
     before = 0
     for offset, count in zip(group.starts, group.counts, strict=True):
-        first, last = offset + max(start - before, 0), offset + min(stop - before, count)
+        first = offset + max(start - before, 0)
+        last = offset + min(stop - before, count)
         before += count
         if first < last:
             adjacent = bool(found) and found[-1].stop == first
@@ -119,7 +120,8 @@ def offsets(bucket: Bucket, positions: torch.Tensor) -> torch.Tensor:
         return positions
     if positions.dtype == torch.bool:
         positions = positions.nonzero()[:, 0]
-    group, positions = bucket.layout.groups[0], positions % numel(bucket)
+    group = bucket.layout.groups[0]
+    positions = positions % numel(bucket)
     counts = torch.tensor(group.counts, device="cpu")
     ends = counts.cumsum(0)
     padding = counts.new_tensor(group.starts) - (ends - counts)

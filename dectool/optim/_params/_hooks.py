@@ -17,7 +17,8 @@ def bind_weakly(method: Callable[..., Any]) -> Callable[..., Any]:
     """
     bound = cast(MethodType, method)
     # Several times faster than weakref.WeakMethod, and hooks call it for every gradient.
-    reference, function = weakref.ref(bound.__self__), bound.__func__
+    reference = weakref.ref(bound.__self__)
+    function = bound.__func__
 
     def call(*args: Any) -> Any:
         alive = reference()
@@ -41,7 +42,8 @@ class ModuleHook:
     keeps: Any = None
 
     def __init__(self, call: Callable[..., None], *, optional: bool = False) -> None:
-        self._call, self._optional = call, optional
+        self._call = call
+        self._optional = optional
 
     def __call__(self, *args: Any) -> None:
         if not (self._optional and torch.compiler.is_compiling()):

@@ -45,7 +45,8 @@ class LaunchWatch:
         self._rank = world(comm.rank)
         self._peers = {*map(world, range(comm.size))} - {self._rank}
         self._own = 0
-        self._is_alone, self._has_asked = True, False
+        self._is_alone = True
+        self._has_asked = False
         _watches[next(_numbers)] = self
 
     def may_launch(self) -> bool:

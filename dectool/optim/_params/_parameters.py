@@ -118,7 +118,8 @@ class Parameters:
     def lay_out(self, trained: list[torch.nn.Parameter]) -> None:
         """Move the given parameters into new flat buffers."""
         self.all = parameters_of(self._optimizer)
-        self.previous, self.trained = self.trained, trained
+        self.previous = self.trained
+        self.trained = trained
         staying = set(trained)
         for parameter, _, address in self._places:
             if parameter not in staying and parameter.data_ptr() == address:

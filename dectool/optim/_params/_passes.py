@@ -82,12 +82,14 @@ class _PassTracker:
         call = call or _find_outermost_backward(sys._getframe())
         if call is None or call is not self._call:
             self._pass = _Pass()
-        self._task, self._call = task, call
+        self._task = task
+        self._call = call
         return self._pass
 
     def forget(self) -> None:
         """Release the stack frame, which references the loss."""
-        self._task, self._call = -1, None
+        self._task = -1
+        self._call = None
 
 
 def _find_outermost_backward(frame: FrameType | None) -> FrameType | None:
@@ -107,7 +109,8 @@ _owners: weakref.WeakValueDictionary[int, BackwardPasses] = weakref.WeakValueDic
 _end_callbacks: dict[int, dict[tuple[int, int], Callable[[], None]]] = {}
 """By thread, what to call when its backward pass has finished, by phase and optimizer's age."""
 
-_FLUSH, _END = 0, 1
+_FLUSH = 0
+_END = 1
 """These phases: what hooks have left unsent must be launched before any other optimizer's calls."""
 
 _running: dict[int, BackwardPass] = {}
@@ -171,7 +174,9 @@ class BackwardPasses:
         self._events: Callable[[], BackwardEvents | None] = lambda: None
         self._end: Callable[[], None] = lambda: None
         self.ready_at: Sequence[float] = ()
-        self.in_no_sync = self.joining = self.reports_end = False
+        self.in_no_sync = False
+        self.joining = False
+        self.reports_end = False
         self.gradients = 0
         self.launches: LaunchWatch | None = None
         self._latest: _Pass | None = None
@@ -199,7 +204,8 @@ class BackwardPasses:
                 self._watched[id(p)] = p
                 self._owned_elsewhere.add(id(p))
                 # PyTorch accepts a hook only while the parameter requires a gradient.
-                trained, p.requires_grad = p.requires_grad, True
+                trained = p.requires_grad
+                p.requires_grad = True
                 self._handles[id(p)] = p.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
                 p.requires_grad = trained
         self.claim()
@@ -214,7 +220,8 @@ class BackwardPasses:
 
     def report_to(self, events: BackwardEvents, *, end: bool) -> None:
         """Report passes to an object while it exists; with ``end``, also when they have ended."""
-        self._events, self.reports_end = weakref.ref(events), end
+        self._events = weakref.ref(events)
+        self.reports_end = end
         if end:
             _report_finished_passes()
             # backward() may be called from compiled code, which must not trace the strategy.
@@ -237,7 +244,8 @@ class BackwardPasses:
             ready: One that it has reached. The autograd engine knows neither, if they are copies
                 of FSDP's shards.
         """
-        is_in_pass, call = _torch_compat.is_in_running_pass, _running.get(self._program_thread)
+        is_in_pass = _torch_compat.is_in_running_pass
+        call = _running.get(self._program_thread)
         if is_in_pass(parameter) or not is_in_pass(ready) or call is None or self._latest is None:
             return False
         if self._latest.is_opaque is None:
@@ -246,13 +254,15 @@ class BackwardPasses:
 
     def record(self, parameter: torch.Tensor) -> None:
         """Record that a gradient was accumulated; this is the hook of each parameter."""
-        backward, events = _tracker.current(self._program_thread), self._events()
+        backward = _tracker.current(self._program_thread)
+        events = self._events()
         self._reached[backward] = None
         if backward is not self._latest:
             self._carry_over_time(backward)
             if events is not None:
                 events.on_pass_start(parameter)
-            self._latest, self.gradients = backward, 0
+            self._latest = backward
+            self.gradients = 0
         self.gradients += 1
         if events is not None and id(parameter) not in self._owned_elsewhere:
             events.on_gradient_ready(parameter, backward)
@@ -275,9 +285,11 @@ class BackwardPasses:
         self._advance(self._next, until)
 
     def _carry_over_time(self, backward: _Pass) -> _Pass:
-        begun, self._next = self._next, None
+        begun = self._next
+        self._next = None
         if begun is not None:
-            backward.share, backward.seconds = begun.share, begun.seconds
+            backward.share = begun.share
+            backward.seconds = begun.seconds
         return backward
 
     @property

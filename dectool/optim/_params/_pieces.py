@@ -37,7 +37,8 @@ def in_parts(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
     for tensor in tensors:
         if part and size + tensor.nbytes > limit and not tensor.is_meta:
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
         part.append(tensor)
         size += tensor.nbytes
     if part:

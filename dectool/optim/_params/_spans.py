@@ -17,7 +17,9 @@ from dectool.communicator.arrays._buckets import Buckets
 from dectool.optim._params import _flat
 from dectool.optim._params._pieces import PIECE
 
-SMALLEST, USUAL, COUNT = 4 << 20, 25 << 20, 16
+SMALLEST = 4 << 20
+USUAL = 25 << 20
+COUNT = 16
 """An automatic bucket is 1/COUNT of the model, within these limits [byte]."""
 
 MOST = 32
@@ -51,14 +53,16 @@ class BucketSpan:
     """
 
     def __init__(self, x: Buckets, buffer: int, start: int, stop: int) -> None:
-        self.buffer, self.numel = buffer, stop - start
+        self.buffer = buffer
+        self.numel = stop - start
         self.parts: list[ParameterSlice] = []
         self._runs = _flat.runs(x[buffer], start, stop)
         bucket = x[buffer]
         counts = bucket.layout.groups[0].counts
         edges = [0, *itertools.accumulate(counts)]
         for k in range(bisect_right(edges, start) - 1, min(bisect_left(edges, stop), len(counts))):
-            first, last = max(start - edges[k], 0), min(stop - edges[k], counts[k])
+            first = max(start - edges[k], 0)
+            last = min(stop - edges[k], counts[k])
             if first < last:
                 self.parts.append(ParameterSlice(bucket.indices[k], first, last))
 
@@ -97,7 +101,8 @@ def split_by_tensors(x: Buckets, most: int | None) -> list[BucketSpan]:
     """
     spans = []
     for index, bucket in enumerate(x):
-        counts, itemsize = bucket.layout.groups[0].counts, bucket.flat.dtype.itemsize
+        counts = bucket.layout.groups[0].counts
+        itemsize = bucket.flat.dtype.itemsize
         edges = {0, sum(counts)}
         if most is not None:
             edges.update(_edges(counts, most // itemsize, max(most, UNSPLIT) // itemsize))

@@ -31,7 +31,8 @@ class Costs:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = weakref.proxy(clock)
-        self._seconds = self._bytes = 0.0
+        self._seconds = 0.0
+        self._bytes = 0.0
         self._paused: tuple[float, float] | None = None
         self.timings: list[Timing] | None = None
 
@@ -108,7 +109,8 @@ class Timing:
 
     @contextmanager
     def _count_exposed(self, now: Callable[[], float], sign: float) -> Iterator[None]:
-        start, self._inside = now(), sign > 0
+        start = now()
+        self._inside = sign > 0
         yield
         self._inside = sign < 0
         self.exposed += sign * (now() - start)
@@ -116,7 +118,8 @@ class Timing:
     def stepped(self) -> None:
         """Record the end of a step."""
         if self._now is not None:
-            last, self._last = self._last, self._now()
+            last = self._last
+            self._last = self._now()
             self.steps += 1
             if last is not None:
                 self.durations.append(self._last - last)

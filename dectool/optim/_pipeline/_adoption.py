@@ -33,7 +33,9 @@ class MeanMemory:
     def __init__(
         self, trained: Sequence[torch.Tensor], spans: Sequence[BucketSpan], spare: int
     ) -> None:
-        self._trained, self._spans, self._spare = trained, spans, spare
+        self._trained = trained
+        self._spans = spans
+        self._spare = spare
         self._places: list[int] = []
         self._sizes: dict[int, tuple[int, torch.dtype]] = {}
         for span in spans:
@@ -62,7 +64,8 @@ class MeanMemory:
 
     def select(self, flats: dict[int, torch.Tensor], k: int) -> torch.Tensor:
         """Return the elements of bucket k; the first has the spare ones in front."""
-        span, start = self._spans[k], self._spare + self._places[k]
+        span = self._spans[k]
+        start = self._spare + self._places[k]
         return flats[span.buffer][start if k else 0 : start + span.numel]
 
     def adopt(self, flats: dict[int, torch.Tensor], is_alone: Mapping[int, bool]) -> None:
@@ -76,7 +79,8 @@ class MeanMemory:
         for span, place in zip(self._spans, self._places, strict=True):
             place += self._spare
             for i, start, stop in span.parts:
-                parameter, gradient = self._trained[i], self._trained[i].grad
+                parameter = self._trained[i]
+                gradient = self._trained[i].grad
                 assert gradient is not None
                 if start == 0:
                     rest = flats[span.buffer][place:]

@@ -46,7 +46,8 @@ _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 def encode_topk(C: BlockTopK, x: Tensor) -> Tensor:
     """Return the payload's bytes of a vector."""
-    kind, full = _INTEGERS[x.element_size()], len(x) // C.block * C.block
+    kind = _INTEGERS[x.element_size()]
+    full = len(x) // C.block * C.block
     magnitudes = x.view(kind) & torch.iinfo(kind).max  # ordered like |x|, with NaN last
     within = [
         torch.sort(blocks, descending=True, stable=True).indices[:, : C.k].sort().values.flatten()

@@ -44,7 +44,8 @@ class Deferred:
     """
 
     def __init__(self, r: FlatModel, model: torch.nn.Module) -> None:
-        self._r, self._model = r, model
+        self._r = r
+        self._model = model
         self._exchange: Exchange | None = None
         self._sums: list[Any] = []
         self._guard = ChangeGuard()
@@ -122,7 +123,8 @@ class Deferred:
         Raises:
             UnsupportedOperation: Parameters were changed since they were sent.
         """
-        r, exchange = self._r, self._exchange
+        r = self._r
+        exchange = self._exchange
         if exchange is None:
             return
         why = (
@@ -137,6 +139,9 @@ class Deferred:
                 self._guard.check([self._sums[k]], [exchange.spans[k].read(r.x)], lambda _: why)
                 exchange.complete()
         if not exchange.in_flight:
-            self._exchange, done, self.done, self._access.keeps = None, self.done, None, None
+            self._exchange = None
+            done = self.done
+            self.done = None
+            self._access.keeps = None
             if done is not None:
                 done()

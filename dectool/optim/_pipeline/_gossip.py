@@ -38,7 +38,9 @@ class ModelExchange(Exchange):
     ) -> None:
         blocking = not later and (len(r.spans) == 1 or not r.concurrent)
         super().__init__(r.spans, blocking=blocking)
-        self._r, self._W, self._x = r, topology, r.x if x is None else x
+        self._r = r
+        self._W = topology
+        self._x = r.x if x is None else x
         self._comm = r.apart if later else r.comm
 
     def _write(self, k: int, values: torch.Tensor) -> None:
@@ -73,11 +75,13 @@ class NodeAverage(ModelExchange):
         staged = r.on_device and not r.by_nccl
         super().__init__(r, topology, later=later and not staged)
         self.blocking |= staged
-        self._compressor, self._draws = compressor, r.k * len(self.spans)
+        self._compressor = compressor
+        self._draws = r.k * len(self.spans)
 
     def start(self, k: int) -> Request[Any]:
         """Start the average of bucket k."""
-        x, C = self.spans[k].read(self._x), self._compressor
+        x = self.spans[k].read(self._x)
+        C = self._compressor
         return _stages.average_nodes(
             self._comm, x, self._W, C, self._draws + k, blocking=self.blocking
         )
@@ -148,7 +152,9 @@ class Compressed(ModelExchange):
             for flat in (*s.sent.flats, *s.pull.flats):
                 flat.zero_()
             s.graph[:] = graph
-        self._compressor, self._s, self._gamma = compressor, s, gamma
+        self._compressor = compressor
+        self._s = s
+        self._gamma = gamma
         self._rng = r.comm.rng("compression", r.k) if compressor.uses_rng else None
         self._own: dict[int, list[Payload]] = {}
 
@@ -176,7 +182,10 @@ class Compressed(ModelExchange):
 
     def apply(self, k: int, result: Any) -> None:
         """Add the decompressed values of bucket k."""
-        span, s, i, W = self.spans[k], self._s, self._comm.rank, self._W
+        span = self.spans[k]
+        s = self._s
+        i = self._comm.rank
+        W = self._W
         x = span.read(self._x)
         weights = [W.weight(i, j) for j in W.in_neighbors(i)]
         self._comm._clock.spend_on(self._compressor, "decompress", (len(weights) + 1) * x.nbytes)
@@ -186,7 +195,8 @@ class Compressed(ModelExchange):
         sent, pull = (span.read(s.sent), span.read(s.pull)) if s else (None, None)
         begin = 0
         for index, payload in enumerate(self._own.pop(k)):
-            piece, end = slice(index * size, (index + 1) * size), begin + payload.nbytes
+            piece = slice(index * size, (index + 1) * size)
+            end = begin + payload.nbytes
             q = _decompress(payload, x[piece])
             if sent is None or pull is None:
                 total = q.to(torch.promote_types(q.dtype, torch.float32)).mul_(W.self_weight(i) - 1)

@@ -32,17 +32,21 @@ class GradientMean(Mean):
     def __init__(
         self, buckets: GradientBuckets, s: State, factor: float, *, blocking: bool, early: bool
     ) -> None:
-        r, how = buckets.r, buckets.how
+        r = buckets.r
+        how = buckets.how
         comm = buckets.comm if blocking else r.apart
         error = r.scratch() if how.error_feedback else None
         super().__init__(
             r, comm, how, s, error, buckets.spans, blocking=blocking, order=buckets.order
         )
-        self._r, self._scratch, self._early = r, buckets.scratch, early
+        self._r = r
+        self._scratch = buckets.scratch
+        self._early = early
         self._factor = factor if how.error_feedback else 1.0
         self._missing: set[int] = set()
         self._flags: torch.Tensor | None = None
-        self._fused, self._memory = buckets.fused, buckets.memory
+        self._fused = buckets.fused
+        self._memory = buckets.memory
         self._is_alone: dict[int, bool] = {}
         self._means = {} if self._memory is None else self._memory.allocate()
         # Other compressors may hide an overflow from a GradScaler.
@@ -52,7 +56,8 @@ class GradientMean(Mean):
 
     def _parts(self, k: int, *, writing: bool = False) -> list[torch.Tensor]:
         """Return views of the gradients in bucket k; a missing gradient is zero."""
-        r, views = self._r, []
+        r = self._r
+        views = []
         for i, start, stop in self.spans[k].parts:
             if writing and r.trained[i].grad is None:
                 self._missing.add(i)
@@ -86,7 +91,8 @@ class GradientMean(Mean):
         parts = self._list_values(k)
         if len(parts) == 1 and not self._early:
             return self._record_sum(parts[0])
-        size, key = sum(_count(parts)), parts[0].dtype if self.blocking else k
+        size = sum(_count(parts))
+        key = parts[0].dtype if self.blocking else k
         if key not in self._scratch or self._scratch[key].numel() < size:
             self._scratch[key] = parts[0].new_empty(size)
         return self._record_sum(_gather(parts, self._scratch[key][:size]))
@@ -114,7 +120,8 @@ class GradientMean(Mean):
                 room.copy_(mean)
         if self._fused and k == 0:
             count = len(self._r.trained)
-            self._flags, mean = mean[:count].clone(), mean[count:]
+            self._flags = mean[:count].clone()
+            mean = mean[count:]
         if self._memory is not None:
             return
         if self._factor != 1.0:

@@ -51,7 +51,10 @@ class GradientBuckets:
     def __init__(
         self, r: FlatModel, comm: Communicator, most: int | str | None, how: MeanOptions
     ) -> None:
-        self.r, self.comm, self._most, self.how = r, comm, most, how
+        self.r = r
+        self.comm = comm
+        self._most = most
+        self.how = how
         self.factor = 1.0
         self._guard = ChangeGuard()
         self._abandoned: list[GradientMean] = []
@@ -60,7 +63,8 @@ class GradientBuckets:
 
     def lay_out(self) -> None:
         """Cut the parameters that are trained now into buckets."""
-        r, most = self.r, self._most
+        r = self.r
+        most = self._most
         self.spans = split_by_tensors(r.x, r.auto_bytes if isinstance(most, str) else most)
         self.whole = len(self.spans) == len({span.buffer for span in self.spans})
         self.order = list(reversed(range(len(self.spans))))
@@ -69,7 +73,8 @@ class GradientBuckets:
         self.scratch: dict[Any, torch.Tensor] = {}
         self._persistent: PersistentBuckets | None = None
         self._kind: type[GradientMean] | None = None
-        how, ops = self.how, self.comm._operations
+        how = self.how
+        ops = self.comm._operations
         self.fused = self.whole and how.compressor is None and bool(self.spans)
         is_plain = not how.error_feedback and isinstance(how.compressor, Cast | None)
         self.memory = None
@@ -84,7 +89,8 @@ class GradientBuckets:
 
     def restore_order(self, order: list[int], ordered: bool) -> None:
         """Continue with the ``order`` and ``ordered`` of another rank."""
-        self.order, self.ordered = order, ordered
+        self.order = order
+        self.ordered = ordered
         self._place_parameters()
 
     def _place_parameters(self) -> None:
@@ -98,7 +104,8 @@ class GradientBuckets:
     def get_persistent(self, comm: Communicator) -> PersistentBuckets:
         """Return the memory of a :class:`PersistentMean`."""
         if self._persistent is None:
-            r, spans = self.r, self.spans
+            r = self.r
+            spans = self.spans
             self._persistent = PersistentBuckets(r, comm, spans, self.how, fused=self.fused)
         return self._persistent
 
@@ -166,7 +173,8 @@ class GradientBuckets:
 
     def _post_complete(self, mean: GradientMean, ready: torch.Tensor, followers: int) -> None:
         """Start buckets up to the first that lacks a gradient, which is then the awaited one."""
-        trained, passes = self.r.trained, self.r.passes
+        trained = self.r.trained
+        passes = self.r.passes
         while mean.waiting:
             is_due = passes.launches is not None and followers < len(mean.waiting)
             for i, _, _ in self.spans[mean.waiting[0]].parts:  # the first usually arrives last
@@ -195,7 +203,8 @@ class GradientBuckets:
         if self._mean is not None:
             with torch.no_grad():  # ranks may have sent different numbers of buckets
                 self._abandoned.append(self._mean.post_all())
-            self.scratch, self._persistent = {}, None
+            self.scratch = {}
+            self._persistent = None
         self._begin()
 
     def average(self, s: State | None = None) -> State:
@@ -204,7 +213,8 @@ class GradientBuckets:
         Raises:
             UnsupportedOperation: Gradients were changed or added to after they were sent.
         """
-        r, arrived = self.r, list(self._arrived)
+        r = self.r
+        arrived = list(self._arrived)
         if not r.passes.reports_end:
             self._check()
         if self._repeated:
@@ -246,7 +256,8 @@ class GradientBuckets:
                 "the first sends the gradients; run all but the last under `with "
                 'optimizer.no_sync():`, or pass sync="backward" to DistributedOptimizer'
             )
-        trained, marks = self.r.trained, self._unused | self._arrived
+        trained = self.r.trained
+        marks = self._unused | self._arrived
         indices = sorted(i for i, mark in marks.items() if mark is not None)
 
         def why(i: int) -> str:

@@ -78,7 +78,11 @@ class Mean(Exchange):
         order: Sequence[int] | None = None,
     ) -> None:
         super().__init__(spans, blocking=blocking, order=order)
-        self._k, self._comm, self._how, self._s, self._error = r.k, comm, how, s, error
+        self._k = r.k
+        self._comm = comm
+        self._how = how
+        self._s = s
+        self._error = error
         self._mean_error: list[Any] = [None] * len(spans)
         if error is not None and len(s.mean_error) == len(spans):
             self._mean_error[:] = s.mean_error
@@ -101,7 +105,9 @@ class Mean(Exchange):
 
     def start(self, k: int) -> Request[Any]:
         """Start the mean of bucket k."""
-        comm, how, span = self._comm, self._how, self.spans[k]
+        comm = self._comm
+        how = self._how
+        span = self.spans[k]
         if self._error is None:
             draws = self._k * len(self.spans) + k
             x, parts = self.borrow(k)
@@ -187,7 +193,8 @@ def start_average(
     # Without data, one message has the same time and bytes, and is faster to simulate.
     whole = compressor is None and (on_gpus or x[0].flat.is_meta)
     spans = split_by_tensors(x, None) if whole else r.spans
-    s, how = State() if s is None else s, MeanOptions(compressor=compressor)
+    s = State() if s is None else s
+    how = MeanOptions(compressor=compressor)
     error = None if compressor is None else s.get("error")
     blocking = not later and (len(spans) == 1 or not r.concurrent)
     kind = _AtOnce if whole and on_gpus else _InPlace

@@ -42,8 +42,10 @@ class PersistentBucket:
         parameters: Sequence[torch.Tensor] = (),
         flags: int = 0,
     ) -> None:
-        self._flat, self.parameters = flat, parameters
-        self.flags, self.views = flat[:flags], [flat[flags:]]
+        self._flat = flat
+        self.parameters = parameters
+        self.flags = flat[:flags]
+        self.views = [flat[flags:]]
         if parameters:
             parts = flat[flags:].split_with_sizes([p.numel() for p in parameters])
             self.views = [view_like(*pair) for pair in zip(parts, parameters, strict=True)]
@@ -93,7 +95,8 @@ class PersistentBuckets:
     @staticmethod
     def fits(r: FlatModel, comm: Communicator, how: MeanOptions) -> bool:
         """Return whether each bucket's mean is one all-reduce of NCCL; all ranks ask together."""
-        dtypes, C = {p.dtype for p in r.trained}, how.compressor
+        dtypes = {p.dtype for p in r.trained}
+        C = how.compressor
         if C is None:
             is_sum = all(dtype.is_floating_point for dtype in dtypes)
         else:

@@ -152,7 +152,10 @@ class FrozenAdam(Strategy[AdamState]):
         frozen = {i for i in active if s.steps[i] >= self.warmup}
         if frozen:
             self._average_momentum(r, s, sorted(frozen))
-        xs, ms, vs, groups = r.x.views, s.m.views, s.v.views, r.groups
+        xs = r.x.views
+        ms = s.m.views
+        vs = s.v.views
+        groups = r.groups
         for i in () if r.trained[0].is_meta else active:
             lr, eps, decay = (float(groups[i][name]) for name in ("lr", "eps", "weight_decay"))
             c1, c2 = self._bias_corrections(groups[i]["betas"], s.steps[i] + 1)
@@ -167,13 +170,16 @@ class FrozenAdam(Strategy[AdamState]):
         return s.replace(steps=[k + int(flag) for k, flag in zip(s.steps, used, strict=True)])
 
     def _exact_moments(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
-        m, v, groups = s.m.views, s.v.views, r.groups
+        m = s.m.views
+        v = s.v.views
+        groups = r.groups
         parts = in_parts([r.flat_gradient(i) for i in tensors])
         means = (mean for part in parts for mean in r.comm.allreduce(part))
         for i, mean in zip(tensors, means, strict=True):
             if mean.is_meta:
                 continue
-            g, (b1, b2) = mean.to(m[i].dtype), map(float, groups[i]["betas"])
+            g = mean.to(m[i].dtype)
+            (b1, b2) = map(float, groups[i]["betas"])
             m[i].mul_(b1).add_(g, alpha=1 - b1)
             v[i].mul_(b2).addcmul_(g, g, value=1 - b2)
 

@@ -16,7 +16,8 @@ from dectool.optim._replica import Replica
 from dectool.optim._traits import GOSSIP, Traits
 from dectool.optim.strategies._from_algorithm import OfAlgorithm
 
-_SMALLEST, _COUNT = 2 << 20, 16
+_SMALLEST = 2 << 20
+_COUNT = 16
 """Buckets follow each other, so each costs a latency: there are about 16, of at least 2 MiB."""
 
 
@@ -48,7 +49,8 @@ class Coordinatewise(OfAlgorithm):
         """Descend, and pass the optimizer's step to the algorithm."""
         r.descend()
         for k, span in enumerate(_spans(r)):
-            x, model = span.read(s.x), span.read(r.x)
+            x = span.read(s.x)
+            model = span.read(r.x)
             d = _open(x.to(model.dtype).to(x.dtype) - model)  # rounding is no local progress
             self._advance_bucket(r, s, k, span, d)
             span.write(r.x, span.read(s.x))

@@ -148,7 +148,8 @@ def _as_in_model(r: Replica, point: Any) -> Any:
 
 def has_moved(r: Replica, point: Any) -> bool:
     """Return whether the model differs in any bit from a point."""
-    model, point = _point(r), _as_in_model(r, point)
+    model = _point(r)
+    point = _as_in_model(r, point)
     if isinstance(model, Buckets):
         return any(
             not a.is_meta and not torch.equal(a.view(torch.uint8), b.view(torch.uint8))
@@ -261,7 +262,9 @@ class AlgorithmCoroutine:
         self._algorithm = algorithm
         self._replica = replica
         self._k = replica.k
-        self._step, self._state, self._start = begun.step, begun.state, begun.start
+        self._step = begun.step
+        self._state = begun.state
+        self._start = begun.start
         self._known = list(begun.answers)
         self._resumes = past is not None
         self._answers: list[Any] = []
@@ -343,14 +346,17 @@ class AlgorithmCoroutine:
             ) from error
 
     def _go_on(self) -> None:
-        comm, algorithm = self._replica.comm, self._algorithm
+        comm = self._replica.comm
+        algorithm = self._algorithm
         # The constructor has rejected algorithms that need more than gradients.
         gradient = cast(Gradient, self)
         state = self._state
         if state is None:
             state = algorithm.at(0).init(comm, self._start.copy(), gradient)
         while True:
-            self._state, self._start, self._answers = state, None, []
+            self._state = state
+            self._start = None
+            self._answers = []
             self._replica.select_graph(self._step)
             state = algorithm.at(self._step).step(comm, state, gradient)
             self._step += 1

@@ -39,21 +39,24 @@ def sign_mean(
     n = comm.size
     widths = [_block_bytes(z, n) for z in values]
     if values[0].is_meta:  # only the messages matter, and meta arithmetic is slow
-        packed, norms = values[0].new_empty(sum(widths), dtype=torch.uint8), values[0].new_empty(0)
+        packed = values[0].new_empty(sum(widths), dtype=torch.uint8)
+        norms = values[0].new_empty(0)
         for dtype in {z.dtype for z in values}:
             norms = norms.new_empty(len(values), dtype=torch.promote_types(norms.dtype, dtype))
         comm.alltoall((packed.repeat(n, 1), norms.repeat(n, 1)))
         comm.allgather((packed, norms))
         return
 
-    signs, scales = [], []
+    signs = []
+    scales = []
     for z, width in zip(values, widths, strict=True):
         signs.append(_pack_signs(z, n * width).view(n, width))
         scales.append(_norm(z) / len(z))
         _subtract_signs(z, scales[-1])
     blocks, factors = comm.alltoall((torch.cat(signs, 1), torch.stack(scales).repeat(n, 1)))
 
-    signs, sums = [], []
+    signs = []
+    sums = []
     for y, block, factor in zip(errors, blocks.split(widths, 1), factors.T / n, strict=True):
         for row, scale in zip(block, factor, strict=True):
             for part, decoded in _unpack(row, scale, y):

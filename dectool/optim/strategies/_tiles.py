@@ -36,7 +36,8 @@ class Tiles:
     def __init__(self, shape: torch.Size, height: int, width: int) -> None:
         rows = shape[0] if len(shape) > 1 else 1
         columns = math.prod(shape) // rows
-        self.height, self.width = _largest_divisor(rows, height), _largest_divisor(columns, width)
+        self.height = _largest_divisor(rows, height)
+        self.width = _largest_divisor(columns, width)
         self._across = columns // self.width
         self.size = self.height * self.width
         self.count = rows * columns // self.size
@@ -62,7 +63,9 @@ class Tiles:
 
     def flat_indices(self, indices: Tensor, k: int) -> Tensor:
         """Convert the indices of :meth:`topk` to indices in the flattened tensor."""
-        height, across, width = self.height, self._across, self.width
+        height = self.height
+        across = self._across
+        width = self.width
         indices = indices.view(-1, across, k)
         down = torch.arange(len(indices), device=indices.device)
         row = height * down[:, None, None] + indices // width

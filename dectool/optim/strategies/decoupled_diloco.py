@@ -131,7 +131,8 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         weight = float(s.steps * batch**2)
         if self.quorum is not None:
             return self._report(r, s, weight)
-        d, share = change(s.start, r.position(s.start)), weight / r.comm.allreduce(weight)
+        d = change(s.start, r.position(s.start))
+        share = weight / r.comm.allreduce(weight)
         by_pieces(lambda d: d.mul_(share), d)
         average(r, d)
         nesterov(s.start, d, s.m, self.lr, self.momentum)
@@ -181,7 +182,8 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
 @contextmanager
 def _raising_on_loss(comm: Communicator) -> Iterator[None]:
     """Raise for a lost message, since half a report would corrupt the global model."""
-    policy, comm.missing = comm.missing, "error"
+    policy = comm.missing
+    comm.missing = "error"
     try:
         yield
     finally:

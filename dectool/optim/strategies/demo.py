@@ -86,7 +86,10 @@ class DeMo(Strategy[_DeMoState]):
     def step(self, r: Replica, s: _DeMoState) -> _DeMoState:
         """Exchange the top-k components of the momentum, and take a sign descent step."""
         r.compute()
-        beta, groups, chunks, sent = self.decay, r.groups, [], []
+        beta = self.decay
+        groups = r.groups
+        chunks = []
+        sent = []
         x_views = r.x.views
         for i, (p, flat) in enumerate(zip(r.trained, s.delta.views, strict=True)):
             if not p.numel():

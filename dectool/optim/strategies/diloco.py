@@ -99,7 +99,9 @@ class DiLoCo(OuterSteps[OuterState]):
 
     def outer(self, r: Replica, s: OuterState) -> OuterState:
         """Average, and take the outer step."""
-        x, W, C = r.position(s.start), self.topology, resolved(self.compressor)
+        x = r.position(s.start)
+        W = self.topology
+        C = resolved(self.compressor)
         if W is None and C is not None:
             s = average(r, change(s.start, x), C, s)
         else:

@@ -67,10 +67,8 @@ class NoLoCo(OuterSteps[OuterState]):
         order = np.random.default_rng([self.seed, turn]).permutation(size)
         partners = np.arange(size)
         half = size // 2
-        partners[order[:half]], partners[order[half : 2 * half]] = (
-            order[half : 2 * half],
-            order[:half],
-        )
+        partners[order[:half]] = order[half : 2 * half]
+        partners[order[half : 2 * half]] = order[:half]
         return partners.tolist()
 
 
@@ -80,7 +78,10 @@ class _PairStep(Exchange):
 
     def __init__(self, strategy: NoLoCo, r: Replica, s: OuterState, peer: int) -> None:
         super().__init__(r.spans, blocking=not r.concurrent)
-        self._strategy, self._comm, self._s, self._peer = strategy, r.comm, s, peer
+        self._strategy = strategy
+        self._comm = r.comm
+        self._s = s
+        self._peer = peer
         self._d = change(s.start, r.position(s.start))
 
     def start(self, k: int) -> Request[Any]:
@@ -90,8 +91,10 @@ class _PairStep(Exchange):
         )
 
     def apply(self, k: int, result: Any) -> None:
-        (d, mean_start), span = result, self.spans[k]
-        start, m = span.read(self._s.start), span.read(self._s.m)
+        (d, mean_start) = result
+        span = self.spans[k]
+        start = span.read(self._s.start)
+        m = span.read(self._s.m)
         m.mul_(self._strategy.momentum).add_(d.add_(start).sub_(mean_start).mul_(self._strategy.lr))
         span.write(self._s.m, m)
         span.write(self._s.start, start.sub_(m))

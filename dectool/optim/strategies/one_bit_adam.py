@@ -75,7 +75,10 @@ class OneBitAdam(FrozenAdam):
         return 1.0, 1.0
 
     def _average_momentum(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
-        m, v, z, groups = s.m.views, s.v.views, s.error.views, r.groups
+        m = s.m.views
+        v = s.v.views
+        z = s.error.views
+        groups = r.groups
         for i in () if r.trained[0].is_meta else tensors:
             if s.steps[i] == self.warmup:
                 v[i].clamp_(min=v[i].sign().mul_(0.01 * v[i].mean()))
@@ -113,7 +116,9 @@ def mean_of_signs(comm: Any, z: torch.Tensor, error: Any) -> tuple[Any, Any, Any
         z: This rank's values, shape (d,).
         error: This rank's block of the error of the mean, as a NumPy array; initially 0.
     """
-    residual, mean, block = z.clone(), torch.empty_like(z), server_error(comm, z)
+    residual = z.clone()
+    mean = torch.empty_like(z)
+    block = server_error(comm, z)
     after = np.zeros(8 * -(-len(z) // (8 * comm.size))) + error
     block.copy_(torch.from_numpy(after[: len(block)]))
     sign_mean(comm, [residual], [block], [mean])

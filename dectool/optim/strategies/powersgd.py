@@ -87,9 +87,12 @@ class PowerSGD(Strategy[_PowerState]):
         if self.warmup and r.k < s.since + self.warmup:
             r.average_gradients()
             return s
-        trained, error = r.trained, r.scratch()
+        trained = r.trained
+        error = r.scratch()
         flags = r.has_gradients()
-        M, P, plain = [], [], []
+        M = []
+        P = []
+        plain = []
         Q = iter(s.right)
         for i, (p, old, new) in enumerate(zip(trained, s.error.views, error.views, strict=True)):
             if self._fits(p):
@@ -100,10 +103,12 @@ class PowerSGD(Strategy[_PowerState]):
             else:
                 plain.append(r.flat_gradient(i).to(new.dtype))
         used, *means = r.comm.allreduce([flags, *P, *plain])
-        P, exact = [_orthonormal(p) for p in means[: len(M)]], iter(means[len(M) :])
+        P = [_orthonormal(p) for p in means[: len(M)]]
+        exact = iter(means[len(M) :])
         # (Pᵀ M)ᵀ reads M in memory order.
         right = r.comm.allreduce([(p.T @ m).T for m, p in zip(M, P, strict=True)]) if M else []
-        factors, gradients = iter(zip(P, right, strict=True)), []
+        factors = iter(zip(P, right, strict=True))
+        gradients = []
         for i, (p, e) in enumerate(zip(trained, error.views, strict=True)):
             gradients.append(g := r.flat_gradient(i))
             if self._fits(p):
@@ -127,7 +132,8 @@ class PowerSGD(Strategy[_PowerState]):
         """Return whether the factors of a parameter are smaller than itself."""
         if p.dim() < 2 or not p.numel():
             return False
-        rows, columns = len(p), p.numel() // len(p)
+        rows = len(p)
+        columns = p.numel() // len(p)
         return min(self.rank, rows, columns) * (rows + columns) < p.numel()
 
     def _first(self, p: torch.nn.Parameter) -> torch.Tensor:

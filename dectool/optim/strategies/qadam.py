@@ -74,7 +74,8 @@ class QAdam(FrozenAdam):
         return 1 - float(betas[0]) ** t, 1 - float(betas[1]) ** t
 
     def _average_momentum(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
-        m, groups = s.m.views, r.groups
+        m = s.m.views
+        groups = r.groups
         others = {i: m[i].clone() for i in set(range(len(m))).difference(tensors)}
         for i in () if r.trained[0].is_meta else tensors:
             b1 = float(groups[i]["betas"][0])

@@ -65,7 +65,9 @@ class QuasiGlobalMomentum(Strategy[_MomentumState]):
     def step(self, r: Replica, s: _MomentumState) -> _MomentumState:
         """Descend along gradient and momentum, average, and update the momentum."""
         r.compute()
-        mu, groups, before = self.momentum, r.groups, r.x.copy()
+        mu = self.momentum
+        groups = r.groups
+        before = r.x.copy()
         for i, (x, m, group) in enumerate(zip(r.x.views, s.m.views, groups, strict=True)):
             if r.trained[i].grad is not None:
                 r.copy_gradient(i + 1, g := torch.empty_like(m))

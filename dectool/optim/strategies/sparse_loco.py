@@ -103,7 +103,8 @@ class SparseLoCo(Periodic[RoundState]):
 
     def outer(self, r: Replica, s: RoundState) -> RoundState:
         """Exchange the largest entries, and take the outer step."""
-        tensors, message = [], []
+        tensors = []
+        message = []
         for x, *flats in zip(r.trained, r.x.views, s.start.views, s.error.views, strict=True):
             if x.numel():
                 for model, start, error in pieces(*flats):
@@ -143,7 +144,8 @@ class SparseLoCo(Periodic[RoundState]):
         message = [pack(indices, index_bits), values]
         if self.bits == 2:
             levels, codes = _quantize(values)
-            message[1:], values = [levels, pack(codes, 2)], levels[codes.long()]
+            message[1:] = [levels, pack(codes, 2)]
+            values = levels[codes.long()]
         return message, (tiles.flat_indices(indices, k), values)
 
     def _decode(
