@@ -83,7 +83,8 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
     ) -> None:
         self.comm = comm or init()
         self.strategy = _framework.choose_strategy(strategy)
-        self._mean, self._loop = ExitStack(), ExitStack()
+        self._mean = ExitStack()
+        self._loop = ExitStack()
         self._validating = False
         self._resumed: str | None = None
         super().__init__(**kwargs)

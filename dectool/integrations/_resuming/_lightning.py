@@ -17,7 +17,8 @@ class _SkippingSampler:
     """A sampler without its first ``count`` items."""
 
     def __init__(self, sampler: Collection[object], count: int) -> None:
-        self._sampler, self.count = sampler, count
+        self._sampler = sampler
+        self.count = count
 
     def __iter__(self) -> Iterator[object]:
         return itertools.islice(self._sampler, self.count, None)
@@ -28,7 +29,8 @@ class _SkippingSampler:
 
 def _restart_fetcher(fetcher: Any, count: int) -> None:
     """Begin a pass of Lightning's fetcher after some batches, without loading them if possible."""
-    combined, data = fetcher.combined_loader, torch.utils.data
+    combined = fetcher.combined_loader
+    data = torch.utils.data
     is_indexed = all(
         type(one).__iter__ is data.DataLoader.__iter__
         and not isinstance(one.dataset, data.IterableDataset)
@@ -38,7 +40,8 @@ def _restart_fetcher(fetcher: Any, count: int) -> None:
     with ExitStack() as stack:
         for loader in combined.flattened if is_indexed else ():
             name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-            own, cycles = vars(loader), combined._mode == "max_size_cycle" and fetcher.length
+            own = vars(loader)
+            cycles = combined._mode == "max_size_cycle" and fetcher.length
             skipping = _SkippingSampler(own[name], count % len(loader) if cycles else count)
             stack.callback(own.__setitem__, name, own[name])
             stack.callback(setattr, skipping, "count", 0)
@@ -95,7 +98,8 @@ class LightningLoop(Loop):
         fit.setup_data()
         self._can_skip = self._is_skippable()
         if (target := self._follow()) is not None:
-            self._target, epochs = target, fit.epoch_loop
+            self._target = target
+            epochs = fit.epoch_loop
             self._wrap(self._trainer.strategy, "broadcast", self._broadcast)
             if hasattr(epochs, "_broadcast_sigterm_tensor"):
                 self._wrap(epochs, "_broadcast_sigterm_tensor", self._broadcast)
@@ -115,7 +119,8 @@ class LightningLoop(Loop):
 
     def _is_skippable(self) -> bool:
         """Return whether the counters alone determine the next batch and step."""
-        trainer, fetcher = self._trainer, self._trainer.fit_loop._data_fetcher
+        trainer = self._trainer
+        fetcher = self._trainer.fit_loop._data_fetcher
         return (
             trainer.lightning_module.automatic_optimization
             and hasattr(fetcher, "prefetch_batches")  # or training_step takes the iterator
@@ -130,12 +135,14 @@ class LightningLoop(Loop):
         return loop.optim_progress.optimizer.step
 
     def _start_epoch(self, method: Method, fetcher: Any) -> None:
-        fit, batches = self._trainer.fit_loop, self._trainer.fit_loop.epoch_loop.batch_progress
+        fit = self._trainer.fit_loop
+        batches = self._trainer.fit_loop.epoch_loop.batch_progress
         method(fetcher)
         # After a checkpoint from within an epoch, Lightning reads its loader from the start.
         self._unread = batches.current.ready
         if (target := self._target) is not None:
-            self._target, self._unread = None, target["unread"]
+            self._target = None
+            self._unread = target["unread"]
             _restart_fetcher(fetcher, target["batch"] - self._unread)
             fetcher.fetched += self._unread
             _set_progress(batches, target["batches"], target["batch"])

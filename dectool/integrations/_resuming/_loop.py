@@ -35,7 +35,9 @@ class Loop(ABC):
     _recovery: Recovery
 
     def __init__(self, trainer: Any, comm: Communicator, stack: ExitStack) -> None:
-        self._trainer, self._comm, self._stack = trainer, comm, stack
+        self._trainer = trainer
+        self._comm = comm
+        self._stack = stack
         self._frozen: State | None = None
         self._has_skipped = False
 
@@ -67,7 +69,8 @@ class Loop(ABC):
         """Return the counters from which to continue, if any; the model must be wrapped."""
         if (recovery := find_recovery(self._comm)) is None:
             return None
-        self._recovery, self._groups = recovery, self._count_groups()
+        self._recovery = recovery
+        self._groups = self._count_groups()
         recovery.register({"trainer": self})
         self._stack.callback(self._release)
         counters: State | None = recovery.follow_framework(self._describe_step)

@@ -102,12 +102,15 @@ class TrainerLoop(Loop):
         self._initial = _read_numbers(self._trainer)
         if (target := self._follow()) is not None:
             state = self._trainer.state
-            self._target, self._first.epoch = target, target["epoch"]
-            state.global_step, state.epoch = target["step"], target["epochs"]
+            self._target = target
+            self._first.epoch = target["epoch"]
+            state.global_step = target["step"]
+            state.epoch = target["epochs"]
         return result
 
     def _run_epoch(self, method: Method, **kwargs: Any) -> object:
-        trainer, args = self._trainer, self._trainer.args
+        trainer = self._trainer
+        args = self._trainer.args
         kwargs["epochs_trained"] = self._first.epoch
         if (target := self._target) is not None:
             self._target = None
@@ -115,7 +118,8 @@ class TrainerLoop(Loop):
             kwargs["steps_trained_in_current_epoch"] = done * args.gradient_accumulation_steps
             # Trainer skips batches only if it resumes from a checkpoint, and is told to skip.
             kwargs["resume_from_checkpoint"] = args.output_dir
-            ignores, args.ignore_data_skip = args.ignore_data_skip, False
+            ignores = args.ignore_data_skip
+            args.ignore_data_skip = False
 
             def end_skip(load: Method, checkpoint: str) -> None:  # there is no file to load
                 args.ignore_data_skip = ignores
@@ -124,14 +128,17 @@ class TrainerLoop(Loop):
         skips = kwargs["epoch"] == self._first.epoch and not args.ignore_data_skip
         batches = kwargs["steps_trained_in_current_epoch"] if skips else 0
         done = batches // args.gradient_accumulation_steps
-        self._epoch, self._origin = kwargs["epoch"], trainer.state.global_step - done
+        self._epoch = kwargs["epoch"]
+        self._origin = trainer.state.global_step - done
         return method(**kwargs)
 
     def _report(self, method: Method, *args: object, **kwargs: object) -> object:
         control = self._trainer.control
         if self._has_skipped and self._recovery.awaits_state:
             # The model is not the run's, so its metrics might end the training early.
-            control.should_log = control.should_evaluate = control.should_save = False
+            control.should_log = False
+            control.should_evaluate = False
+            control.should_save = False
         if control.should_log or control.should_evaluate or control.should_save:
             self._freeze_state()
         return method(*args, **kwargs)
@@ -141,11 +148,13 @@ class TrainerLoop(Loop):
 
     def _read_counters(self) -> State:
         state = self._trainer.state
-        step, epochs = state.global_step, state.epoch
+        step = state.global_step
+        epochs = state.epoch
         return {"step": step, "epochs": epochs, "epoch": self._epoch, "origin": self._origin}
 
     def _list_callbacks(self) -> State:
-        found, seen = {}, Counter[str]()
+        found = {}
+        seen = Counter[str]()
         for one in self._trainer.callback_handler.callbacks:
             if has_attributes(one, "state", "from_state"):
                 seen[name := type(one).__name__] += 1
@@ -158,7 +167,8 @@ class TrainerLoop(Loop):
         return {name: one for name, one in now if self._initial.get(name, one) != one}
 
     def _read_state(self) -> State:
-        trainer, own = self._trainer, vars(self._trainer.state)
+        trainer = self._trainer
+        own = vars(self._trainer.state)
         callbacks = self._list_callbacks().items()
         return {
             "log": [*trainer.state.log_history],

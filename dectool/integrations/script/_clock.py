@@ -63,17 +63,21 @@ class ScriptClock:
     """
 
     def __init__(self, clock: RemoteClock) -> None:
-        self.clock, self.stopwatch = clock, clock.stopwatch
+        self.clock = clock
+        self.stopwatch = clock.stopwatch
         self.slept = 0.0
         self._thread: int | None = threading.get_ident()
-        self._shown = self._extra = 0.0
-        self._ticks, self._ticked_at = 0, 0.0
+        self._shown = 0.0
+        self._extra = 0.0
+        self._ticks = 0
+        self._ticked_at = 0.0
         self._sleep: tuple[CodeType | None, int, float] | None = None
         self._detached_at: float | None = None
 
     def detach(self) -> None:
         """Continue at the speed of real time, in a child process or after the script."""
-        self._shown, self._thread = self.peek(), None
+        self._shown = self.peek()
+        self._thread = None
         self._detached_at = _real["perf_counter"]()
 
     def is_programs_thread(self) -> bool:
@@ -173,7 +177,8 @@ class _ClockFunction:
 
     def __init__(self, real: Callable[..., object], virtual: Callable[..., object]) -> None:
         functools.update_wrapper(self, real)
-        self._real, self._virtual = real, virtual
+        self._real = real
+        self._virtual = virtual
 
     def __call__(self, *args: object) -> object:
         if active is None:

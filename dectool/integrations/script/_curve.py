@@ -39,7 +39,8 @@ class CurveRecorder:
     """
 
     def __init__(self, rank: _state.Rank) -> None:
-        self._rank, self._costs = rank, costs_of(rank.comm)
+        self._rank = rank
+        self._costs = costs_of(rank.comm)
         self._timings = self._costs.timings = []
         self._is_late = rank.comm._operations.rejoining
         self._marks: list[Spent] = []
@@ -169,7 +170,8 @@ def install(*, shifts_seeds: bool) -> None:
             active.end_step(optimizer)
 
     scaler = torch.amp.GradScaler
-    scale, update = scaler.scale, scaler.update
+    scale = scaler.scale
+    update = scaler.update
 
     @LOSS_SCALE.replace(scaler, "scale")
     def scaled(self: torch.amp.GradScaler, outputs: torch.Tensor) -> torch.Tensor:

@@ -121,7 +121,8 @@ class DryFiles:
     """
 
     def __init__(self, is_rejoining: Callable[[], bool], directory: str) -> None:
-        self._is_rejoining, self._directory = is_rejoining, directory
+        self._is_rejoining = is_rejoining
+        self._directory = directory
         self._program = os.getpid(), threading.get_ident()
         self.phase = Phase.REAL
         self.view: Overlay | None = None
@@ -143,7 +144,8 @@ class DryFiles:
         """Follow the rank into or out of its dry steps."""
         if os.getpid() != self._program[0]:  # a loader's worker, which outlives the dry steps
             if self.view is not None and not os.path.isdir(self.view.scratch):
-                self.view, self.phase = None, Phase.REAL
+                self.view = None
+                self.phase = Phase.REAL
         elif threading.get_ident() != self._program[1]:  # it must not call is_rejoining
             return
         elif not self._is_rejoining():
@@ -151,7 +153,8 @@ class DryFiles:
                 self._drop_view(self.view)
         elif self.view is None:
             self.view = Overlay(tempfile.mkdtemp(prefix="dry-", dir=self._make_directory()))
-            self._caches, self.phase = _find_caches(), Phase.SETUP
+            self._caches = _find_caches()
+            self.phase = Phase.SETUP
             if self._has_begun:
                 self.end_setup()
 
@@ -185,7 +188,8 @@ class DryFiles:
 
     def _drop_view(self, view: Overlay) -> None:
         was_dry = self.phase is Phase.DRY
-        self.view, self.phase = None, Phase.REJOINED
+        self.view = None
+        self.phase = Phase.REJOINED
         for path, is_empty in [*view.find_new()]:
             self._vanished.add(path)
             if is_empty:  # it is meant for later files, which native code may write
@@ -221,7 +225,8 @@ class DryFiles:
             with suppress(OSError):
                 if os.path.samestat(os.fstat(one), handle.status):
                     os.dup2(new, one, os.get_inheritable(one))
-        handle.status, handle.is_diverted = os.fstat(new), target != handle.path
+        handle.status = os.fstat(new)
+        handle.is_diverted = target != handle.path
         os.close(new)
 
     def _reopen_logs(self) -> None:
@@ -247,12 +252,14 @@ class DryFiles:
         is_diverted = False
         if (path := self.claim(file, follow=not flags & os.O_NOFOLLOW)) is not None:
             assert self.view is not None
-            exists, is_exclusive = self.view.exists(path), bool(flags & os.O_EXCL)
+            exists = self.view.exists(path)
+            is_exclusive = bool(flags & os.O_EXCL)
             if exists and is_exclusive and self.phase is Phase.SETUP:
                 where = self.view.locate(path)  # which fails: the script looks for a free name
             else:
                 keep = not (is_exclusive or flags & os.O_TRUNC)
-                where, is_diverted = self.view.before_write(path, keep=keep), True
+                where = self.view.before_write(path, keep=keep)
+                is_diverted = True
                 flags |= os.O_CREAT if exists else 0
         elif appends and self.phase is Phase.REJOINED and not self._is_exempt(self._resolve(file)):
             where, is_diverted = None, True  # what is logged now describes the last dry step

@@ -24,7 +24,8 @@ def conclude(rank: Rank, observed: Observed) -> Observed:
     if not worker.await_members():
         return observed._replace(has_left=True)
     if worker.departure.is_complete and 0 in rank.comm.gone:
-        worker.lacks_output, observed = True, observed._replace(lacks_rank_0=True)
+        worker.lacks_output = True
+        observed = observed._replace(lacks_rank_0=True)
         _save_without_rank_0(rank)
     # A failure must not cost the result of a run that is over.
     with suppress(DectoolError), worker.departure.report_together():

@@ -38,7 +38,8 @@ _thread = threading.local()
 @contextmanager
 def _real_files() -> Iterator[None]:
     """Let the replaced functions act as the originals in this thread."""
-    before, _thread.is_inside = getattr(_thread, "is_inside", False), True
+    before = getattr(_thread, "is_inside", False)
+    _thread.is_inside = True
     try:
         yield
     finally:
@@ -63,7 +64,9 @@ class _Routed:
     def __init__(
         self, module: ModuleType, name: str, route: _Call, keywords: tuple[str, ...]
     ) -> None:
-        self._function, self._route, self._keywords = getattr(module, name), route, keywords
+        self._function = getattr(module, name)
+        self._route = route
+        self._keywords = keywords
         self._place = module.__name__, name
         functools.update_wrapper(self, self._function)
 
@@ -183,7 +186,8 @@ def _mkdir(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: 
 
 
 def _delete(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object) -> object:
-    path, view = files.claim(file, creates=False), files.view
+    path = files.claim(file, creates=False)
+    view = files.view
     if path is None or view is None:
         return None if files.has_vanished(file) else call(file, *args, **named)
     found = view.locate(path)
@@ -200,7 +204,8 @@ def _rename(files: DryFiles, call: _Call, src: PathArg, dst: PathArg, **named: o
     source = files.claim(src, creates=False)
     if files.has_vanished(src, to=dst):
         return None
-    target, view = files.claim(dst, creates=source is None), files.view
+    target = files.claim(dst, creates=source is None)
+    view = files.view
     if view is None or (source is None and target is None):
         return call(src, dst, **named)
     if source is None and target is not None:
@@ -300,7 +305,8 @@ _READS = {_read, _read_link, _load, _listdir, _scandir}
 _RUN_SCRIPTS_CODE = {_open, _load, _save}
 """Routes that take other things than paths, and choose when to see the real files."""
 
-_PATH, _PAIR = ("path",), ("src", "dst")
+_PATH = ("path",)
+_PAIR = ("src", "dst")
 _ROUTES: dict[str, list[tuple[str, _Call, tuple[str, ...]]]] = {
     "builtins": [("open", _open, ("file", "mode"))],
     "os": [
@@ -389,7 +395,8 @@ def routed(files: DryFiles) -> Iterator[None]:
 @contextmanager
 def protect_files(rank: _state.Rank) -> Iterator[None]:
     """Run a script within the block, whose dry steps then leave no trace in files."""
-    comm, ops = rank.comm, rank.comm._operations
+    comm = rank.comm
+    ops = rank.comm._operations
     # A real rank may become dry later, when it resumes from the run's checkpoint.
     can_be_dry = isinstance(ops, Fallible) and not ops.hazards.isdisjoint(RETURNS)
     if not can_be_dry or (rank.options.simulated and not comm.rejoining):

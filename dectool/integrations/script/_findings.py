@@ -106,9 +106,11 @@ def _find_saved_replicas(ranks: Sequence[Observed | None]) -> Iterator[str]:
             if all(step in one.saves for one in others):  # a checkpoint of every rank
                 continue
             if any(one.checksums.get(step, checksum) != checksum for one in others):
-                whose, fix = "worker", ""
+                whose = "worker"
+                fix = ""
                 if shard is None:
-                    whose, fix = "rank", ", or on all ranks enter `with model.averaged():` first"
+                    whose = "rank"
+                    fix = ", or on all ranks enter `with model.averaged():` first"
                 else:
                     fix = " to export it (a sharded checkpoint resumes exactly after any step)"
                 owner = "its own" if shard is None else "its worker's"

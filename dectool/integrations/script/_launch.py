@@ -155,20 +155,23 @@ def _launch_here(
         raise ArgumentError(
             f"{options.target} is a script, which needs --backend sim or mpi, or elastic"
         )
-    file, simulated = _source.locate(options.target, module=options.module), backend in SIMULATED
+    file = _source.locate(options.target, module=options.module)
+    simulated = backend in SIMULATED
     settings = {"timeout": TIMEOUT, "stall_timeout": TIMEOUT / 6, **settings}
     size = _size(n, settings)
     shards = options.ranks_per_worker
     if shards is not None and size % check_int("ranks_per_worker", shards, 1):
         raise ArgumentError(f"ranks_per_worker={shards} must divide the {size} ranks")
-    each, network = settings.get("ranks_per_node"), settings.get("network")
+    each = settings.get("ranks_per_node")
+    network = settings.get("network")
     slots = backend._options.slots if isinstance(backend, Elastic) else None
     nodes = Nodes.requested(
         size, each or (len(slots) if slots else None), network, settings.get("hosts")
     )
     compute = settings.get("compute") if isinstance(settings.get("compute"), ComputeModel) else None
     counts = simulated and compute is not None and compute.needs_work
-    gpus, tree = list_gpus(compute, size), _source.parse(file)
+    gpus = list_gpus(compute, size)
+    tree = _source.parse(file)
     options = options._replace(
         keeps_ddp=backend == "mpi" and _can_keep_ddp(options.strategy, tree),
         target=options.target if options.module else os.path.abspath(options.target),
@@ -234,7 +237,8 @@ def list_gpus(compute: object, size: int) -> tuple[GPU, ...]:
 
 def _size(n: int | None, settings: dict[str, Any]) -> int:
     topology = settings.get("topology")
-    network, hosts = settings.get("network"), settings.get("hosts")
+    network = settings.get("network")
+    hosts = settings.get("hosts")
     if n is None and topology is None and (hosts or getattr(network, "node_sizes", None)):
         n = sum(map(len, Nodes.requested(sys.maxsize, None, network, hosts).members))
     return checked_size(n, topology)

@@ -105,14 +105,16 @@ def innermost_line() -> str:
 
 def calling_line() -> str:
     """Return the script's innermost line on the stack, and the framework's function behind it."""
-    frame, through = sys._getframe(1), None
+    frame = sys._getframe(1)
+    through = None
     while frame.f_back is not None and not is_scripts(frame):
         # Accelerate only passes calls on; its caller is what a user can override.
         if package(frame) not in _MACHINERY and (not through or package(through) == "accelerate"):
             through = frame
         frame = frame.f_back
     if through is not None and not is_scripts(frame):  # the script is an installed module
-        frame, through = through, None
+        frame = through
+        through = None
     key = frame.f_code, frame.f_lineno, through.f_code if through else None
     if key not in _names:
         _names[key] = _named(frame, frame.f_lineno)
@@ -124,7 +126,8 @@ def calling_line() -> str:
 @contextmanager
 def locate_warnings() -> Iterator[None]:
     """Show each warning once, and dectool's own at the script's line that has led to them."""
-    show, seen = warnings.showwarning, set[tuple[str, str, int]]()
+    show = warnings.showwarning
+    seen = set[tuple[str, str, int]]()
 
     def locate(
         message: Warning | str, category: type[Warning], file: str, line: int, *a: Any, **k: Any

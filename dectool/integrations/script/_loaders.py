@@ -36,7 +36,9 @@ def _run_worker(
     kind: int, dataset: object, requests: Any, batches: Any, *args: object, **named: object
 ) -> None:
     """Run a worker, with the time from each request to its batch."""
-    get, put, began = requests.get, batches.put, _read_times()
+    get = requests.get
+    put = batches.put
+    began = _read_times()
 
     def timed_get(*args: object, **named: object) -> object:
         nonlocal began
@@ -51,7 +53,8 @@ def _run_worker(
             data = CallOnLoad(_note_duration, data, (os.getpid(), number), durations)
         put((number, data))
 
-    requests.get, batches.put = timed_get, timed_put
+    requests.get = timed_get
+    batches.put = timed_put
     _torch_compat.WORKER_LOOP(kind, dataset, requests, batches, *args, **named)
 
 
@@ -91,7 +94,8 @@ def _fetch(iterator: object, fetch: Callable[[], object], *, restart: bool) -> o
     if restart:
         vars(iterator)["dectool_schedule"] = _Schedule()
     schedule = vars(iterator).setdefault("dectool_schedule", _Schedule())
-    stopwatch, began = clock.stopwatch, time.thread_time()
+    stopwatch = clock.stopwatch
+    began = time.thread_time()
     clock.settle()
     with stopwatch.paused():
         data = fetch()

@@ -23,8 +23,10 @@ class _World:
     """What the script sees as ``MPI.COMM_WORLD``, where MPI has not started its ranks."""
 
     def __init__(self, rank: int, size: int) -> None:
-        self.rank, self.size = rank, size
-        self.Get_rank, self.Get_size = lambda: rank, lambda: size
+        self.rank = rank
+        self.size = size
+        self.Get_rank = lambda: rank
+        self.Get_size = lambda: size
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):  # copy, pickle and debuggers probe for such names

@@ -83,8 +83,10 @@ class _Counter:
 
     def __init__(self, model: ComputeModel, comm: Communicator) -> None:
         self._times = ComputeTimes(model, comm.size, comm._clock.seed)
-        self._rank, self._gpu = comm.rank, model.gpu(comm.rank)
-        self._steps = self._depth = 0
+        self._rank = comm.rank
+        self._gpu = model.gpu(comm.rank)
+        self._steps = 0
+        self._depth = 0
         self._factor = self._times.drawn(0)[comm.rank]
         self.seconds = self._ahead = 0.0  # how far the host is ahead of the device [s]
         self.compiled = _CompiledCode()
@@ -98,7 +100,8 @@ class _Counter:
         if self.compiled.is_running():
             operator = operator.fuse()
         host, device = self._gpu._issue(operator, -self._ahead, 0.0)
-        self.seconds, self._ahead = self.seconds + self._factor * device, device - host
+        self.seconds = self.seconds + self._factor * device
+        self._ahead = device - host
 
     def synchronize(self) -> None:
         self._ahead = 0.0
@@ -142,7 +145,8 @@ def _exclude_loaders(meter: Meter) -> None:
 
     @LOADER_OPERATORS.replace(kind, "__next__")
     def on_host(iterator: object) -> object:
-        before, meter.paused = meter.paused, True
+        before = meter.paused
+        meter.paused = True
         try:
             return fetch(iterator)
         finally:

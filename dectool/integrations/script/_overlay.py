@@ -61,7 +61,8 @@ class Overlay:
         """Return the absolute path without links; ``follow`` applies to its last part."""
         given = os.fsdecode(file)
         parts = (given if os.path.isabs(given) else f"{os.getcwd()}/{given}").split("/")[::-1]
-        path, links = "/", 0
+        path = "/"
+        links = 0
         while parts:
             if (name := parts.pop()) in ("", "."):
                 continue
@@ -103,7 +104,8 @@ class Overlay:
 
     def before_write(self, path: str, *, keep: bool) -> str:
         """Return where a file is written; with ``keep``, it starts as a copy of the real one."""
-        found, upper = self.locate(path), self.place(path)
+        found = self.locate(path)
+        upper = self.place(path)
         if os.path.isdir(found):
             raise _error(errno.EISDIR, path)
         if keep and found != upper and os.path.exists(found):
@@ -113,7 +115,8 @@ class Overlay:
     def scan(self, path: str, given: PathArg) -> list[Entry]:
         """Return the entries of a directory, as ``os.scandir(given)`` does."""
         entries: dict[str, Entry] = {}
-        found, upper = self.locate(path), self.scratch + path
+        found = self.locate(path)
+        upper = self.scratch + path
         if found == path:
             with os.scandir(cast(str, given)) as real:
                 entries = {os.fsdecode(one.name): one for one in real}

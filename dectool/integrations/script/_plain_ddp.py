@@ -65,7 +65,8 @@ def install() -> None:
 
 
 def _follow_pass(backward: BackwardPass) -> AbstractContextManager[None] | None:
-    rank, root = _state.rank, backward.roots[0] if backward.roots else None
+    rank = _state.rank
+    root = backward.roots[0] if backward.roots else None
     node = root.grad_fn if isinstance(root, torch.Tensor) else root and root.node
     return _count_reduction(rank, node) if rank and node and _wrappers else None
 

@@ -232,7 +232,8 @@ def _with_log(observed: Observed) -> Observed:
 
     assert _curve.active is not None
     read, written = _workspace.active.files() if _workspace.active else ((), ())
-    log, output = _curve.active.log(), _curve.active.output()
+    log = _curve.active.log()
+    output = _curve.active.output()
     return observed._replace(log=log, output=output, read=read, written=written)
 
 
@@ -272,7 +273,8 @@ def _observe(rank: Rank) -> Observed:
         for key, count in rank.calls.items()
     ]
     sites.sort(key=lambda site: -site.seconds)
-    comm, waited = rank.comm, sum(rank.waited.values(), 0.0)
+    comm = rank.comm
+    waited = sum(rank.waited.values(), 0.0)
     report = RankReport(comm.now(), comm.bytes_sent, dict(calls), waited, call_sites=tuple(sites))
     if not _patched:
         if rank.options.strategy is not None:

@@ -17,7 +17,8 @@ from dectool.optim._engine._fsdp import local
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._strategy import averages_gradients
 
-_TENSORS, _ELEMENTS = 4, 32
+_TENSORS = 4
+_ELEMENTS = 32
 """Size of the sample of the weights."""
 
 replicas = Replicas({}, {})

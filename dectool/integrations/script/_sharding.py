@@ -72,7 +72,8 @@ class _Sharding:
 
     def _set_peers(self, peers: list[int]) -> None:
         if self._training is None:
-            rank, self._peers = _state.current(), peers
+            rank = _state.current()
+            self._peers = peers
             workers = divide(rank.comm, peers, _find_topology(rank, len(peers)))
             self._training = ShardedTraining(rank.options.strategy, workers)
         if peers != self._peers:
@@ -84,7 +85,8 @@ class _Sharding:
     def select_mesh(self, mesh: DeviceMesh) -> DeviceMesh:
         """Return this worker's part of a data-parallel mesh; collective for a new one."""
         if mesh not in self._meshes:
-            grid, each = mesh, _state.current().options.ranks_per_worker
+            grid = mesh
+            each = _state.current().options.ranks_per_worker
             if mesh.ndim == 1 or mesh.size(0) == 1 or each:
                 count = self._count_workers(mesh.mesh.flatten().tolist())
                 if mesh.ndim == 1 or mesh.size(0) != count:
@@ -117,7 +119,8 @@ class _Sharding:
 
     def patch_fsdp2(self, fsdp: ModuleType) -> None:
         """Replace ``fully_shard`` wherever PyTorch has it."""
-        shard, kind = fsdp.fully_shard, fsdp.FSDPModule
+        shard = fsdp.fully_shard
+        kind = fsdp.FSDPModule
         # The second is its name before PyTorch 2.8.
         names = "set_gradient_divide_factor", "set_reduce_scatter_divide_factor"
         setter = next(name for name in names if hasattr(kind, name))

@@ -53,7 +53,9 @@ def locate(target: str | Path, *, module: bool) -> Path:
 
 def _files(name: str, roots: Sequence[str]) -> list[tuple[str, Path]]:
     """Return the names and source files of the modules that an import of a dotted name runs."""
-    files, path, parts = [], list(roots), name.split(".")
+    files = []
+    path = list(roots)
+    parts = name.split(".")
     for k, part in enumerate(parts):
         spec = PathFinder.find_spec(part, path) if part.isidentifier() else None
         if spec is None and k == 0 and len(roots) > 1 and part.isidentifier():

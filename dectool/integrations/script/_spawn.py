@@ -53,7 +53,8 @@ def _spawn(
             f"the script spawns {nprocs} processes, but the job has {comm.size} ranks, "
             f"{rank.local_size} on this node; pass -n {nprocs}, or change the script's number"
         )
-    store, index = _store.shared(), members.index(comm.rank)
+    store = _store.shared()
+    index = members.index(comm.rank)
     while index:  # a worker serves until it gets the empty job of dismiss()
         key = f"spawn/{next(_numbers)}/{comm.rank}"
         _clock.wait_until(functools.partial(store.check, [key]), math.inf)
@@ -64,7 +65,8 @@ def _spawn(
         multiprocessing.current_process().authkey = key_of_parent
         _run_worker(index, *(unpickle(call, "script store") or (fn, args)))
         store.set(f"{key}/done", "")
-    _workers, number = members[1:], next(_numbers)
+    _workers = members[1:]
+    number = next(_numbers)
     for worker in _workers:
         call = _pickle(fn, args, worker == _workers[0])
         job = pickle.dumps((bytes(multiprocessing.current_process().authkey), call))

@@ -92,7 +92,8 @@ class Options(NamedTuple):
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
         """Omit unused later fields, since the keys of a study's stored runs are made from this."""
-        values, first = [*self], self._fields.index("zeros")
+        values = [*self]
+        first = self._fields.index("zeros")
         while len(values) > first and values[-1] in (None, {}, (), False):
             values.pop()
         return copyreg.__newobj__, (Options, *values)  # type: ignore[attr-defined]
@@ -135,7 +136,8 @@ class Rank:
         step = self.optimizers[-1]._replica.timing.steps if self.optimizers else -1
         count, last = self.steps.get(site, (0, -1))
         if self.workers is None or not _list_ranks(group) <= _list_ranks(self.workers.own):
-            count, last = count + (step != last), step
+            count = count + (step != last)
+            last = step
         self.steps[site] = count, last
 
     @property

@@ -129,7 +129,8 @@ class ScriptRunner(Trainable):
     def _options(
         self, strategy: Any, values: Mapping[str, Any], seed: int, run: Path, work: Path
     ) -> Options:
-        args, roots = [], [str(self.origin), os.path.dirname(self.options.target)]
+        args = []
+        roots = [str(self.origin), os.path.dirname(self.options.target)]
         for text in self.options.args:
             option, path = re.fullmatch(r"(-[^=]*=)?(.*)", text, re.DOTALL).groups("")  # type: ignore[union-attr]
             if path.startswith("../../"):  # beyond what the mirror has
@@ -158,8 +159,10 @@ def _prepare(options: Options) -> None:
 def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
     """Run a script as the last thing that this process does."""
     os.chdir(work)
-    os.environ["PWD"], start = str(work), time.time()
-    n, backend = settings.pop("n"), settings.pop("backend")
+    os.environ["PWD"] = str(work)
+    start = time.time()
+    n = settings.pop("n")
+    backend = settings.pop("backend")
     with record_runtime_warnings() as texts:
         ranks = [one for one in launch(options, n, backend, settings, last=True)._observed if one]
     warned = [" ".join(text.split()) for text in texts]

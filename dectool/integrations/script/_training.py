@@ -73,7 +73,8 @@ def replace_ddp() -> None:
 
     parallel: Any = torch.nn.parallel
     signature = inspect.signature(parallel.DistributedDataParallel.__init__)
-    Replacement.__name__ = Replacement.__qualname__ = "DistributedDataParallel"
+    Replacement.__name__ = "DistributedDataParallel"
+    Replacement.__qualname__ = "DistributedDataParallel"
     Replacement.__module__ = parallel.distributed.__name__  # where pickle looks it up
     for module in (parallel, parallel.distributed):
         DDP_CLASS.set(module, "DistributedDataParallel", Replacement)
@@ -121,10 +122,12 @@ class _Progress:
 
     def on_backward(self, backward: BackwardPass) -> AbstractContextManager[None] | None:
         """Return the block that puts a backward pass on the simulated clock, if it needs one."""
-        rank, clock = _state.rank, _clock.active
+        rank = _state.rank
+        clock = _clock.active
         if rank is None:
             return None
-        stepped, self._stepped = self._stepped, False
+        stepped = self._stepped
+        self._stepped = False
         if stepped:
             _saving.note_replica(rank)
         # Only the thread that runs the script advances the simulated clock.
@@ -147,7 +150,9 @@ class _Progress:
     @contextmanager
     def _model_pass(self, rank: _state.Rank, clock: _clock.ScriptClock) -> Iterator[None]:
         """Let a pass elapse in proportion to the gradients that PyTorch's DDP has sent."""
-        seconds, share, sent = clock.clock.modeled(), 0.0, 0
+        seconds = clock.clock.modeled()
+        share = 0.0
+        sent = 0
 
         def advance(until: float) -> None:
             nonlocal share
@@ -163,12 +168,14 @@ class _Progress:
         try:
             yield
         finally:
-            rank.sent_in_pass, self._bucket_bytes = None, sent or self._bucket_bytes
+            rank.sent_in_pass = None
+            self._bucket_bytes = sent or self._bucket_bytes
             advance(1.0)
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Record the time of a step, and check after a few that the ranks train together."""
-        rank, clock = _state.rank, _clock.active
+        rank = _state.rank
+        clock = _clock.active
         if rank is None:
             return
         self._stepped = True
@@ -271,10 +278,13 @@ def with_steps(report: RankReport, rank: _state.Rank) -> RankReport:
     if rank.optimizers:
         optimizer = rank.optimizers[-1]
         timing = optimizer._replica.timing
-        steps, times, exposed = timing.steps, list(timing.durations), timing.exposed
+        steps = timing.steps
+        times = list(timing.durations)
+        exposed = timing.exposed
         report = report._replace(first_batch=optimizer._stepper.first_batch.digest)
     elif ends := _progress.longest:
-        steps, times = len(ends), [b - a for a, b in itertools.pairwise(ends)]
+        steps = len(ends)
+        times = [b - a for a, b in itertools.pairwise(ends)]
         exposed = sum(s for (name, _), s in rank.waited.items() if name == _state.GRADIENTS)
     else:
         return report

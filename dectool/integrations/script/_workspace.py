@@ -20,7 +20,8 @@ from dectool._display._tracebacks import LIBRARIES
 from dectool._experiments.studies._execution import MARKER
 from dectool.sim._code import is_user_module
 
-_ENTRIES, _BUDGET = 1000, 10_000
+_ENTRIES = 1000
+_BUDGET = 10_000
 """Entries above which a directory is linked as a whole, and the most that are recreated in all."""
 _INPUTS = 2000
 """Most files that are noted as read."""
@@ -60,7 +61,8 @@ def _list_entries(folder: Path, most: float = _ENTRIES) -> list[os.DirEntry[str]
 
 
 def _mirror(origin: Path, work: Path) -> None:
-    pending, budget = deque([(work, _list_entries(origin, float("inf")) or [])]), _BUDGET
+    pending = deque([(work, _list_entries(origin, float("inf")) or [])])
+    budget = _BUDGET
     while pending:
         target, entries = pending.popleft()
         for entry in entries:
@@ -88,7 +90,8 @@ class FileWatch:
     """
 
     def __init__(self, run: str, roots: Sequence[str]) -> None:
-        self._run, self._roots = os.path.realpath(run), roots
+        self._run = os.path.realpath(run)
+        self._roots = roots
         self._read: set[str] = set()
         self._written: set[str] = set()
         sys.addaudithook(self._audit)

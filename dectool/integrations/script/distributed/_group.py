@@ -62,7 +62,9 @@ def _operation(
 
     @functools.wraps(method)
     def call(group: ScriptProcessGroup, *args: object, **named: object) -> ScriptWork:
-        rank, name, tensors = _state.current(), method.__name__, find_tensors(args)
+        rank = _state.current()
+        name = method.__name__
+        tensors = find_tensors(args)
         # PyTorch passes the options last, or by keyword; without them, the caller waits itself.
         waits = collective and not getattr(named.get("opts", args[-1:] and args[-1]), "asyncOp", 1)
         overlaps = collective and not waits and in_backward_node()
@@ -123,7 +125,9 @@ class ScriptProcessGroup(dist.ProcessGroup):
     def __init__(self, about: Any, opts: object = None) -> None:
         super().__init__(about.group_rank, about.group_size)  # type: ignore[call-arg]
         world = _state.current().comm
-        ops, self._name, self._store = world._operations, str(about.group_id), about.store
+        ops = world._operations
+        self._name = str(about.group_id)
+        self._store = about.store
         members = about.global_ranks_in_group or range(about.group_size)
         # Names start over when the script initializes torch.distributed again.
         number = ops.count(f"torch {self._name}")
@@ -177,7 +181,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
 
     def _start_reduction(self, x: Tensor, op: str, *, scatter: bool) -> Request[Tensor]:
         """Start to reduce the survivors' tensors; for a bitwise operator, only to collect them."""
-        comm, is_bitwise = self.comm, op in _BITWISE
+        comm = self.comm
+        is_bitwise = op in _BITWISE
         if not (scatter or is_bitwise):
             return comm.iallreduce(x, op)
         if not comm._operations.survives:
@@ -197,7 +202,9 @@ class ScriptProcessGroup(dist.ProcessGroup):
         self, outputs: _Tensors, inputs: _Tensors, opts: object, *, scatter: bool = False
     ) -> Started:
         op, factor = _parse_reduction(opts)
-        comm, requests, finishes = self.comm, [], list[Callable[[Any], Tensor]]()
+        comm = self.comm
+        requests = []
+        finishes = list[Callable[[Any], Tensor]]()
 
         def divide(total: Tensor) -> Tensor:
             return torch.div(total, len(comm.members), rounding_mode="trunc")
@@ -214,7 +221,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
             truncates = op == "mean" and not (x.is_floating_point() or x.is_complex())
             name = "sum" if truncates else op
             if x.dtype == torch.bool:  # PyTorch defines their sum as OR, and their product as AND
-                name, truncates = {"sum": "max", "prod": "min"}.get(name, name), False
+                name = {"sum": "max", "prod": "min"}.get(name, name)
+                truncates = False
             requests.append(self._start_reduction(x, name, scatter=scatter))
             finishes.append(divide if truncates else lambda y: y)
         return Started(
@@ -234,7 +242,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
         """Reduce several tensors in one message."""
         if len({x.dtype for x in tensors}) != 1:
             return self._reduce(tensors, tensors, opts)
-        flat, sizes = torch.cat([x.flatten() for x in tensors]), [x.numel() for x in tensors]
+        flat = torch.cat([x.flatten() for x in tensors])
+        sizes = [x.numel() for x in tensors]
         _, requests, finish = self._reduce([flat], [flat], opts)
         return Started(tensors, requests, lambda results: torch.split(finish(results)[0], sizes))
 
@@ -246,7 +255,9 @@ class ScriptProcessGroup(dist.ProcessGroup):
     @_operation
     def broadcast(self, tensors: Tensor | _Tensors, opts: Any) -> Started:
         """Copy the root's tensors, or those of the lowest survivor if the root is lost."""
-        comm, tensors, root = self.comm, find_tensors(tensors), getattr(opts, "rootRank", opts)
+        comm = self.comm
+        tensors = find_tensors(tensors)
+        root = getattr(opts, "rootRank", opts)
         if not comm._operations.survives:
             return Started(tensors, [comm.ibroadcast(x.detach(), root) for x in tensors])
         record = Record(comm, self._name, root)
@@ -281,7 +292,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
     @_operation
     def allgather(self, outputs: _Lists | _Tensors, inputs: object, opts: object = None) -> Started:
         """Gather a tensor into a list; as with NCCL, the sizes may differ."""
-        outputs, x = find_tensors(outputs), find_tensors(inputs)[0]
+        outputs = find_tensors(outputs)
+        x = find_tensors(inputs)[0]
         self._check_list("all_gather", outputs)
         if len({y.numel() for y in outputs}) > 1:
             return self._exchange(outputs, dict.fromkeys(range(self.comm.size), x))
@@ -353,7 +365,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
             sources: Default: all ranks.
             substitute: Whether a lost source gives the first survivor's tensor, instead of zeros.
         """
-        me, senders = self.comm.rank, range(self.comm.size) if sources is None else sources
+        me = self.comm.rank
+        senders = range(self.comm.size) if sources is None else sources
         others = {dest: x.detach() for dest, x in sends.items() if dest != me}
         own = {me: sends[me].clone()} if me in senders else {}
 
@@ -403,7 +416,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
     @_operation
     def scatter(self, outputs: _Tensors, inputs: _Lists, opts: dist.ScatterOptions) -> Started:
         """Send the k-th tensor of the root's list to rank k; a lost root gives zeros."""
-        comm, record = self.comm, Record(self.comm, self._name, opts.rootRank)
+        comm = self.comm
+        record = Record(self.comm, self._name, opts.rootRank)
         sends = dict(enumerate(inputs[0])) if comm.rank == opts.rootRank else {}
         if (recorded := record.read_like(outputs, comm.rank)) is not None:
             return Started(outputs, [], lambda _: recorded)

@@ -44,7 +44,8 @@ class AnySource:
     _request: _Receive
 
     def __init__(self, receives: Receives, tag: int) -> None:
-        self._receives, self._tag = receives, tag
+        self._receives = receives
+        self._tag = tag
         self.source: int | None = None
 
     def test(self) -> bool:

@@ -47,8 +47,10 @@ def _check_list(given: Given, name: str, size: int) -> list[object]:
 
 
 def _broadcast(group: ScriptProcessGroup, given: Given) -> None:
-    objects, root = given["object_list"], _find_root(group, given, "src")
-    record, me = Record(group.comm, group.group_name, root), group.comm.rank
+    objects = given["object_list"]
+    root = _find_root(group, given, "src")
+    record = Record(group.comm, group.group_name, root)
+    me = group.comm.rank
     encode = functools.cache(lambda: _encode(list(objects)))
 
     def work(members: Communicator, ranks: Sequence[int]) -> tuple[int, Tensor]:
@@ -73,7 +75,8 @@ def _broadcast(group: ScriptProcessGroup, given: Given) -> None:
 
 
 def _scatter(group: ScriptProcessGroup, given: Given) -> None:
-    comm, root = group.comm, _find_root(group, given, "src")
+    comm = group.comm
+    root = _find_root(group, given, "src")
     output = _check_list(given, "scatter_object_output_list", 1)
     if comm.rank == root:
         _check_list(given, "scatter_object_input_list", comm.size)
@@ -103,7 +106,8 @@ def _collect(
     group: ScriptProcessGroup, value: object, into: list[object], root: int | None
 ) -> None:
     """Gather at a root or at all ranks; the first survivor's object stands in for a lost rank's."""
-    mine, me = _encode(value), group.comm.rank
+    mine = _encode(value)
+    me = group.comm.rank
 
     def work(members: Communicator, ranks: Sequence[int]) -> dict[int, Tensor]:
         others = [k for k in range(members.size) if k != members.rank]

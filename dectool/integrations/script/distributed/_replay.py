@@ -55,7 +55,8 @@ class Record:
 
     def __init__(self, comm: Communicator, group: str, root: int) -> None:
         ops = cast(Fallible, comm._operations)
-        self._comm, self._root = comm, root
+        self._comm = comm
+        self._root = root
         self._notes: Notes | _Files | None = None
         if ops.survives and not ops.hazards.isdisjoint(RETURNS):
             self._line = calling_line()

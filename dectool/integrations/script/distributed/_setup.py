@@ -46,7 +46,8 @@ def _replace(
 
 def _check_ranks(given: dict[str, object]) -> None:
     comm = _state.current().comm
-    size, rank = given.get("world_size"), given.get("rank")
+    size = given.get("world_size")
+    rank = given.get("rank")
     if size not in (None, -1, comm.size) or rank not in (None, -1, comm.rank):
         raise ArgumentError(
             f"init_process_group got rank={rank} and world_size={size} on rank {comm.rank} of "
@@ -60,9 +61,12 @@ def install(options: _state.Options) -> None:
     on_gpus = has_device() and not (options.simulated or options.cuda_is_cpu)
     devices = ["cpu", "cuda"] if on_gpus else ["cpu"]
     dist.Backend.register_backend(NAME, ScriptProcessGroup, extended_api=True, devices=devices)
-    init, new_group, get_backend = dist.init_process_group, dist.new_group, dist.get_backend
+    init = dist.init_process_group
+    new_group = dist.new_group
+    get_backend = dist.get_backend
     destroy = dist.destroy_process_group
-    generation, backend = 0, "gloo" if options.keeps_ddp else NAME
+    generation = 0
+    backend = "gloo" if options.keeps_ddp else NAME
     requested = weakref.WeakKeyDictionary[dist.ProcessGroup, str]()
 
     @_replace(init)
@@ -70,7 +74,8 @@ def install(options: _state.Options) -> None:
         nonlocal generation
         given = inspect.signature(init).bind(*args, **named).arguments
         _check_ranks(given)
-        comm, generation = _state.current().comm, generation + 1
+        comm = _state.current().comm
+        generation = generation + 1
         # A script that initializes again must not find the keys of its earlier group.
         store = _store.ScriptStore(f"world {generation}", given.get("timeout"))
         if options.keeps_ddp:

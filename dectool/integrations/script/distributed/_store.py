@@ -121,7 +121,8 @@ def replace_stores() -> None:
             names = ("host_name", "port", "world_size", "is_master", "timeout")
             given = dict(zip(names, args, strict=False)) | named
             super().__init__(f"port {given['port']}", given.get("timeout"))
-            self.host, self.port = given["host_name"], given["port"]
+            self.host = given["host_name"]
+            self.port = given["port"]
 
     class FileStore(ScriptStore):
         def __init__(self, file_name: str, world_size: int = -1) -> None:

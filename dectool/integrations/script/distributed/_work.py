@@ -54,7 +54,8 @@ in_flight: list[ScriptWork] = []
 @contextmanager
 def count_time(site: tuple[str, str]) -> Iterator[None]:
     """Add the time of a block to that of an operation and a line."""
-    rank, clock = _state.current(), _clock.active
+    rank = _state.current()
+    clock = _clock.active
     now = rank.comm.now if clock is None else clock.clock.peek
     start = now()
     yield
@@ -89,7 +90,8 @@ class ScriptWork(dist.Work):
     ) -> None:
         super().__init__()
         self.group = group
-        self._started, self._site = started, site
+        self._started = started
+        self._site = site
         self._future: _Future | None = None
         self._done = False
 

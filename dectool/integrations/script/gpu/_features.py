@@ -46,7 +46,8 @@ def _refuse_graph(original: object) -> Callable[..., object]:
 
 
 def _patch_extensions(module: ModuleType) -> None:
-    load, load_inline = module.load, module.load_inline
+    load = module.load
+    load_inline = module.load_inline
 
     def from_files(
         name: str, sources: str | Sequence[str], *args: object, **named: object
@@ -68,7 +69,8 @@ def _patch_extensions(module: ModuleType) -> None:
 
 
 def _patch_mixed_precision() -> None:
-    enabled, default_dtype = torch.is_autocast_enabled, torch.get_autocast_dtype
+    enabled = torch.is_autocast_enabled
+    default_dtype = torch.get_autocast_dtype
     # A script that passes tensor.device.type means the GPU too, whose default is float16.
     torch.set_autocast_dtype("cpu", default_dtype("cuda"))
     redirect(GPU_AMP, torch.autocast, "__init__", "device_type", 1)
@@ -137,7 +139,8 @@ def _patch_parallelism() -> None:
 
 def _patch_fsdp1(fsdp: ModuleType) -> None:
     kind = fsdp.FullyShardedDataParallel
-    construct, signature = kind.__init__, inspect.signature(kind.__init__)
+    construct = kind.__init__
+    signature = inspect.signature(kind.__init__)
 
     def on_cpu(*args: object, **named: object) -> None:
         given = signature.bind(*args, **named).arguments

@@ -58,7 +58,8 @@ class Properties:
         """Take the numbers of a simulated GPU; without bfloat16, a custom one is like a V100."""
         like = _presets.recognize(gpu.name) or ("a100" if "bfloat16" in gpu.flops else "v100")
         self.major, self.minor, self.multi_processor_count = _presets.get_device(like)
-        self.name, self.total_memory = gpu.name, int(gpu.memory)
+        self.name = gpu.name
+        self.total_memory = int(gpu.memory)
         if gpu.name in _presets.NAMES:  # scripts look for "H100" to report their utilization
             self.name = f"{'AMD' if gpu.name.startswith('mi') else 'NVIDIA'} {gpu.name.upper()}"
 
@@ -144,10 +145,12 @@ class Event:
 class Stream:
     """A stream whose work is done when it is submitted."""
 
-    cuda_stream = stream_id = 0
+    cuda_stream = 0
+    stream_id = 0
 
     def __init__(self, device: object = None, priority: int = 0, **named: object) -> None:
-        self.device_index, self.priority = _index(device), priority
+        self.device_index = _index(device)
+        self.priority = priority
         self.device = torch.device("cuda", self.device_index)
 
     def __enter__(self) -> Self:
@@ -186,11 +189,13 @@ class _Memory:
     """Statistics of the GPU's memory, for which that of the rank's process stands in."""
 
     def __init__(self) -> None:
-        self._inherited = self._peak = 0
+        self._inherited = 0
+        self._peak = 0
 
     def rebase(self) -> None:
         """Count from the memory that the process has now."""
-        self._inherited, self._peak = resident_bytes(os.getpid()), 0
+        self._inherited = resident_bytes(os.getpid())
+        self._peak = 0
 
     def current(self, device: object = None) -> int:
         # Without /proc a reading takes milliseconds, which a GPU's does not.
@@ -276,7 +281,8 @@ def _forward_to(function: Callable[..., object]) -> Callable[..., object]:
 
 def install() -> None:
     """Replace the functions and classes of both modules."""
-    cuda, accelerator = torch.cuda, torch.accelerator
+    cuda = torch.cuda
+    accelerator = torch.accelerator
     memory.rebase()
     os.register_at_fork(after_in_child=memory.rebase)
     functions = _functions()

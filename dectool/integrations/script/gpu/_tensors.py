@@ -43,7 +43,9 @@ def install() -> None:
 
 
 def _patch_moves() -> None:
-    to, cpu, cast = torch.Tensor.to, torch.Tensor.cpu, torch.Tensor.type
+    to = torch.Tensor.to
+    cpu = torch.Tensor.cpu
+    cast = torch.Tensor.type
 
     # Leaving a GPU makes a copy, on which snapshots such as a best model rely.
     def move(x: Tensor, *args: Any, **named: Any) -> Tensor:
@@ -133,7 +135,8 @@ def _create_proxy_class(kind: type, construct: Callable[..., object]) -> type:
 
 def _patch_constructors() -> None:
     """Change two classes of C++ only on the lines that call them, so they keep their identity."""
-    device, generator = torch.device, torch.Generator
+    device = torch.device
+    generator = torch.Generator
 
     def create_device(*args: Any, **named: Any) -> torch.device:
         # PyTorch takes a bare index for one of the real accelerator, and there may be none.
