@@ -20,9 +20,9 @@ from dectool.optim._engine._checks import (
 from dectool.optim._engine._first_batch import warn_of_ddp
 from dectool.optim._engine._fsdp import ShardOptimizer, check_strategy, is_sharded
 from dectool.optim._engine._lifecycle import Lifecycle
-from dectool.optim._engine._model import Model
+from dectool.optim._engine._model import ModelTensors
 from dectool.optim._engine._rejoin import register
-from dectool.optim._engine._step import FoundInf, Stepper
+from dectool.optim._engine._step import FoundInf, StrategyStepper
 from dectool.optim._engine._workers import find_workers
 from dectool.optim._params._collectives import allreduce_survivors
 from dectool.optim._params._parameters import parameters_of
@@ -102,7 +102,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     """
 
     _inner: torch.optim.Optimizer
-    _stepper: Stepper
+    _stepper: StrategyStepper
 
     def __init__(
         self,
@@ -137,7 +137,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if model is None:
                 raise ArgumentError("parameters sharded by FSDP need their model; pass model=model")
             workers = find_workers(comm, parameters_of(optimizer), worker_topology)
-            optimizer = shards = ShardOptimizer(optimizer, model, workers)
+            shards = ShardOptimizer(optimizer, model, workers)
+            optimizer = shards
             comm = workers.peers
             model = shards.module
         elif worker_topology is not None:
@@ -146,9 +147,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 "to dectool.run or dectool.init"
             )
         optimizer = self._select_parameters(optimizer, strategy)
-        tensors = Model(optimizer, comm, strategy, model, broadcast=broadcast, buffers=buffers)
+        tensors = ModelTensors(
+            optimizer, comm, strategy, model, broadcast=broadcast, buffers=buffers
+        )
         with torch.no_grad():
-            self._stepper = Stepper(tensors, flops=flops, check=check, sync=sync, loaded=loaded)
+            self._stepper = StrategyStepper(
+                tensors, flops=flops, check=check, sync=sync, loaded=loaded
+            )
         self._provisional: Any = None
         if _ambient.script is not None:
             _ambient.script.add(self)
@@ -169,8 +174,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def __setattr__(self, name: str, value: Any) -> None:
         # Schedulers replace ``step`` on the instance that they are given.
-        own = name.startswith("_") or callable(getattr(type(self), name, None))
-        if not own and hasattr(self._inner, name):
+        belongs_to_wrapper = name.startswith("_") or callable(getattr(type(self), name, None))
+        if not belongs_to_wrapper and hasattr(self._inner, name):
             setattr(self._inner, name, value)
         else:
             super().__setattr__(name, value)
@@ -201,7 +206,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return self._stepper.strategy
 
     @property
-    def _tensors(self) -> Model:
+    def _tensors(self) -> ModelTensors:
         return self._stepper.model
 
     @property
@@ -225,6 +230,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return self._state_dict(strict=False)
 
     def _state_dict(self, *, strict: bool = True) -> dict[str, Any]:
+        """Return the state; unless ``strict``, without a strategy's that cannot be saved."""
         for hook in optimizer_hooks(self, "state_dict_pre"):
             hook(self)
         result = dict(self._inner.state_dict())
@@ -469,8 +475,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if any(parameter.is_meta for parameter in self._replica.trained):
             return False
         # Learning rates first: reading gradients waits for a GPU.
-        standing = all(float(group.get("lr", 1.0)) == 0.0 for group in self.param_groups)
-        return standing and all(
+        has_zero_lr = all(float(group.get("lr", 1.0)) == 0.0 for group in self.param_groups)
+        return has_zero_lr and all(
             p.grad is not None and not p.grad.any() for p in self._replica.parameters.trainable()
         )
 

@@ -32,20 +32,22 @@ def parse_strategy(text: str, ranks: int, nodes: int) -> Any:
     """
     kinds: dict[str, Any] = {}
     for name, algorithm in algorithms.ALGORITHMS.items():
-        kinds[name.lower()] = kinds[f"algorithms.{name.lower()}"] = algorithm
+        kinds[name.lower()] = algorithm
+        kinds[f"algorithms.{name.lower()}"] = algorithm
     for name in optim.__all__:
         kind = getattr(optim, name)
         if dataclasses.is_dataclass(kind) and issubclass(kind, optim.Strategy):  # type: ignore[arg-type]
             kinds[name.lower()] = kind
     del kinds["periodic"]  # a base class
     kinds["ddp"] = optim.AllReduce
-    given, _, rest = text.partition(":")
-    name = plain(given).replace("_", "")
+    written_name, _, rest = text.partition(":")
+    name = plain(written_name).replace("_", "")
     if name in _HALVES:
-        name, rest = "ddp", f"{name},{rest}".rstrip(",")
+        rest = f"{name},{rest}".rstrip(",")
+        name = "ddp"
     if name not in kinds:
-        known = [one for one in kinds if "." not in one]
-        raise ArgumentError(f"strategy {given!r} is unknown; {nearest(name, known)}")
+        known = [key for key in kinds if "." not in key]
+        raise ArgumentError(f"strategy {written_name!r} is unknown; {nearest(name, known)}")
     size = nodes if kinds[name] in (optim.PerNode, optim.Hierarchical) else ranks
     special: dict[str, Convert] = {
         "between": functools.partial(parse_strategy, ranks=nodes, nodes=nodes),
@@ -75,6 +77,7 @@ def _parse_optional(text: str) -> Any:
 
 
 def _add_implied_key(item: str) -> str:
+    """Put the key in front of an option that is only a half-precision type or a size."""
     if item.lower() in _HALVES:
         return f"compressor={item}"
     return f"bucket_bytes={item}" if _SIZE.fullmatch(item) else item

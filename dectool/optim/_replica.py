@@ -32,7 +32,7 @@ from dectool.optim._params._parameters import (
 from dectool.optim._params._passes import BackwardPasses
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._params._timing import Timing
-from dectool.optim._pipeline._deferred import Deferred
+from dectool.optim._pipeline._deferred import DeferredAverage
 from dectool.optim._pipeline._gradients import GradientBuckets
 from dectool.optim._pipeline._mean import MeanOptions
 from dectool.optim._pipeline._state import Pipeline
@@ -144,10 +144,11 @@ class Replica:
 
     def scratch(self) -> Buckets:
         """Return an array like :meth:`zeros`, in the memory of an earlier one that was dropped."""
-        free = next((one for one in self._scratch if one[1]() is None), None)
-        memory = self.zeros() if free is None else free[0]
+        # Memory is free once the handle that was returned for it has been collected.
+        free = next((memory for memory, user in self._scratch if user() is None), None)
+        memory = self.zeros() if free is None else free
         handle = memory._like(list(memory))
-        self._scratch[:] = [one for one in self._scratch if one[1]() is not None]
+        self._scratch[:] = [(held, user) for held, user in self._scratch if user() is not None]
         self._scratch.append((memory, weakref.ref(handle)))
         return handle
 
@@ -234,6 +235,7 @@ class Replica:
             self._cut(nbytes)
 
     def _cut(self, auto_bytes: int) -> None:
+        """Divide the model into buckets of a new automatic size [byte]."""
         self.auto_bytes = auto_bytes
         self.spans = _spans.split_evenly(self.x, auto_bytes)
         self.pipeline.lay_out()
@@ -250,7 +252,7 @@ class Replica:
         self.windows.clear()
         comm = self.comm
         registry = self.comm._windows
-        hidden = {name: one for name, one in registry.items() if one in _strategy_windows}
+        hidden = {name: window for name, window in registry.items() if window in _strategy_windows}
         known = registry.keys() - hidden.keys()
         for name in hidden:
             del registry[name]
@@ -261,7 +263,9 @@ class Replica:
             return init(self)
         finally:
             comm._window_suffix = ""
-            self.windows.update({name: one for name, one in registry.items() if name not in known})
+            self.windows.update(
+                {name: window for name, window in registry.items() if name not in known}
+            )
             _strategy_windows.update(self.windows.values())
             registry.update(hidden | registry)
 
@@ -301,8 +305,8 @@ class Replica:
     @property
     def groups(self) -> list[dict[str, Any]]:
         """The optimizer's parameter group of each trained parameter."""
-        found = {p: group for group in self.optimizer.param_groups for p in group["params"]}
-        return [found[parameter] for parameter in self.trained]
+        group_of = {p: group for group in self.optimizer.param_groups for p in group["params"]}
+        return [group_of[parameter] for parameter in self.trained]
 
     def option(self, name: str, place: int | None = None) -> Any:
         """Return an option of the optimizer, such as "lr", or one element of a tuple option.
@@ -315,11 +319,11 @@ class Replica:
             for group in self.optimizer.param_groups
             for parameter in group["params"]
         }
-        found = [options[parameter] for parameter in self.trained]
-        if len(set(found)) == 1:
-            return found[0]
+        values = [options[parameter] for parameter in self.trained]
+        if len(set(values)) == 1:
+            return values[0]
         filled = self.in_state_dtype(self.x.copy())
-        for view, value in zip(filled.views, found, strict=True):
+        for view, value in zip(filled.views, values, strict=True):
             view.fill_(value)
         return filled
 
@@ -344,11 +348,12 @@ class Replica:
         flags = self.has_gradients()
         sums = [_total(p.grad) for p in self.trained if p.grad is not None]
         if sums:
+            # A flag of 2 tells the other ranks of an overflow.
             flags = torch.where(torch.stack(sums).isfinite().all(), flags, 2 * flags)
-        there = self.comm.allreduce(flags, "max")
-        if not there.is_meta and there.max() > 1:
+        max_flags = self.comm.allreduce(flags, "max")
+        if not max_flags.is_meta and max_flags.max() > 1:
             mean = mean * float("nan")
-        self.set_gradients(_flat.round_like(mean, self.x).views, there)
+        self.set_gradients(_flat.round_like(mean, self.x).views, max_flags)
 
     def average_gradients(self, algorithm: str = "auto", comm: Communicator | None = None) -> None:
         """Replace each gradient by its mean over all ranks.
@@ -397,7 +402,8 @@ class Replica:
                 "models, such as optim.ATC()"
             )
         if gradient.stride() != parameter.stride() or gradient.is_conj():
-            gradient = parameter.grad = torch.empty_like(parameter).copy_(gradient)
+            gradient = torch.empty_like(parameter).copy_(gradient)
+            parameter.grad = gradient
         return gradient.detach().as_strided((gradient.numel(),), (1,))
 
     @property
@@ -417,10 +423,10 @@ class Replica:
 
     def set_gradients(self, means: Any, there: torch.Tensor) -> None:
         """Replace the gradients by means, where ``there`` is not zero, else by ``None``."""
-        some = [there.is_meta or parameter.grad is not None for parameter in self.trained]
-        if not all(some):  # to read the flags waits for a GPU
-            some = (there != 0).tolist()
-        for has, parameter, mean in zip(some, self.trained, means, strict=True):
+        is_present = [there.is_meta or parameter.grad is not None for parameter in self.trained]
+        if not all(is_present):  # to read the flags waits for a GPU
+            is_present = (there != 0).tolist()
+        for has, parameter, mean in zip(is_present, self.trained, means, strict=True):
             aligned = mean.clone() if mean.data_ptr() % _flat.ALIGN else mean
             parameter.grad = view_like(aligned, parameter) if has else None
 
@@ -464,7 +470,7 @@ class Replica:
         self.changed()
 
     @property
-    def deferred(self) -> Deferred | None:
+    def deferred(self) -> DeferredAverage | None:
         """Completes an average in the next forward pass, if :attr:`Strategy.defers`."""
         return self.pipeline.deferred
 

@@ -341,7 +341,7 @@ class PendingAllReduce:
     def of_finished(cls, value: Buckets, mean: Buckets, count: int, flat: bool) -> Self:
         """Return a copy of another rank's mean; ``flat`` arrays are not laid out like the model."""
         if flat:
-            value, mean = (_flat.as_buckets([*map(_flat.read, one)]) for one in (value, mean))
+            value, mean = (_flat.as_buckets([*map(_flat.read, array)]) for array in (value, mean))
         pending = cls.__new__(cls)
         pending.value = value
         pending._mean = mean
@@ -390,6 +390,7 @@ def finish(s: State) -> None:
 
 
 def _fields(strategy: Strategy, s: Mapping[str, Any], *kinds: Kind) -> list[str]:
+    """Return the names of the fields of ``s`` that the strategy declares as one of ``kinds``."""
     return [name for name, kind in (strategy.kinds or {}).items() if kind in kinds and name in s]
 
 

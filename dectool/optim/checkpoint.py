@@ -13,7 +13,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim._checkpoint import _manifest, _state
 from dectool.optim._checkpoint._commit import commit
 from dectool.optim._checkpoint._locate import find_newest_manifest
-from dectool.optim._checkpoint._reader import Reader
+from dectool.optim._checkpoint._reader import CheckpointReader
 from dectool.optim._checkpoint._together import LiveRanks
 from dectool.optim._engine import _serialization
 from dectool.optim._optimizer import DistributedOptimizer
@@ -100,8 +100,8 @@ def _save(
         about = {"ranks": comm.size, "strategy": strategy, "step": step, "owner": owner}
         commit(group, directory, *captured[0], about)
 
-    for one in optimizers:
-        one._lifecycle.fence()
+    for member in optimizers:
+        member._lifecycle.fence()
     comm._among_survivors("optim.save", write)
     _leave_together(comm)
 
@@ -135,14 +135,14 @@ def load(
 
     def read(members: Communicator, ranks: Sequence[int]) -> Any:
         group = LiveRanks(members, ranks)
-        tree = Reader(group, directory, optimizer).read(others)
+        tree = CheckpointReader(group, directory, optimizer).read(others)
         group.run(lambda: _state.check(tree, optimizer, others))
         group.run(lambda: rest.update(_state.restore(tree, optimizer, others)))
         return tree["rng"]
 
     rng = optimizer._comm._among_survivors("optim.load", read)
-    for one in optimizers:
-        one._lifecycle.resume()
+    for member in optimizers:
+        member._lifecycle.resume()
     if rng is not None:
         _state.restore_rng(optimizer, rng)
     _leave_together(optimizer._comm)
@@ -164,11 +164,11 @@ def has_checkpoint(path: str | os.PathLike[str], comm: Communicator) -> bool:
     manifest = _check_path(path) / _manifest.MANIFEST
     if not isinstance(comm, Communicator):
         raise ArgumentTypeError(f"comm must be a Communicator, got {type(comm).__name__}")
-    found = comm._among_survivors(
+    exists_by_rank = comm._among_survivors(
         "optim.has_checkpoint",
         lambda members, ranks: LiveRanks(members, ranks).run(manifest.exists),
     )
-    return any(found.values())
+    return any(exists_by_rank.values())
 
 
 def _read_manifest(path: Any, comm: Communicator) -> _manifest.Manifest:

@@ -60,7 +60,7 @@ class Profile(NamedTuple):
     peaks: Mapping[str, int] = {}
 
 
-class _Batch(NamedTuple):
+class _ModelInputs(NamedTuple):
     """The arguments of a model, and the values of those that are integers on the meta device."""
 
     args: Any
@@ -151,7 +151,9 @@ def profile(
         ready = dict[str, int]()
         peaks = dict[str, int]()
         memory = LiveMemory(fuses=fuses)
-        meter = Meter(lambda one: operators.append(one.fuse() if fuses else one), memory)
+        meter = Meter(
+            lambda operator: operators.append(operator.fuse() if fuses else operator), memory
+        )
         meter.tf32 = tf32
 
         def note(name: str) -> None:
@@ -170,8 +172,8 @@ def profile(
             ready = dict.fromkeys(ready, int(forward + COMPILED * (len(operators) - forward)))
         return Profile(operators, forward, ready, max([memory.peak, *peaks.values()]), peaks)
 
-    found: Profile = _with_substitutes(record, model, batch, dtype)
-    return found
+    result: Profile = _with_substitutes(record, model, batch, dtype)
+    return result
 
 
 def _with_substitutes(
@@ -194,9 +196,12 @@ def _with_substitutes(
             return new
 
         values = MetaValues()
-        own = {key: typed(one).requires_grad_(one.requires_grad) for key, one in tensors.items()}
+        substitutes = {
+            key: typed(tensor).requires_grad_(tensor.requires_grad)
+            for key, tensor in tensors.items()
+        }
         args, kwargs = map_tensors(known, batch)
-        return measure(plain, own, _Batch(args, kwargs, values))
+        return measure(plain, substitutes, _ModelInputs(args, kwargs, values))
 
     with torch.enable_grad(), _rng.preserve():
         try:
@@ -212,23 +217,25 @@ def _with_substitutes(
 def _run(
     model: torch.nn.Module,
     tensors: dict[str, torch.Tensor],
-    batch: _Batch,
+    batch: _ModelInputs,
     progress: Callable[[], int],
     ready: Callable[[str], None],
 ) -> int:
     """Run both passes, and name each finished gradient; return the progress between the passes."""
-    for name, one in tensors.items():
-        if one.requires_grad:
-            one.register_post_accumulate_grad_hook(lambda _, name=name: ready(name))  # type: ignore[no-untyped-call]
+    for name, tensor in tensors.items():
+        if tensor.requires_grad:
+            tensor.register_post_accumulate_grad_hook(lambda _, name=name: ready(name))  # type: ignore[no-untyped-call]
     # The module keeps the substitutes during the backward pass, which may recompute layers.
-    passes = _Passes(model, progress)
-    named = {f"model.{name}": one for name, one in tensors.items()}
+    passes = _ForwardBackward(model, progress)
+    named = {f"model.{name}": tensor for name, tensor in tensors.items()}
     with batch.values:
         forward: int = torch.func.functional_call(passes, named, batch[:2])
     return forward
 
 
-class _Passes(torch.nn.Module):
+class _ForwardBackward(torch.nn.Module):
+    """Runs a model's forward and backward pass within one ``functional_call``."""
+
     def __init__(self, model: torch.nn.Module, progress: Callable[[], int]) -> None:
         super().__init__()
         self.model = model
@@ -274,11 +281,12 @@ def ready_at(
     """
     known: Mapping[str, float] = getattr(flops, "ready", {})
     compiled = any(name.startswith(COMPILED_PREFIX) for name in names.values())
-    left = total = sum(one.numel() for one in trained)
+    total = sum(parameter.numel() for parameter in trained)
+    left = total
     shares = []
-    for one in trained:
+    for parameter in trained:
         after = COMPILED if compiled else left / total
-        name = names.get(one, "").removeprefix(COMPILED_PREFIX)
+        name = names.get(parameter, "").removeprefix(COMPILED_PREFIX)
         shares.append(known.get(name, FORWARD + (1 - FORWARD) * after))
-        left -= one.numel()
+        left -= parameter.numel()
     return shares

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, final
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, final
 
 import numpy as np
 
@@ -31,6 +31,15 @@ _Row = list[float | None]
 """Step, time, bytes, and a value for each name; it may end early."""
 _FORMAT = 1
 _COSTS = ("step", "time", "bytes")
+
+
+class _LogSummary(NamedTuple):
+    """What a rank tells the others of its log, so that all build the same table."""
+
+    is_late: bool  # whether the rank has restarted
+    length: int
+    ends: tuple[bool, bool]  # whether it has metrics before the first record, and after the last
+    names: list[str]
 
 
 @final
@@ -167,11 +176,15 @@ class Record:
         return trains and self._comm.rejoining
 
     def _numbers(self, values: Mapping[str, Any]) -> dict[str, float]:
+        """Return metrics as numbers, without those that are ``None``, and note their names."""
         for name in values.keys() & {*_COSTS}:
             raise ArgumentError(f"Record has its own column {name!r}; give the metric another name")
         self._names |= dict.fromkeys(values)
-        given = {name: value for name, value in values.items() if value is not None}
-        return {k: one.item() if hasattr(one, "item") else float(one) for k, one in given.items()}
+        present = {name: value for name, value in values.items() if value is not None}
+        return {
+            k: value.item() if hasattr(value, "item") else float(value)
+            for k, value in present.items()
+        }
 
     def _pending(self) -> dict[str, float]:
         """Return the values of the steps since the last record."""
@@ -215,27 +228,29 @@ class Record:
         """
         self._bar.close()
         spent = self._spent().tolist()
-        found = self._comm._among_survivors("Record.curves", partial(self._gather, spent))
-        return Curves(found[0], self._name, found[1])
+        values, logged = self._comm._among_survivors("Record.curves", partial(self._gather, spent))
+        return Curves(values, self._name, logged)
 
     def _gather(
         self, spent: Sequence[float], members: Communicator, ranks: Sequence[int]
     ) -> tuple[dict[str, _Array], dict[str, _Mask]]:
-        ends = [bool(self._initial), bool(self._latest.keys() - self._sums.keys())]
-        logs = LiveRanks(members, ranks).gather(
-            [self._is_late, len(self._rows), ends, [*self._names]]
-        )
+        """Return each column's values, shape (ranks, records), and where they were logged."""
+        ends = bool(self._initial), bool(self._latest.keys() - self._sums.keys())
+        summary = _LogSummary(self._is_late, len(self._rows), ends, [*self._names])
+        gathered = LiveRanks(members, ranks).gather(summary)
+        logs = {rank: _LogSummary(*fields) for rank, fields in gathered.items()}
+        has_initial, has_final = map(any, zip(*(log.ends for log in logs.values()), strict=True))
         # The shortest log among the ranks that were there from the start.
-        reference = min(logs, key=lambda rank: logs[rank][:2])
-        length = logs[reference][1]
-        names = list(dict.fromkeys(name for *_, some in logs.values() for name in some))
+        reference = min(logs, key=lambda rank: (logs[rank].is_late, logs[rank].length))
+        length = logs[reference].length
+        names = list(dict.fromkeys(name for log in logs.values() for name in log.names))
         skipped = max(0, len(self._rows) - length) if self._is_late else 0
         rows = self._rows[skipped : skipped + length]
         # An evaluation before the first step, or after the last whole record, gets its own.
-        if any(log[2][0] for log in logs.values()):
+        if has_initial:
             length += 1
             rows = [self._row(0, [0.0, 0.0], self._initial)] * (not self._is_late) + rows
-        if any(log[2][1] for log in logs.values()):
+        if has_final:
             length += 1
             rows = [*rows, self._row(self._step, spent, self._pending())]
         columns = [*_COSTS, *names]
@@ -295,7 +310,9 @@ class Curves(ColumnTable):
 
     def __repr__(self) -> str:
         logged = {name: self[name][mask.any(axis=0)] for name, mask in self.logged.items()}
-        last = ", ".join(f"{name} {one[-1]:.4g}" for name, one in logged.items() if len(one))
+        last = ", ".join(
+            f"{name} {values[-1]:.4g}" for name, values in logged.items() if len(values)
+        )
         return f"<Curves of {self.name}: {last or 'no records'}>"
 
     @display

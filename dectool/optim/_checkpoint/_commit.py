@@ -60,6 +60,7 @@ def commit(
     """
 
     def survey() -> tuple[int, str, str]:
+        """Return the current generation, its staging directory, and a name for the next one."""
         old = read_manifest(directory)
         proposal = f"pending-{secrets.token_hex(8)}"
         return (old.generation, old.staging, proposal) if old else (0, "", proposal)
@@ -73,10 +74,10 @@ def commit(
     # The lowest rank decides what is frozen, so that all name the same file.
     shared = {name: equal.pop(name) for name in group.broadcast([*frozen]) if name in equal}
     left_out = shared.keys() | (equal if group.comm.rank else ())
-    own = {name: tensor for name, tensor in flat.tensors.items() if name not in left_out}
-    files = _Files(directory, proposals[0], group.rank)
+    own_tensors = {name: tensor for name, tensor in flat.tensors.items() if name not in left_out}
+    files = _CommitFiles(directory, proposals[0], group.rank)
     try:
-        checksums = group.run(lambda: files.stage(Flat(flat.structure, own), in_use))
+        checksums = group.run(lambda: files.stage(Flat(flat.structure, own_tensors), in_use))
         if shared:
             content = Flat(None, {name: flat.tensors[name] for name in shared})
             group.run(lambda: files.stage_frozen(frozen_file(shared), content))
@@ -90,7 +91,7 @@ def commit(
         **about,
         generation=max(generations) + 1,
         staging=files.staging.name,
-        files={rank_file(rank): one for rank, one in checksums.items()},
+        files={rank_file(rank): file_hash for rank, file_hash in checksums.items()},
         frozen=frozen_file(shared) if shared else None,
         shared=list(equal),
     )
@@ -114,14 +115,15 @@ def _find_equal(group: LiveRanks, tensors: Mapping[str, torch.Tensor]) -> dict[s
     if not names:
         return {}
     digests = {n: _storage.digest(n, tensors[n]) if n in tensors else bytes(32) for n in names}
-    own = np.array([np.frombuffer(digests[name], np.uint8) for name in names])
-    highest, inverted_lowest = group.comm.allreduce((own, ~own), "max")
+    own_digests = np.array([np.frombuffer(digests[name], np.uint8) for name in names])
+    # The maximum of the inverted bytes gives their minimum, in the same all-reduce.
+    highest, inverted_lowest = group.comm.allreduce((own_digests, ~own_digests), "max")
     equal = (highest == ~inverted_lowest).all(axis=1)
     return {name: digests[name] for name, same in zip(names, equal, strict=True) if same}
 
 
 @final
-class _Files:
+class _CommitFiles:
     """One rank's file operations; ranks that share a directory may run them concurrently."""
 
     def __init__(self, directory: Path, staging: str, rank: int) -> None:

@@ -65,6 +65,7 @@ def same_strategy(saved: str, current: str) -> bool:
 
 
 def _parse(text: str) -> ast.expr:
+    """Parse a ``repr``, with a placeholder for each ``<object at 0x...>``."""
     replaced = 1
     while replaced:
         text, replaced = re.subn(r"<[^<>]*>", "_", text)
@@ -72,9 +73,10 @@ def _parse(text: str) -> ast.expr:
 
 
 def _same(a: ast.expr, b: ast.expr) -> bool:
+    """Compare two expressions, ignoring keyword arguments that only one of them has."""
     if not (isinstance(a, ast.Call) and isinstance(b, ast.Call)):
         return ast.dump(a) == ast.dump(b)
-    fields = {one.arg: one.value for one in b.keywords}
+    fields = {keyword.arg: keyword.value for keyword in b.keywords}
     return all(map(_same, [a.func, *a.args], [b.func, *b.args])) and all(
-        _same(one.value, fields[one.arg]) for one in a.keywords if one.arg in fields
+        _same(keyword.value, fields[keyword.arg]) for keyword in a.keywords if keyword.arg in fields
     )

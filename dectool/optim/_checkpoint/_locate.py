@@ -62,7 +62,7 @@ def locate(
         return sorted(set(wanted) - paths.keys())
 
     requests = group.run(lambda: lacking(names))
-    requested = sorted({name for some in requests.values() for name in some})
+    requested = sorted({name for absent_names in requests.values() for name in absent_names})
     if not requested:
         yield paths
         return
@@ -70,7 +70,9 @@ def locate(
     group = LiveRanks(group.comm._dup("files"), group.ranks)  # apart from the program's messages
     with tempfile.TemporaryDirectory(prefix="dectool-") as scratch:
         for name in requested:
-            holders = [i for i, some in enumerate(absent.values()) if name not in some]
+            holders = [
+                i for i, wanted_names in enumerate(absent.values()) if name not in wanted_names
+            ]
             if not holders:
                 raise DataError(
                     f"{directory} has no complete checkpoint: {name} is missing, corrupt or from "
@@ -80,13 +82,14 @@ def locate(
             if name in requests[group.rank]:
                 paths[name] = Path(scratch, name)
                 _receive(group, paths[name], holders[0])
-            for index, some in enumerate(requests.values()):
-                if name in some and group.comm.rank == holders[0]:
+            for index, requested_names in enumerate(requests.values()):
+                if name in requested_names and group.comm.rank == holders[0]:
                     _send(group, paths[name], index)
         yield paths
 
 
 def _send(group: LiveRanks, path: Path, dest: int) -> None:
+    """Send a file's size, and then its content in chunks that the receiver acknowledges."""
     group.comm.send(np.array([path.stat().st_size]), dest)
     with path.open("rb") as file:
         while chunk := file.read(_CHUNK):
@@ -95,6 +98,7 @@ def _send(group: LiveRanks, path: Path, dest: int) -> None:
 
 
 def _receive(group: LiveRanks, path: Path, source: int) -> None:
+    """Write the file that a rank sends with :func:`_send`."""
     (size,) = group.comm.recv(source)
     with path.open("wb") as file:
         while file.tell() < size:

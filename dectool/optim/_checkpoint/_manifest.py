@@ -78,6 +78,7 @@ def read_manifest(directory: Path) -> Manifest | None:
             content |= {"generation": 0, "staging": "", "files": files, "frozen": None}
         if content["format"] <= FORMAT:
             manifest = Manifest(**content)
+            # A name from the file must not lead out of the directory.
             safe = manifest.frozen is None or DATA_FILE.fullmatch(manifest.frozen)
             return manifest if safe and manifest.saved_ranks else None
     except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
@@ -105,7 +106,9 @@ def is_intact_frozen(path: Path) -> bool:
         tensors = _storage.read(path).tensors
     except DataError:
         return False
-    return path.name == frozen_file({n: _storage.digest(n, one) for n, one in tensors.items()})
+    return path.name == frozen_file(
+        {n: _storage.digest(n, tensor) for n, tensor in tensors.items()}
+    )
 
 
 def checksum(path: Path) -> str:

@@ -1,4 +1,4 @@
-"""The checkpoint that an elastic run keeps by itself: one file per site, and SIGTERM's notice.
+"""The checkpoint that an elastic run keeps by itself: one file per site, and a SIGTERM handler.
 
 The file holds what a peer would send to a rank that rejoins. Its name has a key of the command, so
 that another program in the same directory never resumes from it.
@@ -29,9 +29,10 @@ FORMAT = 1
 
 logger = logging.getLogger("dectool.elastic")
 
-_WAITS = 5
-_GRACE = 25
-"""Seconds after SIGTERM in which a step may still end, and after which the process ends anyway."""
+_STEP_WAIT_SECONDS = 5
+"""Time after SIGTERM in which the state is saved only at the end of a step [s]."""
+_GRACE_SECONDS = 25
+"""Time after SIGTERM at which the process ends, saved or not [s]."""
 
 
 @final
@@ -55,9 +56,10 @@ class RunCheckpoint:
         self._thread: threading.Thread | None = None
 
     def _list(self) -> list[tuple[int, Path]]:
+        """Return the step and the path of each file of this command, the newest first."""
         paths = self._directory.glob(f"{self._stem}-step-*.safetensors")
-        found = ((re.search(r"(\d+)$", path.stem), path) for path in paths)
-        return sorted(((int(match[1]), path) for match, path in found if match), reverse=True)
+        matches = ((re.search(r"(\d+)$", path.stem), path) for path in paths)
+        return sorted(((int(match[1]), path) for match, path in matches if match), reverse=True)
 
     def find(self) -> tuple[int, Path] | None:
         """Return the step and the path of the newest readable file."""
@@ -114,6 +116,7 @@ class RunCheckpoint:
             logger.error("the checkpoint of step %d was not written: %s", step, error)
 
     def _commit(self, step: int, flat: _storage.Flat, copy: bool) -> None:
+        """Write the file of a step and delete the older ones, unless a newer one exists."""
         path = self._directory / f"{self._stem}-step-{step}.safetensors"
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
@@ -149,37 +152,40 @@ class RunCheckpoint:
 
 
 @final
-class Notice:
+class SigtermHandler:
     """Postpones the end that SIGTERM brings until the state is saved, unless a program handles it.
 
     Args:
         save: Saves the state from wherever the program is; returns ``False`` during a step.
 
     Attributes:
-        is_given: Whether the signal has come.
+        is_signaled: Whether the signal has come.
     """
 
     def __init__(self, save: Callable[[], bool]) -> None:
         self._save = save
         self._pid = os.getpid()
-        self._seconds = 0
-        self.is_given = False
+        self._seconds_since_signal = 0
+        self.is_signaled = False
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._handle)
 
     def _handle(self, number: int, frame: object) -> None:
-        is_own = signal.getsignal(signal.SIGTERM) == self._handle
-        if os.getpid() != self._pid or self._seconds >= _GRACE:  # a fork inherits the handler
+        """Note the signal, and repeat it every second until the process can end."""
+        is_installed = signal.getsignal(signal.SIGTERM) == self._handle
+        if (
+            os.getpid() != self._pid or self._seconds_since_signal >= _GRACE_SECONDS
+        ):  # a fork inherits the handler
             self.end()
-        elif is_own:  # else a framework has called this from its handler, and decides itself
-            self.is_given = True
-            self._seconds = self._seconds + 1
+        elif is_installed:  # else a framework has called this from its handler, and decides itself
+            self.is_signaled = True
+            self._seconds_since_signal += 1
             timer = threading.Timer(1.0, os.kill, (self._pid, signal.SIGTERM))
             timer.daemon = True
             timer.start()
             # No step may come in time, as during an evaluation.
-            if self._seconds > _WAITS and self._save():
+            if self._seconds_since_signal > _STEP_WAIT_SECONDS and self._save():
                 self.end()
 
     def end(self) -> None:

@@ -24,7 +24,7 @@ _WEIGHT = re.compile(r"(optimizers\.[^.]+\.)?(model|parameters)\.(?!.*_extra_sta
 
 
 @final
-class Reader:
+class CheckpointReader:
     """The last complete checkpoint of a directory; creating and reading it are collective."""
 
     def __init__(self, group: LiveRanks, directory: Path, optimizer: DistributedOptimizer) -> None:
@@ -45,19 +45,24 @@ class Reader:
         group = self._group
         manifest = self._manifest
         size = self._optimizer._comm.size
-        saved = manifest.saved_ranks
-        newcomers = set(group.ranks) - set(saved if manifest.ranks == size else ())
+        saved_ranks = manifest.saved_ranks
+        newcomers = set(group.ranks) - set(saved_ranks if manifest.ranks == size else ())
         if newcomers and isinstance(self._optimizer._replica.optimizer, ShardOptimizer):
             raise UnsupportedOperation(
                 f"{self._directory} holds the shards of {manifest.ranks} ranks, and this job has "
                 f"{size}; resume an FSDP model with the same ranks and mesh"
             )
         is_new = group.rank in newcomers
-        source = saved[group.rank % len(saved)] if is_new else group.rank
-        terms = saved[group.comm.rank :: group.comm.size] if newcomers else []
+        source = saved_ranks[group.rank % len(saved_ranks)] if is_new else group.rank
+        # The ranks divide the saved models among them to compute the mean.
+        ranks_to_sum = saved_ranks[group.comm.rank :: group.comm.size] if newcomers else []
         names = [
             rank_file(rank)
-            for rank in (source, *terms, *(saved[:1] if is_new or manifest.shared else ()))
+            for rank in (
+                source,
+                *ranks_to_sum,
+                *(saved_ranks[:1] if is_new or manifest.shared else ()),
+            )
         ]
         names += [manifest.frozen] if manifest.frozen else []
         tree: dict[str, Any] = {}
@@ -66,16 +71,16 @@ class Reader:
             if manifest.frozen:
                 self._common = _storage.read(self._paths[manifest.frozen]).tensors
             if manifest.shared:
-                lowest = self._paths[rank_file(saved[0])]
+                lowest = self._paths[rank_file(saved_ranks[0])]
                 self._common |= _storage.read(lowest, manifest.shared).tensors
             tree.update(self._tree(source, mean if is_new else {}))
             if is_new:
-                _adopt(tree, self._tree(saved[0], {}))
+                _adopt(tree, self._tree(saved_ranks[0], {}))
             step = tree["others"].get("step")
             return step if isinstance(step, int) else None
 
         with locate(group, self._directory, manifest, names) as self._paths:
-            mean = self._mean_weights(source, terms, len(saved)) if newcomers else {}
+            mean = self._mean_weights(source, ranks_to_sum, len(saved_ranks)) if newcomers else {}
             steps = group.run(read_own)
         if manifest.format == 1 and len(set(steps.values())) > 1:
             warnings.warn(
@@ -91,8 +96,11 @@ class Reader:
         return tree
 
     def _tree(self, rank: int, replaced: Mapping[str, torch.Tensor]) -> dict[str, Any]:
-        structure, own = _storage.read(self._paths[rank_file(rank)])
-        tree: dict[str, Any] = _storage.unflatten(structure, {**self._common, **own, **replaced})
+        """Return the state that a rank has saved, with the ``replaced`` tensors for its own."""
+        structure, own_tensors = _storage.read(self._paths[rank_file(rank)])
+        tree: dict[str, Any] = _storage.unflatten(
+            structure, {**self._common, **own_tensors, **replaced}
+        )
         if self._manifest.format == 1:
             return _format1.migrate(tree, self._manifest, rank, self._optimizer)
         return tree
@@ -104,6 +112,7 @@ class Reader:
         shared = set(self._manifest.shared)
 
         def add_up() -> None:
+            # A rank without terms adds zeros, in the shapes of the model of rank `like`.
             for rank in terms or [like]:
                 tensors = _storage.read(self._paths[rank_file(rank)]).tensors
                 for name, tensor in sorted(tensors.items()):

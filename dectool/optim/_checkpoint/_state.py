@@ -34,23 +34,25 @@ def capture(
         others: Further state.
         base_model: Whether to include frozen weights that no optimizer has.
     """
-    further = distributed_optimizers(others)
-    optimizers = [optimizer, *further.values()]
-    parameters = [parameter for one in optimizers for parameter in parameters_of(one)]
+    named_optimizers = distributed_optimizers(others)
+    optimizers = [optimizer, *named_optimizers.values()]
+    parameters = [parameter for member in optimizers for parameter in parameters_of(member)]
     kept = None if base_model else set(parameters)
     flat = flatten(
         {
             **_capture_optimizer(optimizer, kept),
-            "optimizers": {name: _capture_optimizer(one, kept) for name, one in further.items()},
+            "optimizers": {
+                name: _capture_optimizer(member, kept) for name, member in named_optimizers.items()
+            },
             "others": {
-                name: one.state_dict() if hasattr(one, "state_dict") else one
-                for name, one in others.items()
-                if name not in further
+                name: value.state_dict() if hasattr(value, "state_dict") else value
+                for name, value in others.items()
+                if name not in named_optimizers
             },
             "rng": _capture_rng(optimizer),
         }
     )
-    for module in (*(one._model for one in optimizers), *others.values()):
+    for module in (*(member._model for member in optimizers), *others.values()):
         if isinstance(module, torch.nn.Module):
             parameters += module.parameters()
     frozen = {address(local(parameter)) for parameter in parameters if not parameter.requires_grad}
@@ -60,7 +62,7 @@ def capture(
 def _capture_optimizer(optimizer: DistributedOptimizer, kept: Collection[Any] | None) -> _Tree:
     """Return an optimizer's part; of the frozen weights, only the ``kept`` if they are given."""
     _check_not_averaged(optimizer, "save")
-    parameters = {str(i): one for i, one in enumerate(parameters_of(optimizer))}
+    parameters = {str(i): parameter for i, parameter in enumerate(parameters_of(optimizer))}
     # Those that are in the model's state_dict are stored as references to it.
     model = (
         parameters if optimizer._model is None else unwrap_compiled(optimizer._model).state_dict()
@@ -78,13 +80,16 @@ def _capture_optimizer(optimizer: DistributedOptimizer, kept: Collection[Any] | 
 
 
 def _capture_rng(optimizer: DistributedOptimizer) -> _Tree:
+    """Return the states of the global generators, the communicator's and the device's."""
     state = _rng.get_state()
     device = optimizer._replica.trained[0].device
     numpy = state["numpy"]["state"]
     if "key" in numpy:  # older versions of safetensors lack uint32
         numpy["key"] = numpy["key"].tolist()
     generators = optimizer._comm._clock._generators
-    state["comm"] = {purpose: one.bit_generator.state for purpose, one in generators.items()}
+    state["comm"] = {
+        purpose: generator.bit_generator.state for purpose, generator in generators.items()
+    }
     on_host = device.type in ("cpu", "meta")
     state["device"] = None if on_host else getattr(torch, device.type).get_rng_state(device)
     return state
@@ -113,55 +118,59 @@ def check(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, Any
                 f"the checkpoint has no {name!r}; besides the optimizer it has "
                 f"{', '.join(saved) or 'nothing'}; use the keywords that were passed to optim.save"
             )
-    for one, part in _parts(tree, optimizer, others):
-        _check_not_averaged(one, "load")
+    for target, part in _parts(tree, optimizer, others):
+        _check_not_averaged(target, "load")
         identity = part["optimizer"][_serialization.KEY]["strategy"]
-        if difference := _serialization.mismatch(identity, one._strategy):
+        if difference := _serialization.mismatch(identity, target._strategy):
             raise ArgumentError(
                 f"the checkpoint was {difference}; use the same strategy, or read only the "
                 "weights, which the safetensors files store as 'model.<name>'"
             )
         sizes = [
             [len(group["params"]) for group in groups]
-            for groups in (part["optimizer"]["param_groups"], one.param_groups)
+            for groups in (part["optimizer"]["param_groups"], target.param_groups)
         ]
         if sizes[0] != sizes[1]:
             raise ArgumentError(
                 f"the checkpoint has parameter groups of {sizes[0]} tensors, but the optimizer has "
                 f"{sizes[1]}; create the same model and repeat add_param_group before loading"
             )
-        for name, tensor, value in _tensors(one, part):
+        for name, tensor, value in _tensors(target, part):
             if value is None or value.shape != tensor.shape:
-                found = "nothing" if value is None else f"shape {list(value.shape)}"
+                saved_shape = "nothing" if value is None else f"shape {list(value.shape)}"
                 raise ArgumentError(
-                    f"the checkpoint has {found} for {name!r}, which has shape "
+                    f"the checkpoint has {saved_shape} for {name!r}, which has shape "
                     f"{list(tensor.shape)}; create the model as it was when it was saved"
                 )
 
 
 def restore(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, Any]) -> _Tree:
     """Load the state into the objects; return the entries for which there is no object."""
-    further = distributed_optimizers(others)
-    rest = {n: part["optimizer"] for n, part in tree["optimizers"].items() if n not in further}
+    named_optimizers = distributed_optimizers(others)
+    rest = {
+        n: part["optimizer"] for n, part in tree["optimizers"].items() if n not in named_optimizers
+    }
     rest |= tree["others"]
     # Modules come first: one may be the model of an optimizer, whose weights take precedence.
-    for name, one in others.items():
-        if isinstance(one, torch.nn.Module):
-            _load_module(one, rest.pop(name))
-    for one, part in _parts(tree, optimizer, others):
-        if one._model is not None and "model" in part:
-            model = unwrap_compiled(one._model)
-            own = model.state_dict() if part.get("omitted") else {}
-            part["model"].update({n: own[n] for n in part.get("omitted", ()) if n in own})
+    for name, module in others.items():
+        if isinstance(module, torch.nn.Module):
+            _load_module(module, rest.pop(name))
+    for target, part in _parts(tree, optimizer, others):
+        if target._model is not None and "model" in part:
+            model = unwrap_compiled(target._model)
+            current_weights = model.state_dict() if part.get("omitted") else {}
+            part["model"].update(
+                {n: current_weights[n] for n in part.get("omitted", ()) if n in current_weights}
+            )
             _load_module(model, part["model"])
         with torch.no_grad():
-            for _, tensor, value in _tensors(one, part):
+            for _, tensor, value in _tensors(target, part):
                 tensor.copy_(value)
-        one._replica.changed()
-        for index, parameter in enumerate(parameters_of(one)):
+        target._replica.changed()
+        for index, parameter in enumerate(parameters_of(target)):
             state = part["optimizer"]["state"].get(index, {}) if is_sharded(parameter) else {}
             state.update({name: shard_like(x, parameter) for name, x in state.items()})
-        one.load_state_dict(part["optimizer"])
+        target.load_state_dict(part["optimizer"])
     for name in list(rest):
         if hasattr(others.get(name), "load_state_dict"):
             others[name].load_state_dict(rest.pop(name))
@@ -171,29 +180,38 @@ def restore(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, A
 def _parts(
     tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, Any]
 ) -> list[tuple[DistributedOptimizer, _Tree]]:
-    further = distributed_optimizers(others)
+    """Pair each distributed optimizer with its part of the saved state."""
+    named_optimizers = distributed_optimizers(others)
     saved = tree["optimizers"]
-    return [(optimizer, tree), *((one, saved[n]) for n, one in further.items() if n in saved)]
+    return [
+        (optimizer, tree),
+        *((target, saved[n]) for n, target in named_optimizers.items() if n in saved),
+    ]
 
 
 def _tensors(optimizer: DistributedOptimizer, part: _Tree) -> list[tuple[str, torch.Tensor, Any]]:
     """Return name, tensor and saved value of everything that is restored by copying."""
     model = optimizer._model
     parameters = parameters_of(optimizer)
-    names = {} if model is None else {one: name for name, one in model.named_parameters()}
-    named = [(names.get(one, str(i)), local(one)) for i, one in enumerate(parameters)]
+    names = (
+        {} if model is None else {parameter: name for name, parameter in model.named_parameters()}
+    )
+    named = [
+        (names.get(parameter, str(i)), local(parameter)) for i, parameter in enumerate(parameters)
+    ]
     if "parameters" in part:
         return [(*pair, part["parameters"].get(str(i))) for i, pair in enumerate(named)]
     tensors: dict[str, torch.Tensor] = dict(named)
     if model is not None:  # format 1 has no state_dict
         tensors.update([*model.named_parameters(), *model.named_buffers()])
-    return [(name, one, part["tensors"].get(name)) for name, one in tensors.items()]
+    return [(name, tensor, part["tensors"].get(name)) for name, tensor in tensors.items()]
 
 
 def _load_module(module: torch.nn.Module, state: _Tree) -> None:
+    """Load a module's state; the saved local shards of an FSDP model become ``DTensor``."""
     if any(map(is_sharded, module.parameters())):
-        own = module.state_dict()
-        state = {name: shard_like(value, own.get(name)) for name, value in state.items()}
+        current = module.state_dict()
+        state = {name: shard_like(value, current.get(name)) for name, value in state.items()}
     try:
         module.load_state_dict(state)
     except RuntimeError as error:

@@ -77,14 +77,14 @@ def unflatten(node: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
         case "buckets":
             return {"__buckets__": unflatten(content, tensors)}
         case "state_dict":
-            entries, metadata = (unflatten(one, tensors) for one in content)
+            entries, metadata = (unflatten(child, tensors) for child in content)
             state = OrderedDict(entries)
             vars(state).update(metadata)
             return state
         case "dict" | "counter":
             entries = {unflatten(k, tensors): unflatten(v, tensors) for k, v in content}
             return entries if kind == "dict" else Counter(entries)
-    return _SEQUENCES[kind](unflatten(one, tensors) for one in content)
+    return _SEQUENCES[kind](unflatten(child, tensors) for child in content)
 
 
 def copy_to_host(flat: Flat) -> Flat:
@@ -161,12 +161,15 @@ def address(tensor: torch.Tensor) -> tuple[Any, ...]:
 
 @final
 class _Encoder:
+    """Builds the JSON structure of a value, and collects its tensors by name."""
+
     def __init__(self, *, lenient: bool) -> None:
         self._lenient = lenient
         self.tensors: dict[str, torch.Tensor] = {}
         self._names: dict[tuple[Any, ...], str] = {}
 
     def encode(self, value: Any, path: str) -> Any:
+        """Return the JSON node of a value, whose tensors are named after its ``path``."""
         if isinstance(value, np.generic):
             value = value.item()
         if isinstance(value, _PLAIN):
@@ -183,16 +186,16 @@ class _Encoder:
         if isinstance(value, Buckets):
             return {"buckets": self.encode(value.flats, path)}
         if type(value) is OrderedDict and vars(value):  # the versions of a model's modules
-            return {"state_dict": [self.encode(one, path) for one in (dict(value), vars(value))]}
+            return {"state_dict": [self.encode(part, path) for part in (dict(value), vars(value))]}
         if isinstance(value, Mapping):
             entries = [
-                [self.encode(key, path), self.encode(one, f"{path}.{key}".lstrip("."))]
-                for key, one in value.items()
+                [self.encode(key, path), self.encode(item, f"{path}.{key}".lstrip("."))]
+                for key, item in value.items()
             ]
             return {"counter" if isinstance(value, Counter) else "dict": entries}
         for kind, sequence in _SEQUENCES.items():
             if isinstance(value, sequence):
-                return {kind: [self.encode(one, f"{path}.{i}") for i, one in enumerate(value)]}
+                return {kind: [self.encode(item, f"{path}.{i}") for i, item in enumerate(value)]}
         if self._lenient:
             return {"opaque": path}
         raise ArgumentTypeError(
@@ -205,7 +208,8 @@ class _Encoder:
         if tensor.is_sparse:
             tensor = tensor.coalesce()
             return {"sparse": self.encode((tensor.indices(), tensor.values(), tensor.shape), path)}
-        if tensor.is_meta > self._lenient or tensor.is_quantized or tensor.layout != torch.strided:
+        lacks_data = tensor.is_meta and not self._lenient
+        if lacks_data or tensor.is_quantized or tensor.layout != torch.strided:
             if self._lenient:
                 return {"opaque": path}
             raise ArgumentTypeError(

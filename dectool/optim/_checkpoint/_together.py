@@ -14,6 +14,21 @@ from dectool.communicator import Communicator
 _FORWARDED = (errors.ArgumentError, errors.ArgumentTypeError, errors.UnsupportedOperation)
 
 
+class _Failure(NamedTuple):
+    """An exception of one rank, as the others receive it."""
+
+    kind: str
+    errno: int | None
+    text: str
+
+
+class _Outcome(NamedTuple):
+    """What a rank reports of its action; JSON turns it, and its failure, into lists."""
+
+    result: Any = None
+    failure: _Failure | None = None
+
+
 class LiveRanks(NamedTuple):
     """The live ranks of a run.
 
@@ -33,6 +48,7 @@ class LiveRanks(NamedTuple):
     def gather(self, value: Any) -> dict[int, Any]:
         """Return every rank's JSON value, by rank."""
         text = json.dumps(value).encode()
+        # An all-gather needs equal sizes, and JSON ignores trailing spaces.
         padded = text.ljust(int(self.comm.allreduce(len(text), "max")))
         rows = self.comm.allgather(np.frombuffer(padded, np.uint8))
         return {rank: json.loads(bytes(row)) for rank, row in zip(self.ranks, rows, strict=True)}
@@ -55,14 +71,15 @@ class LiveRanks(NamedTuple):
             result = action()
         except Exception as error:
             kind = "OSError" if isinstance(error, OSError) else type(error).__name__
-            self.gather([None, [kind, getattr(error, "errno", None), str(error)]])
+            self.gather(_Outcome(failure=_Failure(kind, getattr(error, "errno", None), str(error))))
             raise
-        outcomes = self.gather([result, None])
-        for rank, (_, failure) in outcomes.items():
-            if failure is not None:
-                kind, number, text = failure
+        outcomes = {rank: _Outcome(*row) for rank, row in self.gather(_Outcome(result)).items()}
+        for rank, outcome in outcomes.items():
+            if outcome.failure is not None:
+                kind, code, text = outcome.failure
                 message = f"rank {rank} raised {kind}: {text}"
                 if kind == "OSError":
-                    raise OSError(message) if number is None else OSError(number, message)
-                raise {one.__name__: one for one in _FORWARDED}.get(kind, errors.DataError)(message)
-        return {rank: result for rank, (result, _) in outcomes.items()}
+                    raise OSError(message) if code is None else OSError(code, message)
+                forwarded = {error_type.__name__: error_type for error_type in _FORWARDED}
+                raise forwarded.get(kind, errors.DataError)(message)
+        return {rank: outcome.result for rank, outcome in outcomes.items()}

@@ -123,7 +123,8 @@ def loader(
             "complexity= assigns samples to ranks by index, so it needs a map-style dataset and "
             "no partition=; omit one of them"
         )
-    if not 0 <= random_level <= (complexity is not None):
+    max_random_level = 0 if complexity is None else 1
+    if not 0 <= random_level <= max_random_level:
         raise ArgumentError(f"random_level={random_level} must be from 0 to 1, with complexity=")
     if is_stream:
         _check_stream(partition, shuffle, labels)
@@ -134,10 +135,12 @@ def loader(
         order = _EpochOrder(comm, epoch)
         options |= {"batch_size": None, "collate_fn": options.get("collate_fn") or default_collate}
     else:
-        samples, whole = opened(dataset)
+        samples, fetches_whole_batches = opened(dataset)
         count = len(samples)
-        how = labels_of(samples, labels, count) if by_label(partition) else np.zeros(count)
-        parts = split(partition, how, comm.size)
+        sample_labels = (
+            labels_of(samples, labels, count) if by_label(partition) else np.zeros(count)
+        )
+        parts = split(partition, sample_labels, comm.size)
         order = _EpochOrder(comm, epoch)
         shuffle = shuffle is None or shuffle
         indices: _Indices = partial(_from_shard, parts[comm.rank], shuffle)
@@ -150,7 +153,9 @@ def loader(
             batches=-(-max(part.size for part in parts) // batch_size),
             batch_size=batch_size,
         )
-        if whole and "collate_fn" not in options:  # collate_fn expects a list of samples
+        if (
+            fetches_whole_batches and "collate_fn" not in options
+        ):  # collate_fn expects a list of samples
             options |= {"sampler": sampler, "batch_size": None}
         else:
             options["batch_sampler"] = sampler
@@ -197,17 +202,17 @@ def _balance(
 
     All ranks draw the same groups, so the rank's own generator is not used.
     """
-    common = np.random.default_rng(order.common_seed(epoch))
+    common_rng = np.random.default_rng(order.common_seed(epoch))
     groups = -(-len(costs) // comm.size)
     if noise is None:
         ranking = np.argsort(costs, kind="stable")
-        turns = np.arange(groups)
+        group_order = np.arange(groups)
     else:
-        ties, jitter = common.random((2, len(costs)))
+        ties, jitter = common_rng.random((2, len(costs)))
         ranking = np.lexsort((ties, costs + noise * np.ptp(costs) * jitter))
-        turns = common.permutation(groups)
+        group_order = common_rng.permutation(groups)
     # The last group is filled with its own samples, which keeps it balanced.
-    starts = turns * comm.size
+    starts = group_order * comm.size
     return np.asarray(ranking[starts + comm.rank % np.minimum(comm.size, len(costs) - starts)])
 
 
@@ -242,8 +247,10 @@ class Loader(DataLoader[Any]):
         order = self._order
         init = self.worker_init_fn
         self._moved = False
-        epoch, first = order.starting = order.advance()
-        position = self._position = {"epoch": epoch, "batch": first}
+        order.starting = order.advance()
+        epoch, first = order.starting
+        position = {"epoch": epoch, "batch": first}
+        self._position = position
         seed, _ = order.randomness(epoch)
         self.generator.manual_seed(seed)
         stream = self.dataset if isinstance(self.dataset, ShardedStream) else None
@@ -258,11 +265,13 @@ class Loader(DataLoader[Any]):
             order.starting = None
             self.worker_init_fn = init
         if stream is not None and first:
+            # A stream cannot seek, so read and drop the batches that were consumed.
             with _rng.preserve():
                 next(itertools.islice(batches, first, first), None)
         return self._count(batches, position)
 
     def _count(self, batches: Iterator[Any], position: dict[str, int]) -> Iterator[Any]:
+        """Yield batches and count them in ``position``; start again after :meth:`_move_to`."""
         for batch in batches:
             if self._moved:
                 yield from self
@@ -341,7 +350,8 @@ class _EpochOrder:
 
     def __init__(self, comm: Communicator, epoch: int) -> None:
         self._comm = comm
-        self._number = _created[comm] = _created.get(comm, -1) + 1
+        self._number = _created.get(comm, -1) + 1
+        _created[comm] = self._number
         self.epoch = epoch
         self.first = 0
         self.starting: tuple[int, int] | None = None
@@ -349,7 +359,7 @@ class _EpochOrder:
     def advance(self) -> tuple[int, int]:
         """Return the epoch and first batch of a new iteration."""
         start = self.epoch, self.first
-        self.epoch = self.epoch + 1
+        self.epoch += 1
         self.first = 0
         return start
 
@@ -385,6 +395,7 @@ class _BatchSampler(Sampler[Any]):
         )
 
     def _draw_batches(self, epoch: int, seed: int, rng: np.random.Generator) -> Iterator[list[int]]:
+        """Yield an epoch's batches of indices; the shard is repeated to fill the last ones."""
         left = np.zeros(0, np.intp)
         for batch in range(self._batches):
             while left.size < self._batch_size:

@@ -60,11 +60,11 @@ class ShardedStream(IterableDataset[list[Any]]):
             object.__setattr__(info, name, value)
 
     def __iter__(self) -> Iterator[list[Any]]:
-        common, own = self.seeds.tolist()
-        seed = own + self._worker if self._presharded else common
+        common_seed, own_seed = self.seeds.tolist()
+        seed = own_seed + self._worker if self._presharded else common_seed
         if (info := get_worker_info()) is not None:
             object.__setattr__(info, "seed", seed)
-            _rng.seed(own, self._worker, 1)  # for collate_fn
+            _rng.seed(own_seed, self._worker, 1)  # for collate_fn
         batches = _with_own_rng(self._batches(), seed)
         if self._presharded:
             return batches
@@ -77,7 +77,8 @@ class ShardedStream(IterableDataset[list[Any]]):
             if not batch:
                 # Other ranks have one more batch: halve the previous one, or repeat a sample.
                 half = (len(held) + 1) // 2
-                held, batch = held[:half], held[half:] or [last]
+                batch = held[half:] or [last]
+                held = held[:half]
             if held:
                 yield held
             held = batch

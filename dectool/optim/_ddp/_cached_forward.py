@@ -86,7 +86,7 @@ def _find_leaves(value: object, path: str = "", depth: int = 0) -> Iterator[tupl
         yield path, value
 
 
-class _Example(NamedTuple):
+class _CachedOutput(NamedTuple):
     """An output, with the sizes of the inputs and its own tensors; those require no gradient."""
 
     sizes: tuple[int, ...]
@@ -95,26 +95,33 @@ class _Example(NamedTuple):
     differentiable: list[bool]
 
 
-def _infer_shapes(examples: Sequence[_Example], sizes: Sequence[int]) -> list[list[int]] | None:
+def _infer_shapes(
+    examples: Sequence[_CachedOutput], sizes: Sequence[int]
+) -> list[list[int]] | None:
     """Return the shapes of the output's tensors, if the examples leave no doubt.
 
     Each dimension is constant, or a size of the inputs or the product of two, plus a constant.
     """
-    columns = [*zip(*(one.sizes for one in examples), sizes, strict=True)]
-    is_new = any(len(set(column[:-1])) == 1 < len(set(column)) for column in columns)
-    if is_new or len({tuple(x.dim() for x in one.tensors) for one in examples}) > 1:
+    # A column has one input size in each example and, last, in the present call.
+    columns = [*zip(*(example.sizes for example in examples), sizes, strict=True)]
+    varies_for_first_time = any(len(set(column[:-1])) == 1 < len(set(column)) for column in columns)
+    if (
+        varies_for_first_time
+        or len({tuple(x.dim() for x in example.tensors) for example in examples}) > 1
+    ):
         return None
     terms = {(1,) * (len(examples) + 1), *columns}
     terms |= {tuple(map(int.__mul__, a, b)) for a in terms for b in terms}
     shapes: list[list[int]] = []
-    for tensors in zip(*(one.tensors for one in examples), strict=True):
+    for tensors in zip(*(example.tensors for example in examples), strict=True):
         shapes.append([])
         for seen in zip(*(x.shape for x in tensors), strict=True):
+            # A term fits if the dimension differs from it by the same constant in all examples.
             fits = (term for term in terms if len({*map(int.__sub__, seen, term)}) == 1)
-            found = {term[-1] + seen[0] - term[0] for term in fits}
-            if len(found) != 1 or min(found) < 0:
+            candidates = {term[-1] + seen[0] - term[0] for term in fits}
+            if len(candidates) != 1 or min(candidates) < 0:
                 return None
-            shapes[-1] += found
+            shapes[-1] += candidates
     return shapes
 
 
@@ -137,7 +144,7 @@ class CachedForward:
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
-        self._examples: dict[str, list[_Example]] = {}
+        self._examples: dict[str, list[_CachedOutput]] = {}
         self._zeros: dict[Tensor, tuple[Tensor, int]] = {}
 
     def clear(self) -> None:
@@ -154,11 +161,15 @@ class CachedForward:
         return zeros.detach()  # autograd copies a gradient that has another reference
 
     def _copy(self, output: object, convert: Callable[[Tensor], Tensor]) -> object:
-        shared = {id(one): one for one in (*self._module.modules(), *self._module.parameters())}
+        """Deep-copy an output and convert its tensors; modules and parameters are shared."""
+        shared = {
+            id(member): member for member in (*self._module.modules(), *self._module.parameters())
+        }
         with _ConvertOnCopy(convert):
             return copy.deepcopy(output, shared)
 
-    def _record_example(self, output: object, sizes: tuple[int, ...]) -> _Example:
+    def _record_example(self, output: object, sizes: tuple[int, ...]) -> _CachedOutput:
+        """Return a detached copy of an output, for inputs of the given sizes."""
         tensors = []
         differentiable = []
 
@@ -167,7 +178,7 @@ class CachedForward:
             differentiable.append(x.requires_grad)
             return tensors[-1]
 
-        return _Example(sizes, self._copy(output, keep), tensors, differentiable)
+        return _CachedOutput(sizes, self._copy(output, keep), tensors, differentiable)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def __call__(self, inputs: Sequence[object], keywords: Mapping[str, object]) -> object:
@@ -187,7 +198,7 @@ class CachedForward:
         sizes = tuple(numbers)
         examples = self._examples.get(key, [])
         shapes = None
-        example = next((one for one in examples if one.sizes == sizes), None)
+        example = next((known for known in examples if known.sizes == sizes), None)
         if example is None and len(examples) >= _MIN_EXAMPLES:
             shapes = _infer_shapes(examples, sizes)
             example = None if shapes is None else examples[-1]
@@ -202,8 +213,9 @@ class CachedForward:
         return output
 
     def _replay_example(
-        self, example: _Example, shapes: list[list[int]] | None, sources: Sequence[Tensor]
+        self, example: _CachedOutput, shapes: list[list[int]] | None, sources: Sequence[Tensor]
     ) -> object:
+        """Return a copy of a recorded output, attached to the parameters and to ``sources``."""
         trained = [p for p in self._module.parameters() if p.requires_grad]
         anchor = _Anchor.apply(self._zero_gradient, *trained)  # type: ignore[no-untyped-call]
         places = {id(x): index for index, x in enumerate(example.tensors)}

@@ -20,10 +20,10 @@ from dectool._utils._greenlets import create_greenlet
 from dectool.communicator import Communicator
 from dectool.optim._ddp._forwards import ForwardPasses
 from dectool.optim._engine._fsdp import ShardOptimizer
-from dectool.optim._engine._model import Model
+from dectool.optim._engine._model import ModelTensors
 from dectool.optim._engine._module_optimizer import ModuleOptimizer
-from dectool.optim._engine._step import Stepper
-from dectool.optim._engine._workers import Workers
+from dectool.optim._engine._step import StrategyStepper
+from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._strategy import Strategy, averages_gradients
 
 
@@ -63,7 +63,7 @@ class DDPEngine:
         shares_buffers: bool,
         forwards: ForwardPasses,
         after_pass: Callable[[], None],
-        workers: Workers | None = None,
+        workers: WorkerGroups | None = None,
     ) -> None:
         self.local = ModuleOptimizer(parameters)
         self._strategy = strategy
@@ -73,12 +73,13 @@ class DDPEngine:
         buffers = "first" if shares_buffers else "own"
         optimizer: torch.optim.Optimizer = self.local
         if workers is not None:
-            optimizer = shards = ShardOptimizer(self.local, module, workers)
+            shards = ShardOptimizer(self.local, module, workers)
+            optimizer = shards
             module = shards.module
-        model = Model(
+        model = ModelTensors(
             optimizer, comm, strategy, module, broadcast=False, buffers=buffers, ignored=ignored
         )
-        self.stepper = Stepper(model, sync="backward", follows_module=True)
+        self.stepper = StrategyStepper(model, sync="backward", follows_module=True)
         self._passes = self.stepper.r.passes
         self._passes.in_no_sync = True
         self._passes.report_to(self, end=True)
@@ -187,9 +188,8 @@ class DDPEngine:
         if overflow or (self._strategy.only_averages_gradients and not self.stepper.is_dry):
             self.skip_local_step(overflow=overflow)
             return
-        suspended = self._step_greenlet = create_greenlet(
-            functools.partial(self._run_strategy, caller)
-        )
+        suspended = create_greenlet(functools.partial(self._run_strategy, caller))
+        self._step_greenlet = suspended
         suspended.gr_context = contextvars.copy_context()  # a greenlet starts with an empty one
         self.local.take_step = lambda: suspended.parent.switch()
         self._resume_strategy()
@@ -223,6 +223,7 @@ class DDPEngine:
         self._hidden_gradients = []
 
     def _resume_strategy(self) -> None:
+        """Switch to the strategy's greenlet, until it waits for the local step or ends."""
         suspended = self._step_greenlet
         assert suspended is not None
         suspended.parent = greenlet.getcurrent()

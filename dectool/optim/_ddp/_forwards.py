@@ -42,7 +42,7 @@ class ForwardPasses:
     def end(self) -> None:
         """Note that the forward pass has ended, if one has begun."""
         if self._begun is not None:
-            (first, synchronized) = self._begun
+            first, synchronized = self._begun
             self._begun = None
             self._ranges.append((range(first, next_node_number()), synchronized))
 
@@ -58,6 +58,10 @@ class ForwardPasses:
         """
         if not (self._ranges and self.is_synchronized()):
             return False
-        latest = self._ranges[-1][1]
-        ranges = [numbers for numbers, synchronized in self._ranges if synchronized or latest]
+        latest_is_synchronized = self._ranges[-1][1]
+        ranges = [
+            numbers
+            for numbers, synchronized in self._ranges
+            if synchronized or latest_is_synchronized
+        ]
         return any(node in numbers for node in nodes for numbers in ranges)

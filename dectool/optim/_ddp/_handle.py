@@ -15,7 +15,7 @@ import torch
 from dectool.errors import ArgumentError
 from dectool.optim._ddp._engine import DDPEngine
 from dectool.optim._engine._serialization import KEY
-from dectool.optim._engine._step import FoundInf, Stepper
+from dectool.optim._engine._step import FoundInf, StrategyStepper
 from dectool.optim._optimizer import DistributedOptimizer
 
 
@@ -68,7 +68,7 @@ class OptimizerHandle(DistributedOptimizer):
         return self._optimizer() or self.engine.local
 
     @property
-    def _stepper(self) -> Stepper:  # type: ignore[override]
+    def _stepper(self) -> StrategyStepper:  # type: ignore[override]
         return self.engine.stepper
 
     @property

@@ -25,7 +25,7 @@ from dectool.optim._ddp._updates import UpdateWatch
 from dectool.optim._engine._checks import describe_tensor
 from dectool.optim._engine._fsdp import is_sharded, local
 from dectool.optim._engine._rejoin import get_recovery
-from dectool.optim._engine._workers import Workers
+from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._params._collectives import broadcast_model, check_agreement, run_among_survivors
 from dectool.optim._params._hooks import bind_weakly
 from dectool.optim._params._parameters import parameters_of, same
@@ -41,7 +41,9 @@ wrapped_modules: weakref.WeakValueDictionary[int, WrappedModule] = weakref.WeakV
 
 def find_modules(parameters: Collection[torch.Tensor]) -> list[WrappedModule]:
     """Return the wrapped modules that have any of some parameters, the newest first."""
-    return [one for one in wrapped_modules.values() if not one.members.isdisjoint(parameters)][::-1]
+    return [
+        module for module in wrapped_modules.values() if not module.members.isdisjoint(parameters)
+    ][::-1]
 
 
 @final
@@ -84,7 +86,7 @@ class WrappedModule:
         broadcast: bool,
         shares_buffers: bool,
         is_synchronized: Callable[[], bool | None],
-        workers: Workers | None = None,
+        workers: WorkerGroups | None = None,
     ) -> None:
         self.module = module
         self.strategy = strategy
@@ -113,9 +115,9 @@ class WrappedModule:
         # A wrapper that this one replaces may or may not have been collected, differently on each
         # rank, so nothing may depend on it.
         finish_averages(module)
-        own = set(module.parameters())
-        for earlier in find_modules(own):
-            if earlier.members <= own:
+        own_parameters = set(module.parameters())
+        for earlier in find_modules(own_parameters):
+            if earlier.members <= own_parameters:
                 earlier._retire_engines(earlier.engines)
                 earlier._forwards_at_step = earlier._forward_count
                 earlier._warned = True
@@ -131,8 +133,8 @@ class WrappedModule:
         """Check and broadcast the tensors that are new to the module; collective if any are."""
         if self.workers is not None and not buffers:
             return  # FSDP swaps whole parameters in and out
-        every = list_tensors(self.module, "parameters")
-        if same(every, self._all_parameters) and not buffers:
+        all_parameters = list_tensors(self.module, "parameters")
+        if same(all_parameters, self._all_parameters) and not buffers:
             return
         # A tied parameter is ignored if any of its names is.
         named = self.module.named_parameters(remove_duplicate=False)
@@ -151,13 +153,13 @@ class WrappedModule:
         new = {name: local(x) for name, x in new.items()}
 
         def exchange(group: Communicator) -> None:
-            check_agreement(group, [describe_tensor(*one) for one in new.items()])
+            check_agreement(group, [describe_tensor(*item) for item in new.items()])
             broadcast_model(group, list(new.values()))
 
         if self._broadcast and (new or buffers):
             with torch.no_grad():
                 run_among_survivors(self.comm, exchange)
-        self._all_parameters = every
+        self._all_parameters = all_parameters
         self.names = {p: name for name, p in parameters.items()}
         floating = [p for p in parameters.values() if p.is_floating_point() or p.is_complex()]
         if set(floating) != self.members:  # else reparametrization has only changed their order
@@ -189,6 +191,7 @@ class WrappedModule:
         return engine
 
     def _set_parameters(self, engine: DDPEngine, parameters: Sequence[torch.nn.Parameter]) -> None:
+        """Give an engine other parameters, or retire it if none of them is trained."""
         if any(p.requires_grad for p in parameters):
             engine.stepper.lifecycle.finish_average()  # another engine may get the rest
             engine.local.select(list(parameters))
@@ -207,7 +210,7 @@ class WrappedModule:
         self._adopt_new_tensors()
         # The strategy's state has the dtype and the device of the parameters, so it restarts.
         self._retire_engines(
-            [one for one in self.engines if one.stepper.r.parameters.is_converted()]
+            [engine for engine in self.engines if engine.stepper.r.parameters.is_converted()]
         )
         if not self.engines and any(p.requires_grad for p in self.parameters):
             self._create_engine(self.parameters)
@@ -240,8 +243,9 @@ class WrappedModule:
             engine.arm(synchronized=synchronized)
 
     def _after_pass(self) -> None:
+        """Count a backward pass, and watch the parameters that no known optimizer trains."""
         self._awaits_backward = False
-        self._backward_count = self._backward_count + 1
+        self._backward_count += 1
         if not self.handles or (self.updates.is_new and not self.strategy.only_averages_gradients):
             stateful = bool(self.engines[0].stepper.lifecycle.state)
             self.updates.record(
@@ -258,12 +262,10 @@ class WrappedModule:
         """
         bypassed = any(engine.bypassed for engine in self.engines)
         handle = self._known_optimizers.get(optimizer)
-        called = self._forward_count > (
-            self._forwards_at_step if handle is None else handle.forwards
-        )
-        if (
-            bypassed and called and self.strategy.only_averages_gradients
-        ) or not self._forward_count:
+        forwards_at_step = self._forwards_at_step if handle is None else handle.forwards
+        called = self._forward_count > forwards_at_step
+        missed_average = bypassed and called and self.strategy.only_averages_gradients
+        if missed_average or not self._forward_count:
             self._warn_of_local_gradients(optimizer)
         if called or (self.engines and not bypassed):
             return True
@@ -332,8 +334,9 @@ class WrappedModule:
     def _assign_engine(
         self, optimizer: torch.optim.Optimizer, taken: Collection[torch.Tensor]
     ) -> OptimizerHandle | None:
-        every = parameters_of(optimizer)
-        wanted = self.members.intersection(every)
+        """Find or create the engine of an optimizer's parameters, and start its strategy."""
+        all_parameters = parameters_of(optimizer)
+        wanted = self.members.intersection(all_parameters)
         if not self.strategy.only_averages_gradients:
             wanted.difference_update(taken)
         if not any(p.requires_grad for p in wanted):
@@ -350,8 +353,9 @@ class WrappedModule:
             self._optimized |= wanted
             self.updates.forget(wanted)
         if handle is None:
-            handle = self._known_optimizers[optimizer] = OptimizerHandle(optimizer, engine)
-        handle.assign(engine, every, wanted)
+            handle = OptimizerHandle(optimizer, engine)
+            self._known_optimizers[optimizer] = handle
+        handle.assign(engine, all_parameters, wanted)
         engine.local.bind(optimizer)
         if not engine.stepper.lifecycle.started:
             with torch.no_grad():
@@ -366,11 +370,15 @@ class WrappedModule:
             exactly: Whether it gets no others, as for a new optimizer. Else it gets all those of
                 the engines that it replaces, as for optimizers that take turns on a parameter.
         """
-        touched = [one for one in self.engines if not wanted.isdisjoint(one.local.parameters)]
+        touched = [
+            engine for engine in self.engines if not wanted.isdisjoint(engine.local.parameters)
+        ]
         if not touched:
             return self._create_engine([p for p in self.parameters if p in wanted])
         first, *others = touched
-        chosen = wanted if exactly else wanted.union(*(one.local.parameters for one in touched))
+        chosen = (
+            wanted if exactly else wanted.union(*(engine.local.parameters for engine in touched))
+        )
         if chosen != wanted and first.replaces_update:
             raise UnsupportedOperation(
                 f"{self.strategy.name} applies the update itself, so it cannot serve optimizers "

@@ -52,7 +52,7 @@ def _check_supported(optimizer: torch.optim.Optimizer, module: WrappedModule) ->
     own = set(parameters_of(optimizer))
     if is_sharded_optimizer(optimizer):
         reason = "broadcasts the parameters from the ranks that own them"
-    elif any(not own.issuperset(parameters_of(one)) for one in find_inner(optimizer)):
+    elif any(not own.issuperset(parameters_of(inner)) for inner in find_inner(optimizer)):
         reason = "overwrites the parameters with master weights"
     else:
         return
@@ -75,8 +75,8 @@ def _warn_of_weight_copies(optimizer: torch.optim.Optimizer, engine: DDPEngine) 
     with torch.no_grad():
         weight = max(stepper.r.trained, key=torch.numel)
         for name, x in {} if weight.is_meta else optimizer.state.get(weight, {}).items():
-            alike = isinstance(x, torch.Tensor) and x.shape == weight.shape
-            if alike and (x.to(weight) - weight).norm() < 0.5 * weight.norm():
+            has_weight_shape = isinstance(x, torch.Tensor) and x.shape == weight.shape
+            if has_weight_shape and (x.to(weight) - weight).norm() < 0.5 * weight.norm():
                 warnings.warn(
                     f"{kind.__name__} keeps a copy of the weights in its state ({name!r}), which "
                     f"{stepper.strategy.name} does not average. If it computes the weights from "
@@ -139,7 +139,7 @@ class StepCall:
             engines = _find_engines(optimizer, self._modules)
             # For a fused optimizer, GradScaler sets these two attributes and always calls step().
             overflow = bool(engines) and bool(vars(optimizer).get("found_inf", False))
-            if not all(one.stepper.strategy.only_averages_gradients for one in engines):
+            if not all(engine.stepper.strategy.only_averages_gradients for engine in engines):
                 _unscale_for_step(optimizer)
             for engine in engines:
                 self._engines.append(engine)
@@ -182,10 +182,10 @@ class StepCall:
             frame.f_locals.get("self") for frame, _ in callers if frame.f_code.co_name == "step"
         )
         return any(
-            one is not self.optimizer
-            and hasattr(one, "param_groups")
-            and type(one).__module__.partition(".")[0] not in _FORWARDING
-            for one in owners
+            owner is not self.optimizer
+            and hasattr(owner, "param_groups")
+            and type(owner).__module__.partition(".")[0] not in _FORWARDING
+            for owner in owners
         )
 
     def abandon(self) -> None:
@@ -206,6 +206,7 @@ def abandon_failed_step(module: WrappedModule) -> None:
 def _before_step(
     optimizer: torch.optim.Optimizer, arguments: StepArguments
 ) -> StepArguments | None:
+    """Begin the strategies' steps; return new arguments if a closure must come first."""
     # A strategy that calls the optimizer itself is already inside its own step.
     if not _module.wrapped_modules or id(optimizer) in stepping:
         return None
@@ -228,7 +229,7 @@ def _before_step(
         return None
     # With a closure, there are no gradients until the optimizer has evaluated it.
     step = StepCall(optimizer, modules)
-    (args, kwargs) = arguments
+    args, kwargs = arguments
     if len(args) > 1 and callable(args[1]):
         return (args[0], step.wrap_closure(args[1]), *args[2:]), kwargs
     if callable(kwargs.get("closure")):
@@ -238,6 +239,7 @@ def _before_step(
 
 
 def _after_step(optimizer: torch.optim.Optimizer) -> None:
+    """End the strategies' steps that :func:`_before_step` has begun."""
     for module in _module.wrapped_modules.values():
         step = module.active_step
         if step is not None and step.optimizer is optimizer:
@@ -275,6 +277,7 @@ def _find_scaled_optimizers(
 def _unscale(
     scaler: torch.amp.GradScaler, optimizer: torch.optim.Optimizer, unscale: Callable[[], FoundInf]
 ) -> FoundInf:
+    """Unscale the gradients through each engine, so that its ranks agree on an overflow."""
     with torch.no_grad():
         for inner, modules in _find_scaled_optimizers(optimizer):
             for engine in _find_engines(inner, modules):

@@ -47,7 +47,10 @@ def register_loaded_optimizers(module: WrappedModule) -> None:
 
 
 def _known_handles(optimizer: torch.optim.Optimizer) -> list[tuple[WrappedModule, OptimizerHandle]]:
-    pairs = [(one, one.find_handle(optimizer)) for one in find_modules(parameters_of(optimizer))]
+    """Return the modules in which an optimizer has a live engine, the oldest first."""
+    pairs = [
+        (module, module.find_handle(optimizer)) for module in find_modules(parameters_of(optimizer))
+    ]
     return [
         (module, handle)
         for module, handle in pairs[::-1]
@@ -56,6 +59,7 @@ def _known_handles(optimizer: torch.optim.Optimizer) -> list[tuple[WrappedModule
 
 
 def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
+    """Add the strategies' state to an optimizer's ``state_dict``, as a hook of that method."""
     if plain.omits_strategies.get():
         return
     indices: dict[torch.Tensor, int] = {p: i for i, p in enumerate(parameters_of(optimizer))}
@@ -69,13 +73,14 @@ def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
         except ArgumentTypeError as error:
             warnings.warn(f"state_dict() omits the strategy: {error}", RuntimeWarning, stacklevel=3)
             continue
-        own = stepper.r.parameters.all
+        parameters = stepper.r.parameters.all
         names = stepper.model.names
         if module.workers is not None:  # the stepper has copies
-            own = handle.engine.local.parameters
+            parameters = handle.engine.local.parameters
             names = module.names
         entry["trained"] = {
-            indices.get(own[i], names[own[i]]): size for i, size in entry["trained"].items()
+            indices.get(parameters[i], names[parameters[i]]): size
+            for i, size in entry["trained"].items()
         }
         entries.append(entry)
         stateful |= bool(entry["state"]) or not module.strategy.only_averages_gradients
@@ -84,7 +89,7 @@ def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
     # torch.distributed.checkpoint drops every key but "state" and "param_groups".
     if (options := distributed_checkpoint_options()) is None:
         state[KEY] = plain.join_entries(entries)
-    elif stateful and (workers := next((one.workers for one, _ in known), None)) is not None:
+    elif stateful and (workers := next((module.workers for module, _ in known), None)) is not None:
         _worker_state.add_record(optimizer, state, plain.join_entries(entries), workers, options)
     elif stateful:
         _dcp.add_entry(state, plain.join_entries(entries), options)
@@ -100,21 +105,23 @@ def _load_pending_entries(
     optimizer: torch.optim.Optimizer, module: WrappedModule, handle: OptimizerHandle
 ) -> None:
     """Load the entries that concern a module into the optimizer's engine."""
-    keys: dict[Any, Any] = dict(module.module.named_parameters())
-    keys.update({name: p for p, name in module.names.items()} if module.workers else {})
-    keys.update(enumerate(parameters_of(optimizer)))
-    others = [one for one in find_modules(parameters_of(optimizer)) if one is not module]
+    parameter_by_key: dict[Any, Any] = dict(module.module.named_parameters())
+    parameter_by_key.update({name: p for p, name in module.names.items()} if module.workers else {})
+    parameter_by_key.update(enumerate(parameters_of(optimizer)))
+    other_modules = [
+        other for other in find_modules(parameters_of(optimizer)) if other is not module
+    ]
     remaining = []
     for entry in plain.split_entries(plain.loaded.pop(optimizer)):
         # An entry of checkpoint format 1 does not list them.
         sizes = entry.get("trained") or {
             i: p.numel() for i, p in enumerate(parameters_of(optimizer)) if p.requires_grad
         }
-        trained = [keys.get(key) for key in sizes]
-        first = next((keys.get(key) for key in sizes if isinstance(key, int)), None)
+        trained = [parameter_by_key.get(key) for key in sizes]
+        first = next((parameter_by_key.get(key) for key in sizes if isinstance(key, int)), None)
         if module.members.issuperset(trained) and not handle.members.isdisjoint(trained):
             _load_entry(module, handle, entry, dict(zip(trained, sizes.values(), strict=True)))
-        elif first not in module.members and any(first in one.members for one in others):
+        elif first not in module.members and any(first in other.members for other in other_modules):
             remaining.append(entry)
         elif entry["state"] or entry["windows"]:
             warnings.warn(
@@ -130,6 +137,7 @@ def _load_pending_entries(
 def _load_entry(
     module: WrappedModule, handle: OptimizerHandle, entry: dict[str, Any], sizes: dict[Any, int]
 ) -> None:
+    """Load an entry that was saved for the parameters in ``sizes``, in that order."""
     engine = handle.engine
     if not sizes.keys() <= set(engine.local.parameters):  # it shares them with another optimizer
         engine = module.merge_engines({*sizes, *handle.members}, exactly=True)

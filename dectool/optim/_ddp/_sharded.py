@@ -26,7 +26,7 @@ from dectool.optim._ddp._module import WrappedModule, find_modules
 from dectool.optim._engine import _dcp, _plain_optimizers as plain
 from dectool.optim._engine._fsdp import check_strategy
 from dectool.optim._engine._rejoin import get_recovery
-from dectool.optim._engine._workers import Workers
+from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._engine._wrapping import find_innermost
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._strategy import Strategy
@@ -42,8 +42,10 @@ def _watch_zero_grad() -> None:
 
     def skip_if_due(optimizer: torch.optim.Optimizer) -> None:
         parameters = parameters_of(optimizer)
-        modules = [one for one in find_modules(parameters) if one.workers is not None]
-        is_due = any(one.awaits_step(optimizer) and one.active_step is None for one in modules)
+        modules = [module for module in find_modules(parameters) if module.workers is not None]
+        is_due = any(
+            module.awaits_step(optimizer) and module.active_step is None for module in modules
+        )
         has_gradients = is_due and any(p.grad is not None for p in parameters)
         if has_gradients and not _torch_compat.is_initializing_state():
             _optimizer_hooks.skip_step(optimizer)
@@ -56,10 +58,16 @@ def _watch_zero_grad() -> None:
 
     @ZERO_GRAD.replace(torch.nn.Module, "zero_grad")
     def zero_grad_of_module(module: torch.nn.Module, *args: Any, **named: Any) -> None:
-        own = set(module.parameters())
-        inner = (one for one in plain.created if find_innermost(one) == [one])
+        module_parameters = set(module.parameters())
+        inner = (
+            optimizer for optimizer in plain.created if find_innermost(optimizer) == [optimizer]
+        )
         # An older optimizer may be garbage that only some ranks have collected.
-        newest = {id(ps[0]): one for one in inner if (ps := parameters_of(one)) and own >= {*ps}}
+        newest = {
+            id(parameters[0]): optimizer
+            for optimizer in inner
+            if (parameters := parameters_of(optimizer)) and module_parameters >= {*parameters}
+        }
         for optimizer in newest.values():
             skip_if_due(optimizer)
         drop_of_module(module, *args, **named)
@@ -74,7 +82,7 @@ class ShardedTraining:
         workers: The workers.
     """
 
-    def __init__(self, strategy: Strategy, workers: Workers) -> None:
+    def __init__(self, strategy: Strategy, workers: WorkerGroups) -> None:
         check_strategy(strategy)
         self.strategy = strategy
         self.workers = workers
@@ -94,13 +102,15 @@ class ShardedTraining:
         self._hooks[id(module)] = module.register_forward_pre_hook(hook, prepend=True)
 
     def _before_forward(self, module: torch.nn.Module, inputs: object) -> None:
+        """Do the work of the wrapper's ``forward``, as a pre-hook of a sharded module."""
         root: _Root | None = vars(module).get(_ATTRIBUTE)
         if root is None:
             # Only the root keeps its hook; the nested sharded modules are part of it.
             for inner in module.modules():
                 if inner is not module and id(inner) in self._hooks:
                     self._hooks.pop(id(inner)).remove()
-            root = vars(module)[_ATTRIBUTE] = _Root(module, self.strategy, self.workers)
+            root = _Root(module, self.strategy, self.workers)
+            vars(module)[_ATTRIBUTE] = root
         if _torch_compat.graph_task_id() != -1:  # activation checkpointing recomputes the pass
             return
         _ambient.begin_pass(trains=torch.is_grad_enabled())
@@ -109,6 +119,7 @@ class ShardedTraining:
 
     @contextmanager
     def _follow_pass(self, backward: BackwardPass) -> Iterator[None]:
+        """After a backward pass, report it to the roots whose parameters' hooks are not called."""
         yield
         roots = self._unreported
         self._unreported = {}
@@ -120,7 +131,7 @@ class ShardedTraining:
 class _Root:
     """A module that is sharded as a whole."""
 
-    def __init__(self, module: torch.nn.Module, strategy: Strategy, workers: Workers) -> None:
+    def __init__(self, module: torch.nn.Module, strategy: Strategy, workers: WorkerGroups) -> None:
         self._module = module
         self._strategy = strategy
         self._workers = workers
@@ -147,7 +158,8 @@ class _Root:
         wrapped = self._wrapped
         shards = _torch_compat.list_fsdp2_shards(self._module)
         if wrapped is None or any(p not in wrapped.names for p in shards):
-            wrapped = self._wrapped = self._start()
+            wrapped = self._start()
+            self._wrapped = wrapped
         _optimizer_hooks.abandon_failed_step(wrapped)
         _worker_state.restore_records(wrapped.members, self._workers)
         _saved_state.register_loaded_optimizers(wrapped)
@@ -155,19 +167,22 @@ class _Root:
         return True
 
     def _start(self) -> WrappedModule:
+        """Wrap the module's sharded parameters; collective."""
         module: Any = self._module
         # FSDP2 lists the sharded parameters only while a module is resharded.
         for inner in module.modules() if self._is_fsdp2 else ():
             if hasattr(inner, "unshard"):
                 inner.reshard()
-        own = _torch_compat.list_fsdp_parameters(module)
+        sharded = _torch_compat.list_fsdp_parameters(module)
         # As in FSDP, the parameters that it ignores stay local.
         module._ddp_params_and_buffers_to_ignore = [
-            name for name, p in module.named_parameters() if p not in own
+            name for name, p in module.named_parameters() if p not in sharded
         ]
-        _worker_state.restore_records(own, self._workers)
+        _worker_state.restore_records(sharded, self._workers)
         # Workers that have loaded their own state differ, as they should.
-        is_resumed = any(not own.isdisjoint(parameters_of(one)) for one in plain.loaded)
+        is_resumed = any(
+            not sharded.isdisjoint(parameters_of(optimizer)) for optimizer in plain.loaded
+        )
         return WrappedModule(
             module,
             self._strategy,

@@ -53,6 +53,7 @@ class UpdateWatch:
 
     @property
     def _is_certain(self) -> bool:
+        """Whether enough changes were seen: one with master weights, and otherwise two."""
         return self._changes >= (1 if self._master_optimizer else 2)
 
     def record(self, parameters: Sequence[torch.nn.Parameter], *, stateful: bool) -> None:

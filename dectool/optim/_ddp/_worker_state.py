@@ -28,7 +28,7 @@ from dectool.communicator import when_imported
 from dectool.optim._engine import _dcp, _plain_optimizers as plain
 from dectool.optim._engine._fsdp import local, localize, shard_like
 from dectool.optim._engine._loads import fingerprint
-from dectool.optim._engine._workers import Workers
+from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._engine._wrapping import find_inner
 from dectool.optim._params._collectives import allreduce_survivors
 from dectool.optim._params._parameters import parameters_of
@@ -47,20 +47,25 @@ _KEY_PATTERN = re.compile(
 
 
 def _list_shapes(optimizer: torch.optim.Optimizer) -> list[list[int]]:
+    """Return for each parameter its whole shape, followed by that of the local shard."""
     return [[*p.shape, *local(p).shape] for p in parameters_of(optimizer)]
 
 
 def _find_optimizers(shapes: list[list[int]]) -> list[torch.optim.Optimizer]:
     """Return the optimizers of parameters with these shapes: the newest of each model."""
-    matching = (one for one in plain.created if _list_shapes(one) == shapes and not find_inner(one))
-    return [*{id(parameters_of(one)[0]): one for one in matching}.values()]
+    matching = (
+        optimizer
+        for optimizer in plain.created
+        if _list_shapes(optimizer) == shapes and not find_inner(optimizer)
+    )
+    return [*{id(parameters_of(optimizer)[0]): optimizer for optimizer in matching}.values()]
 
 
 def add_record(
     optimizer: torch.optim.Optimizer,
     state: dict[str, Any],
     entry: dict[str, Any],
-    workers: Workers,
+    workers: WorkerGroups,
     options: StateDictOptions,
 ) -> None:
     """Put this rank's record into the ``state_dict`` that DCP asks an optimizer for."""
@@ -90,21 +95,27 @@ def add_record(
     state["param_groups"][0][_dcp.RECORD] = file.getvalue()
 
 
-def restore_records(members: Collection[torch.Tensor], workers: Workers) -> None:
+def restore_records(members: Collection[torch.Tensor], workers: WorkerGroups) -> None:
     """Continue from the records for some parameters; collective if there are any."""
     for record in [*_dcp.pending_records]:
         matching = _find_optimizers(record["shapes"])[record["index"] :]
         if not matching or not any(p in members for p in parameters_of(matching[0])):
             continue
-        _dcp.pending_records[:] = [one for one in _dcp.pending_records if one is not record]
+        _dcp.pending_records[:] = [
+            pending for pending in _dcp.pending_records if pending is not record
+        ]
         optimizer = matching[0]
-        parameters = parameters_of(matching[0])
+        parameters = parameters_of(optimizer)
         # The script may have loaded other weights than those of this checkpoint.
-        is_other = "weights" not in record and record["fingerprint"] != fingerprint(parameters)
-        is_other = bool(allreduce_survivors(workers.world, np.int8(is_other), "max"))
+        has_other_weights = "weights" not in record and record["fingerprint"] != fingerprint(
+            parameters
+        )
+        has_other_weights = bool(
+            allreduce_survivors(workers.world, np.int8(has_other_weights), "max")
+        )
         entries = plain.split_entries(record["entry"])
         for entry in entries:
-            entry["weights_replaced"] |= is_other
+            entry["weights_replaced"] |= has_other_weights
         plain.loaded[optimizer] = plain.join_entries(entries)
         if "weights" not in record:
             continue
@@ -112,17 +123,17 @@ def restore_records(members: Collection[torch.Tensor], workers: Workers) -> None
             for p, weight, state in zip(
                 parameters, record["weights"], record["state"], strict=True
             ):
-                if weight is not None and not is_other:
+                if weight is not None and not has_other_weights:
                     local(p).copy_(weight)
                 for name, value in state.items():
-                    given = optimizer.state[p].get(name)
-                    if isinstance(given, torch.Tensor) and isinstance(value, torch.Tensor):
-                        local(given).copy_(value)
+                    current = optimizer.state[p].get(name)
+                    if isinstance(current, torch.Tensor) and isinstance(value, torch.Tensor):
+                        local(current).copy_(value)
                     else:
                         optimizer.state[p][name] = shard_like(value, p)
 
 
-def _format_key(group: str, workers: Workers, worker: int, count: int) -> str:
+def _format_key(group: str, workers: WorkerGroups, worker: int, count: int) -> str:
     shard = f"shard{workers.own.rank}of{workers.own.size}"
     return f"dectool.v{FORMAT}.{group}.worker{worker}of{count}.{shard}"
 
@@ -139,10 +150,10 @@ def _pop_records(planner: DefaultSavePlanner | DefaultLoadPlanner) -> dict[str, 
     return records
 
 
-def _select_records(planner: Any, workers: Workers) -> list[str]:
+def _select_records(planner: Any, workers: WorkerGroups) -> list[str]:
     """Return the keys of this rank's records, for the optimizers that are being loaded."""
     matches = (_KEY_PATTERN.fullmatch(key) for key in planner.metadata.state_dict_metadata)
-    saved = {one["group"]: (int(one["W"]), int(one["S"])) for one in matches if one}
+    saved = {match["group"]: (int(match["W"]), int(match["S"])) for match in matches if match}
     keys = []
     for group, (count, shards) in saved.items():
         if not any(str(key).startswith(f"{group}.") for key in planner.state_dict):
@@ -161,7 +172,7 @@ def _select_records(planner: Any, workers: Workers) -> list[str]:
     return keys
 
 
-def install(workers: Workers) -> None:
+def install(workers: WorkerGroups) -> None:
     """Make DCP's default planners store and load the records, for the rest of the process."""
 
     def patch(planners: ModuleType) -> None:
@@ -188,12 +199,12 @@ def install(workers: Workers) -> None:
             _pop_records(planner)
             keys = _select_records(planner, workers)
             saved = planner.metadata.state_dict_metadata
-            given = plan(planner)
+            script_plan = plan(planner)
             wanted = {key: torch.empty(saved[key].size, dtype=torch.uint8) for key in keys}
             # The flat state is the planner's own, so the script's does not get these keys.
             planner.state_dict = {**planner.state_dict, **wanted} if wanted else planner.state_dict
-            own = planners.create_default_local_load_plan(wanted, planner.metadata).items
-            return dataclasses.replace(given, items=[*given.items, *own])
+            record_items = planners.create_default_local_load_plan(wanted, planner.metadata).items
+            return dataclasses.replace(script_plan, items=[*script_plan.items, *record_items])
 
         @WORKER_STATE.replace(loading, "commit_tensor")
         def commit_tensor(

@@ -24,7 +24,7 @@ from dectool.optim._ddp._handle import OptimizerHandle
 from dectool.optim._ddp._module import WrappedModule
 from dectool.optim._engine import _dcp, _plain_optimizers
 from dectool.optim._engine._rejoin import register
-from dectool.optim._engine._step import Stepper
+from dectool.optim._engine._step import StrategyStepper
 from dectool.optim._engine._wrapping import find_innermost
 from dectool.optim._optimizer import DistributedOptimizer
 from dectool.optim._params._hooks import bind_weakly
@@ -145,6 +145,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
                 )
 
     def _start(self, comm: Communicator, *, broadcast: bool) -> WrappedModule:
+        """Install the hooks, and begin to train the module among some ranks; collective."""
         _optimizer_hooks.install()
         _dcp.load_saved_entries()
         _torch_compat.replace_join(DistributedDataParallel)
@@ -169,7 +170,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         if self._origin is None or not trains:
             return None
         script = _ambient.script
-        (comm, size) = self._origin
+        comm, size = self._origin
         comm = comm or _ambient.program.get() or (script.comm if script else None)
         if comm is not None and comm.size != size:
             raise ArgumentError(
@@ -204,6 +205,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_forward(self, inputs: Any = (), keywords: Any = None) -> tuple[Any, Any]:
+        """Arm the engines if the pass records gradients; return the inputs on the device."""
         _ambient.begin_pass(trains=torch.is_grad_enabled())
         wrapped = (self._wrapped or self._start_copy()) if torch.is_grad_enabled() else None
         if wrapped is not None:
@@ -222,6 +224,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _skips_computing(self) -> bool:
+        """Return whether a cached output will do, as in the dry steps of a rank that rejoins."""
         if any(stepper.can_skip_computing for stepper in self._steppers):
             # A script may keep the result of an evaluation, as its best loss so far.
             return self.module.training and torch.is_grad_enabled()
@@ -250,10 +253,12 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         if not options.get("enable", True):
             yield
             return
-        if options.get(names[2]) or not options.get(names[0], True):
+        throws = options.get("throw_on_early_termination")
+        if throws or not options.get("divide_by_initial_world_size", True):
             warnings.warn(
-                f"join() ignores {names[0]}=False and {names[2]}=True: idle ranks take part in "
-                "every step, with a gradient of zero",
+                "join() ignores divide_by_initial_world_size=False and "
+                "throw_on_early_termination=True: idle ranks take part in every step, with a "
+                "gradient of zero",
                 RuntimeWarning,
                 stacklevel=3,
             )
@@ -296,19 +301,19 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         return list(self._wrapped.handles)
 
     @property
-    def _steppers(self) -> list[Stepper]:
-        return [] if self._wrapped is None else [one.stepper for one in self._wrapped.engines]
+    def _steppers(self) -> list[StrategyStepper]:
+        return [] if self._wrapped is None else [engine.stepper for engine in self._wrapped.engines]
 
     def _register_optimizer(self, optimizer: torch.optim.Optimizer) -> list[OptimizerHandle]:
         """Return the handles of an optimizer, or of those that it wraps; collective."""
         wrapped = self._wrapped
         if wrapped is None:
             return []
-        found = [
+        handles = [
             _optimizer_hooks.register_optimizer(wrapped, inner)
             for inner in find_innermost(optimizer)
         ]
-        return [handle for handle in found if handle is not None]
+        return [handle for handle in handles if handle is not None]
 
     def _register_newest_optimizers(self) -> None:
         """Register the newest optimizer of each parameter before its first step; collective."""
@@ -318,13 +323,13 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         wrapped.prepare()
         # An older optimizer may be garbage that only some ranks have collected.
         seen = set[torch.Tensor]()
-        found = []
+        newest = []
         for optimizer in reversed(list(_plain_optimizers.created)):
-            own = wrapped.members.intersection(parameters_of(optimizer))
-            if own and seen.isdisjoint(own):
-                found.append(optimizer)
-                seen |= own
-        for optimizer in reversed(found):
+            trained = wrapped.members.intersection(parameters_of(optimizer))
+            if trained and seen.isdisjoint(trained):
+                newest.append(optimizer)
+                seen |= trained
+        for optimizer in reversed(newest):
             self._register_optimizer(optimizer)
 
     # -- the rest of PyTorch's interface ---------------------------------------------------------
@@ -367,6 +372,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
 
 def _select_communicator(comm: Communicator | None, group: Any) -> Communicator:
+    """Return the communicator of a process group, else ``comm``, else the script's."""
     if comm is None and _ambient.script is None:
         raise ArgumentError(
             "DistributedDataParallel has no communicator; call dectool.init() first, or pass comm"

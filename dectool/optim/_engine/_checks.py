@@ -68,8 +68,8 @@ def check_parameters(
         UnsupportedOperation: A parameter is on a device that backends do not support.
     """
     devices: dict[bool, str] = {}
-    for place, parameter in enumerate(parameters_of(optimizer)):
-        name = names.get(parameter, str(place))
+    for index, parameter in enumerate(parameters_of(optimizer)):
+        name = names.get(parameter, str(index))
         if not (parameter.is_floating_point() or parameter.is_complex()):
             raise ArgumentTypeError(
                 f"parameter {name} is {dtype_name(parameter)}, and integers cannot be averaged; "
@@ -117,6 +117,7 @@ def check_tolerance(strategy: Strategy, ops: Fallible) -> None:
             RuntimeWarning,
             stacklevel=1,
         )
+    # Rank 1 warns, since rank 0 is the one that may be missing.
     if ops.rank == 1 and tolerance.needs_rank_0 and "loss of rank 0" in hazards:
         warnings.warn(
             f"{strategy!r} keeps the global model on rank 0, which may fail in this run; while it "
@@ -132,11 +133,11 @@ def collect_tensors(
     names: dict[torch.nn.Parameter, str],
 ) -> dict[str, torch.Tensor]:
     """Return parameters and buffers by name, whose shapes and dtypes ranks must share."""
-    found: dict[str, torch.Tensor] = {f"parameter {name!r}": p for p, name in names.items()}
-    for place, parameter in enumerate(parameters_of(optimizer)):
+    parameters: dict[str, torch.Tensor] = {f"parameter {name!r}": p for p, name in names.items()}
+    for index, parameter in enumerate(parameters_of(optimizer)):
         if parameter not in names:
-            found[f"parameter {place} of the optimizer"] = parameter
-    return found | {f"buffer {name!r}": buffer for name, buffer in buffers.items()}
+            parameters[f"parameter {index} of the optimizer"] = parameter
+    return parameters | {f"buffer {name!r}": buffer for name, buffer in buffers.items()}
 
 
 def describe_tensor(name: str, tensor: torch.Tensor) -> str:

@@ -94,9 +94,12 @@ def save_from_lowest_rank(parameters: Iterable[torch.Tensor]) -> None:
 
 
 def _has_differing_replica(plans: Iterable[SavePlan]) -> bool:
+    """Return whether the plans save a tensor in the shape of a model whose replicas differ."""
     shapes = frozenset().union(*_replica_shapes)
     tensors = (item.tensor_data for plan in plans for item in plan.items)
-    return bool(shapes) and any(one is not None and tuple(one.size) in shapes for one in tensors)
+    return bool(shapes) and any(
+        tensor is not None and tuple(tensor.size) in shapes for tensor in tensors
+    )
 
 
 @functools.cache
@@ -108,12 +111,12 @@ def _patch_save_planner() -> None:
         def create_global_plan(self: DefaultSavePlanner, all_plans: list[SavePlan]) -> object:
             if not _has_differing_replica(all_plans):
                 return create(self, all_plans)
-            given = self.dedup_save_to_lowest_rank
+            previous = self.dedup_save_to_lowest_rank
             self.dedup_save_to_lowest_rank = True
             try:
                 return create(self, all_plans)
             finally:
-                self.dedup_save_to_lowest_rank = given
+                self.dedup_save_to_lowest_rank = previous
 
     when_imported(PLANNERS, patch)
 

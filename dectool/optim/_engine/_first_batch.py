@@ -26,7 +26,7 @@ _FRAMEWORKS = ("accelerate", "lightning", "pytorch_lightning", "transformers")
 def warn_of_ddp(modules: Iterable[object]) -> None:
     """Warn if PyTorch's ``DistributedDataParallel`` is among some objects."""
     # dectool's wrapper inherits from that class, but has no reducer in its __dict__.
-    if any(isinstance(one, torch.nn.Module) and "reducer" in vars(one) for one in modules):
+    if any(isinstance(module, torch.nn.Module) and "reducer" in vars(module) for module in modules):
         warnings.warn(
             "the model is inside PyTorch's DistributedDataParallel, which averages gradients in "
             "every step, whatever the strategy; remove it, or use optim.DistributedDataParallel "
@@ -71,11 +71,12 @@ class FirstBatch:
                     self._handles.append(module.register_forward_pre_hook(hook, with_kwargs=True))
 
     def _record(self, module: torch.nn.Module, *inputs: object) -> None:
+        """Hash the inputs of the first forward pass that trains, and look for PyTorch's DDP."""
         if self.digest or not torch.is_grad_enabled():
             return
-        found: list[torch.Tensor] = []
-        map_tensors(found.append, inputs)  # which also looks into dataclasses
-        dense = (x for x in found if type(x) is torch.Tensor and x.layout == torch.strided)
+        tensors: list[torch.Tensor] = []
+        map_tensors(tensors.append, inputs)  # which also looks into dataclasses
+        dense = (x for x in tensors if type(x) is torch.Tensor and x.layout == torch.strided)
         if batch := [x for x in dense if not x.is_meta]:
             self.digest = int(hash_sample(batch, 4096)[:8], 16)
         frames = [frame for frame, _ in traceback.walk_stack(None)]

@@ -20,7 +20,7 @@ from dectool.optim._params._collectives import run_among_survivors
 _T = TypeVar("_T")
 
 
-class Newest(NamedTuple):
+class NewestState(NamedTuple):
     """The steps of the ranks' states.
 
     Attributes:
@@ -40,25 +40,28 @@ def _among_founders(comm: Communicator, work: Callable[[Communicator], _T]) -> _
     return result
 
 
-def find_newest(comm: Communicator, loaded: int, saved: int) -> Newest:
+def find_newest(comm: Communicator, loaded: int, saved: int) -> NewestState:
     """Compare the steps that the programs have loaded and that the sites have saved; collective."""
     rows = _among_founders(comm, lambda group: group.allgather(np.array([loaded, saved])))
     step = int(rows.max())
     is_loaded = bool(rows[:, 0].max() == rows.max())
-    return Newest(step, is_loaded, bool(rows[:, 0 if is_loaded else 1].min() == step))
+    return NewestState(step, is_loaded, bool(rows[:, 0 if is_loaded else 1].min() == step))
 
 
 def share_state(comm: Communicator, state: RunState | None) -> RunState | None:
     """Return a copy of the lowest rank's state, or ``None`` if no rank has one; collective."""
-    own = () if state is None else _snapshot.encode(state, copy=False).buffers
+    own_buffers = () if state is None else _snapshot.encode(state, copy=False).buffers
 
     def exchange(group: Communicator) -> list[Buffer]:
-        counts = group.allgather(np.array([len(own)]))[:, 0]
+        counts = group.allgather(np.array([len(own_buffers)]))[:, 0]
         root = int(np.argmax(counts > 0))
-        mine = own if group.rank == root else [np.empty(0, np.uint8)] * int(counts[root])
-        sizes = group.broadcast(np.array([0, *(one.nbytes for one in mine)]), root)[1:]
-        given = own if group.rank == root else (np.empty(size, np.uint8) for size in sizes)
-        return [group.broadcast(one, root) for one in given]
+        sized = own_buffers if group.rank == root else [np.empty(0, np.uint8)] * int(counts[root])
+        # The leading zero keeps the array of integers and non-empty if no rank has a state.
+        sizes = group.broadcast(np.array([0, *(buffer.nbytes for buffer in sized)]), root)[1:]
+        outgoing = (
+            own_buffers if group.rank == root else (np.empty(size, np.uint8) for size in sizes)
+        )
+        return [group.broadcast(buffer, root) for buffer in outgoing]
 
     buffers = _among_founders(comm, exchange)
     return _snapshot.decode(Message(tuple(buffers), None), copy=False) if buffers else None

@@ -19,23 +19,23 @@ _MAX_OFFSET = 2
 
 def read_variables(names: Collection[str] | None = None) -> dict[str, object]:
     """Return the variables of the user's frames, or some of them, as "function:variable"."""
-    found: dict[str, object] = {}
+    by_name: dict[str, object] = {}
     for frame, _ in traceback.walk_stack(sys._getframe()):
         code = frame.f_code
         module = str(frame.f_globals.get("__name__"))
         if code.co_filename.startswith(LIBRARIES) or module.partition(".")[0] == "dectool":
             # These start a program: integrations/script/_rank.py and communicator/_ambient.py.
-            if code.co_name in ("run_rank", "call") and found:
+            if code.co_name in ("run_rank", "call") and by_name:
                 break  # further out is the launcher, or the simulation with all ranks' objects
             continue
         variables = frame.f_locals
         for name, value in [*variables.items()]:
             if names is None or f"{code.co_name}:{name}" in names:
-                found.setdefault(f"{code.co_name}:{name}", value)
+                by_name.setdefault(f"{code.co_name}:{name}", value)
         # Before Python 3.13 the frame keeps this copy, and with it the tensors of one step.
         if type(variables) is dict and code.co_flags & inspect.CO_OPTIMIZED and not frame.f_trace:
             variables.clear()
-    return found
+    return by_name
 
 
 @final
@@ -59,7 +59,9 @@ class StepCounters:
             }
         elif before := self.offsets if self._is_known else self._first:
             now = _read_offsets(before, position)
-            self.offsets = {name: one for name, one in before.items() if now.get(name) == one}
+            self.offsets = {
+                name: offset for name, offset in before.items() if now.get(name) == offset
+            }
             self._is_known = True
 
 
@@ -69,11 +71,16 @@ def measure_lead(theirs: Mapping[str, int], position: int) -> int:
     A script that resumes may repeat a step, or restore no step count. A variable that is far
     behind counts from the start of the process, and says nothing.
     """
-    leads = [own - theirs[name] for name, own in _read_offsets(theirs, position).items()]
+    leads = [offset - theirs[name] for name, offset in _read_offsets(theirs, position).items()]
     return max((lead for lead in leads if lead >= -_MAX_OFFSET), default=0)
 
 
 def _read_offsets(names: Collection[str] | None, position: int) -> dict[str, int]:
+    """Return the user's integer variables, or those in ``names``, minus ``position``."""
     if names is not None and not names:
         return {}
-    return {name: one - position for name, one in read_variables(names).items() if type(one) is int}
+    return {
+        name: value - position
+        for name, value in read_variables(names).items()
+        if type(value) is int
+    }

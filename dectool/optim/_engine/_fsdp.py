@@ -21,7 +21,7 @@ from torch.utils.hooks import RemovableHandle
 from dectool._utils import _torch_compat
 from dectool._utils._tensors import map_tensors
 from dectool.errors import UnsupportedOperation
-from dectool.optim._engine._workers import Workers
+from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._strategy import Strategy
@@ -89,7 +89,7 @@ class ShardOptimizer(torch.optim.Optimizer):
         on_caught_up: Called when the copies have received the progress of local steps.
     """
 
-    def __init__(self, inner: torch.optim.Optimizer, model: torch.nn.Module, workers: Workers):
+    def __init__(self, inner: torch.optim.Optimizer, model: torch.nn.Module, workers: WorkerGroups):
         self.inner = inner
         self.workers = workers
         self._model = model
@@ -133,6 +133,7 @@ class ShardOptimizer(torch.optim.Optimizer):
                 self._hooks.pop(parameter).remove()
 
     def _copy_of(self, parameter: Any) -> torch.nn.Parameter:
+        """Return the plain copy of a parameter's local shard, which the first call creates."""
         if parameter not in self._copies:
             self._copies[parameter] = torch.nn.Parameter(local(parameter).detach().clone())
             if is_sharded(parameter):  # FSDP1 calls the hooks before it reduces the gradient
@@ -150,6 +151,7 @@ class ShardOptimizer(torch.optim.Optimizer):
         self.on_gradient_ready(self._copies[parameter])
 
     def _catch_up(self, *arguments: object) -> None:
+        """Refresh stale copies before the model's ``state_dict`` is read or loaded."""
         if self._copies_are_stale:
             self.read_shards()
         self._after_step = False
@@ -167,6 +169,7 @@ class ShardOptimizer(torch.optim.Optimizer):
             self.on_caught_up()
 
     def _copy_to_model(self) -> None:
+        """Write the copies to the shards unless they are stale, and any new gradients."""
         for parameter, copy in self._copies.items():
             if not self._skips_copies:
                 local(parameter).data.copy_(copy)
@@ -225,6 +228,8 @@ def unwrap(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
 
 
 class _ShardParamGroup(dict[str, Any]):
+    """A parameter group with copies for parameters, whose options are written through."""
+
     def __init__(self, real: dict[str, Any], copies: list[torch.nn.Parameter]) -> None:
         super().__init__(real, params=copies)
         self._real = real

@@ -30,15 +30,17 @@ def warn_of_host_copies(strategy: object, r: Replica) -> None:
     if r.comm.rank or not r.on_device:
         return
     strategy = getattr(strategy, "between", strategy)
-    C = vars(strategy).get("compressor")
+    compressor = vars(strategy).get("compressor")
     gossips = isinstance(strategy, (ATC, AWC, CHOCO))
     if isinstance(strategy, ByAlgorithm) and type(strategy.algorithm) not in LINEAR:
         what = strategy.name
         fix = "a strategy of dectool.optim"
-    elif C is None or (type(C) is BlockTopK and gossips):
+    elif compressor is None or (type(compressor) is BlockTopK and gossips):
         return
-    elif missing := sorted({bucket.dtype for bucket in r.x} - set(resident_with(C))):
-        what = f"the compressor {C.name}" + (f" for {missing[0]}" if resident_with(C) else "")
+    elif missing := sorted({bucket.dtype for bucket in r.x} - set(resident_with(compressor))):
+        what = f"the compressor {compressor.name}" + (
+            f" for {missing[0]}" if resident_with(compressor) else ""
+        )
         known = {name: resident_with(get(spec)) for name, spec in _KERNELS.items()}
         names = [name for name, dtypes in known.items() if set(missing) <= set(dtypes)]
         fix = " or ".join(filter(None, [", ".join(names[:-1]), *names[-1:]])) or "no compressor"

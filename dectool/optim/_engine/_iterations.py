@@ -73,17 +73,19 @@ class Iterations:
         """Note the start of a loop."""
         self.loop += 1
         texts = {
-            name: repr(_to_plain(_get_rng_state(one))) for name, one in self._find_streams().items()
+            name: repr(_to_plain(_get_rng_state(rng))) for name, rng in self._find_streams().items()
         }
         self._origins = {k: hashlib.sha256(text.encode()).hexdigest() for k, text in texts.items()}
 
     def mark(self, step: int, positions: Mapping[int, int]) -> None:
         """Note the start of an iteration."""
         loaders = (reference() for reference in self._loaders)
-        places = [None if one is None else one.state_dict() for one in loaders]
-        streams = {name: _get_rng_state(one) for name, one in self._find_streams().items()}
+        loader_positions = [None if loader is None else loader.state_dict() for loader in loaders]
+        streams = {name: _get_rng_state(rng) for name, rng in self._find_streams().items()}
         self.marks.append(
-            IterationStart(self.loop, step, dict(positions), places, streams, self._origins)
+            IterationStart(
+                self.loop, step, dict(positions), loader_positions, streams, self._origins
+            )
         )
 
     def move_to(self, mark: IterationStart, *, is_own: bool) -> None:
@@ -93,51 +95,54 @@ class Iterations:
             if position is not None and (loader := reference()) is not None:
                 loader._move_to(position)
         # The peer may have first used a stream within the loop.
-        for purpose in (name[5:] for name in mark.streams if name.startswith("comm ")):
+        for purpose in (
+            name.removeprefix("comm ") for name in mark.streams if name.startswith("comm ")
+        ):
             comm.rng(purpose.removeprefix(_SHARED), shared=purpose.startswith(_SHARED))
-        for name, one in self._find_streams().items():
+        for name, rng in self._find_streams().items():
             began_equal = self._origins.get(name, "") == mark.origins.get(name)
             if name in mark.streams and (is_own or began_equal or _SHARED in name):
-                _set_rng_state(one, mark.streams[name])
+                _set_rng_state(rng, mark.streams[name])
             else:
                 _seed_rng(
-                    one, process_seed(comm._clock.seed, int(comm.rank), f"{name} {mark.step}")
+                    rng, process_seed(comm._clock.seed, int(comm.rank), f"{name} {mark.step}")
                 )
 
     def _find_streams(self) -> dict[str, object]:
+        """Return this rank's random generators by name: global, communicator's, registered."""
         streams = {"torch": torch.default_generator, "numpy": np.random, "python": random}
         if torch.cuda.is_initialized() and torch.cuda.default_generators:  # type: ignore[no-untyped-call]
             streams["cuda"] = torch.cuda.default_generators[torch.cuda.current_device()]
-        streams |= {f"comm {name}": one for name, one in self._comm._clock._generators.items()}
-        return streams | {f"registered {name}": one for name, one in self._generators.items()}
+        streams |= {f"comm {name}": rng for name, rng in self._comm._clock._generators.items()}
+        return streams | {f"registered {name}": rng for name, rng in self._generators.items()}
 
 
 def _to_plain(state: object) -> Any:
     """Return a state with lists for arrays, whose unsigned types old safetensors lacks."""
     if isinstance(state, dict):
-        return {key: _to_plain(one) for key, one in state.items()}
+        return {key: _to_plain(value) for key, value in state.items()}
     return state.tolist() if isinstance(state, (np.ndarray, torch.Tensor)) else state
 
 
-def _get_rng_state(one: Any) -> object:
-    if isinstance(one, np.random.Generator):
-        return one.bit_generator.state
-    if isinstance(one, torch.Generator):
-        return one.get_state()
-    return one.getstate() if hasattr(one, "getstate") else one.get_state(legacy=False)
+def _get_rng_state(rng: Any) -> object:
+    if isinstance(rng, np.random.Generator):
+        return rng.bit_generator.state
+    if isinstance(rng, torch.Generator):
+        return rng.get_state()
+    return rng.getstate() if hasattr(rng, "getstate") else rng.get_state(legacy=False)
 
 
-def _set_rng_state(one: Any, state: Any) -> None:
-    if isinstance(one, np.random.Generator):
-        one.bit_generator.state = state
-    elif isinstance(one, torch.Generator):
-        one.set_state(torch.tensor(state, dtype=torch.uint8, device="cpu"))
+def _set_rng_state(rng: Any, state: Any) -> None:
+    if isinstance(rng, np.random.Generator):
+        rng.bit_generator.state = state
+    elif isinstance(rng, torch.Generator):
+        rng.set_state(torch.tensor(state, dtype=torch.uint8, device="cpu"))
     else:
-        (one.setstate if hasattr(one, "setstate") else one.set_state)(state)
+        (rng.setstate if hasattr(rng, "setstate") else rng.set_state)(state)
 
 
-def _seed_rng(one: Any, seed: int) -> None:
-    if isinstance(one, np.random.Generator):
-        one.bit_generator.state = type(one.bit_generator)(seed).state
+def _seed_rng(rng: Any, seed: int) -> None:
+    if isinstance(rng, np.random.Generator):
+        rng.bit_generator.state = type(rng.bit_generator)(seed).state
     else:
-        (one.manual_seed if isinstance(one, torch.Generator) else one.seed)(seed)
+        (rng.manual_seed if isinstance(rng, torch.Generator) else rng.seed)(seed)

@@ -10,7 +10,7 @@ import enum
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, final
+from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 import torch
@@ -21,7 +21,7 @@ from dectool.optim._params._collectives import allreduce_survivors, fetch_from_l
 from dectool.optim._params._flat import ALIGN
 
 if TYPE_CHECKING:
-    from dectool.optim._engine._step import Stepper
+    from dectool.optim._engine._step import StrategyStepper
 
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 """Options of a parameter group that schedulers change."""
@@ -40,6 +40,30 @@ class JoinEvent(enum.IntEnum):
     STEP = 4
 
 
+class JoinMessage(NamedTuple):
+    """What a rank contributes to an announcement, of which all ranks get the maximum.
+
+    Attributes:
+        event: The next event.
+        block: Index of the block, among the open ones, that the event belongs to.
+        done: See :class:`GradientSync`.
+        pending: Whether that has a pending state.
+        is_idle: Whether the rank has run out of batches; in the result, whether any has.
+    """
+
+    event: JoinEvent
+    block: int = 0
+    done: bool = False
+    pending: bool = False
+    is_idle: bool = False
+
+    def allreduce(self, comm: Communicator) -> JoinMessage:
+        """Return the maximum of each field over the live ranks; collective."""
+        maxima = allreduce_survivors(comm, np.array(self, np.int8), "max")
+        event, block, *flags = maxima.tolist()
+        return JoinMessage(JoinEvent(event), block, *map(bool, flags))
+
+
 @final
 class Join:
     """The state of ``DistributedOptimizer.join``.
@@ -53,8 +77,8 @@ class Join:
             take their learning rate from the one that has missed the fewest.
     """
 
-    def __init__(self, stepper: Stepper) -> None:
-        self._stepper: Stepper = weakref.proxy(stepper)
+    def __init__(self, stepper: StrategyStepper) -> None:
+        self._stepper: StrategyStepper = weakref.proxy(stepper)
         self._r = stepper.r
         self.missed = 0
         self.lagging = False
@@ -90,16 +114,16 @@ class Join:
         sync = self._stepper.sync
         if r.passes.joining and not self._idle:
             index = _open_blocks[r.comm].index(self)
-            message = [event, index, sync.done, sync.pending is not None, 0]
-            # The last element is 1 on idle ranks, so its maximum tells whether there are any.
-            self._uneven |= bool(allreduce_survivors(r.comm, np.array(message, np.int8), "max")[-1])
+            message = JoinMessage(event, index, done=sync.done, pending=sync.pending is not None)
+            self._uneven |= message.allreduce(r.comm).is_idle
             self._last_step = r.k + 1
 
     def _follow_training_ranks(self, blocks: list[Join]) -> None:
-        idle = np.array([JoinEvent.NOTHING, 0, 0, 0, 1], np.int8)
-        while (message := allreduce_survivors(self._r.comm, idle, "max"))[0]:
-            event, index, done, pending, _ = message.tolist()
-            blocks[index]._shadow_event(JoinEvent(event), done=bool(done), pending=bool(pending))
+        """Take part in what the training ranks announce, until all ranks are idle."""
+        idle = JoinMessage(JoinEvent.NOTHING, is_idle=True)
+        while (message := idle.allreduce(self._r.comm)).event is not JoinEvent.NOTHING:
+            block = blocks[message.block]
+            block._shadow_event(message.event, done=message.done, pending=message.pending)
 
     def _shadow_event(self, event: JoinEvent, *, done: bool, pending: bool) -> None:
         """Take part in an event without a gradient of this rank's own."""
@@ -113,18 +137,19 @@ class Join:
         if event is JoinEvent.SYNCHRONIZE:
             stepper.synchronize(again=True)
         elif event is JoinEvent.STEP:
-            own = self._get_options()
+            own_options = self._get_options()
             stepper.step()
             stepper.end_step()
             self.missed += 1
             if stepper.replicas is None:
-                self._set_options(own)
+                self._set_options(own_options)
         else:
             voters = r.comm if event is JoinEvent.VOTE_OF_ALL else stepper.replicas
             assert voters is not None
             stepper.loss_scale.vote(voters, None, averaged=done)
 
     def _finish_uneven_block(self) -> None:
+        """Make the loss scales equal again, and note whether schedulers have missed steps."""
         stepper = self._stepper
         if self._idle:
             stepper.drop_gradients()
@@ -151,8 +176,8 @@ class Join:
             root = int(allreduce_survivors(replicas, -1 if self._idle else replicas.rank, "max"))
             if root >= 0:
                 message = Buckets(r.message_layout, bucket_bytes=None, align=ALIGN)
-                for place, flat in enumerate(message.views):
-                    r.copy_gradient(place, flat)
+                for index, flat in enumerate(message.views):
+                    r.copy_gradient(index, flat)
                 flags, *gradients = replicas.broadcast(message, root).views
                 if self._idle:
                     r.optimizer.zero_grad()
@@ -163,10 +188,12 @@ class Join:
         return [(g, name) for g in groups for name in _SCHEDULED if g.get(name) is not None]
 
     def _get_options(self) -> list[float]:
+        """Return the scheduled options of all parameter groups as a flat list of numbers."""
         values = [group[name] for group, name in self._list_scheduled()]
-        return [float(x) for one in values for x in (one if _is_sequence(one) else [one])]
+        return [float(x) for value in values for x in (value if _is_sequence(value) else [value])]
 
     def _set_options(self, options: list[float]) -> None:
+        """Invert :meth:`_get_options`."""
         values = iter(options)
 
         def replaced(old: Any) -> Any:

@@ -17,11 +17,11 @@ from dectool.algorithms import State
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError, ContractError, DataError, MessageLostError
 from dectool.optim._engine import _serialization
-from dectool.optim._engine._loads import Load, LoadDetector, fingerprint
+from dectool.optim._engine._loads import LoadDetector, WeightLoad, fingerprint
 from dectool.optim._engine._overlap import Overlap
 from dectool.optim._params._collectives import allreduce_survivors, run_among_survivors
 from dectool.optim._params._parameters import parameters_of
-from dectool.optim._pipeline._deferred import Deferred
+from dectool.optim._pipeline._deferred import DeferredAverage
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Strategy, check_kinds, finish, has_state, start_from_mean
 
@@ -37,7 +37,7 @@ class Lifecycle:
         r: The replica.
         strategy: The strategy.
         model: The model, if known.
-        follows_module: See :class:`Stepper`.
+        follows_module: See :class:`StrategyStepper`.
 
     Attributes:
         state: The state after the last step.
@@ -60,7 +60,7 @@ class Lifecycle:
                     f"{strategy!r} completes its average in the forward pass, so it needs the "
                     "model; pass model=model to DistributedOptimizer, or omit overlap=True"
                 )
-            r.pipeline.deferred = Deferred(r, model)
+            r.pipeline.deferred = DeferredAverage(r, model)
         self.state = State()
         self.started = False
         hooked = None if follows_module else model  # a wrapper reports its forward passes
@@ -88,9 +88,12 @@ class Lifecycle:
         changed = self._loaded is not None
         self.resume()
         outdated = r.parameters.outdated()
-        load = Load.NONE if self._loads is None else self._loads.poll()
+        load = WeightLoad.NONE if self._loads is None else self._loads.poll()
         # Rank 0 may load its own weights, which are new only to the others.
-        if load is not Load.NONE and self._any_rank("weights", load is Load.NEW_VALUES)[0]:
+        if (
+            load is not WeightLoad.NONE
+            and self._any_rank("weights", load is WeightLoad.NEW_VALUES)[0]
+        ):
             self.state = self._strategy.reanchored(r, self.state)
             changed = True
         if outdated:
@@ -153,8 +156,8 @@ class Lifecycle:
         if self.started:
             r.select_graph(r.k)
             # Windows were opened from the same model, and to open them again is collective.
-            first = self.state if r.windows else strategy.init(r)
-            self.state = strategy.take_over(r, first, received)
+            initial = self.state if r.windows else strategy.init(r)
+            self.state = strategy.take_over(r, initial, received)
         self._loaded = None
         self._reset_tracking()
 
@@ -171,8 +174,8 @@ class Lifecycle:
         )
         try:
             return [
-                bool(one)
-                for one in allreduce_survivors(self._r.comm, np.array(flags, np.int8), "max")
+                bool(flag)
+                for flag in allreduce_survivors(self._r.comm, np.array(flags, np.int8), "max")
             ]
         except ContractError as error:
             raise ContractError(__deadlock_hint__) from error
@@ -193,7 +196,7 @@ class Lifecycle:
         trained = set(self._r.trained)
         r.show_windows()
         watching = self._loads is not None and not self.overlap.paused
-        load = self._loads.poll(consume=False) if self._loads and watching else Load.NONE
+        load = self._loads.poll(consume=False) if self._loads and watching else WeightLoad.NONE
         windows = {name: window.state_dict() for name, window in r.windows.items()}
         return {
             "format": _serialization.FORMAT,
@@ -204,7 +207,7 @@ class Lifecycle:
             "trained": {i: p.numel() for i, p in enumerate(r.parameters.all) if p in trained},
             "auto_bytes": r.auto_bytes,
             "weights": fingerprint(r.parameters.all) if watching else None,
-            "weights_replaced": load is Load.NEW_VALUES,
+            "weights_replaced": load is WeightLoad.NEW_VALUES,
             "state": _serialization.encode(self._strategy.saved(r, self.state), "strategy"),
             "windows": _serialization.encode(windows, "windows"),
         }
@@ -253,7 +256,7 @@ class Lifecycle:
     def _notice_later_load(self) -> None:
         """Mark loaded state as stale if its own weights were loaded, and then replaced again."""
         if self._loaded is not None and self._loads is not None and self._has_its_weights:
-            self._loaded["weights_replaced"] |= self._loads.poll() is Load.NEW_VALUES
+            self._loaded["weights_replaced"] |= self._loads.poll() is WeightLoad.NEW_VALUES
             self._loaded["weights"] = fingerprint(self._r.parameters.all)
 
     def resume(self) -> None:
@@ -269,9 +272,10 @@ class Lifecycle:
                 self._reset_tracking()
 
     def _resume(self, saved: dict[str, Any]) -> None:
+        """Make loaded state the strategy's, resharded or reanchored as needed; collective."""
         r = self._r
         strategy = self._strategy
-        foreign, replaced, begun = self._any_rank(
+        is_from_other_rank, weights_replaced, has_stepped = self._any_rank(
             "optimizer state",
             (saved["rank"], saved["world_size"]) != (r.comm.rank, r.comm.size),
             saved.get("weights_replaced", False),
@@ -282,15 +286,15 @@ class Lifecycle:
         # The state has the layout of the parameters that were trained when it was saved.
         parameters = parameters_of(r.optimizer)
         indices = saved.get("trained") or [i for i, p in enumerate(parameters) if p.requires_grad]
-        moved = r.lay_out([parameters[i] for i in indices])
-        if not begun:
+        layout_changed = r.lay_out([parameters[i] for i in indices])
+        if not has_stepped:
             self.state = start_from_mean(strategy, r)
             return
         r.keep_buckets(saved)
-        if moved:
+        if layout_changed:
             self.state = r.start(strategy.init)
         state = _serialization.decode(saved["state"], r)
-        if foreign:
+        if is_from_other_rank:
             self.state = strategy.resharded(r, state)
         else:
             self.fence()
@@ -301,5 +305,5 @@ class Lifecycle:
             run_among_survivors(r.comm, lambda group: group.barrier())
             r.select_graph(r.k)
             self.state = strategy.restored(r, state)
-        if replaced:
+        if weights_replaced:
             self.state = strategy.reanchored(r, self.state)

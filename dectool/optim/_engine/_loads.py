@@ -27,7 +27,7 @@ SAMPLES = 64
 _Sample = list[torch.Tensor]
 
 
-class Load(enum.Enum):
+class WeightLoad(enum.Enum):
     """What has happened to this rank's weights since the last step."""
 
     NONE = enum.auto()
@@ -90,16 +90,16 @@ class LoadDetector:
         self._last_step = self._reference, self.sample()
         self._set_reference(self._last_step[1])
 
-    def poll(self, *, consume: bool = True) -> Load:
+    def poll(self, *, consume: bool = True) -> WeightLoad:
         """Return what has happened since the last step or the last consuming call."""
         if self._before_first_load is None and not self._by_value:
-            return Load.NONE
+            return WeightLoad.NONE
         # Comparing values makes the host wait for a GPU, so after the first step it takes a new
         # version. Writes through ``.data`` have none.
         on_gpu = self._r.on_device and not all(flat.is_cpu for flat, _ in self._indices)
-        waits = on_gpu and self._last_step is not None
-        if waits and self._before_first_load is None and self._version == self._versions():
-            return Load.NONE
+        would_wait = on_gpu and self._last_step is not None
+        if would_wait and self._before_first_load is None and self._version == self._versions():
+            return WeightLoad.NONE
         now = self.sample()
         verdict = self._classify(now)
         if consume:
@@ -107,6 +107,7 @@ class LoadDetector:
         return verdict
 
     def _set_reference(self, sample: _Sample) -> None:
+        """Make a sample the one that later polls compare with, and forget earlier loads."""
         self._reference = sample
         self._version = self._versions() if self._r.on_device else 0
         self._before_first_load: _Sample | None = None
@@ -116,20 +117,24 @@ class LoadDetector:
         return sum(map(_torch_compat.version, self._r.trained))
 
     def _before_load(self, *arguments: object) -> None:
+        """Sample the weights before a load, and note if an earlier load has changed them."""
         if self._before_first_load is None:
             self._before_first_load = self.sample()
         elif not self._was_swapped:
             self._was_swapped = not _equal(self._before_first_load, self.sample())
 
-    def _classify(self, now: _Sample) -> Load:
+    def _classify(self, now: _Sample) -> WeightLoad:
+        """Return what has happened to the weights, given their present sample."""
         # Weights that were swapped out and restored, as to evaluate an EMA, are no load.
         unchanged = _equal(now, self._reference)
         before_load = self._before_first_load
         if before_load is not None and not _equal(now, before_load):
-            return Load.NONE if unchanged else Load.NEW_VALUES
+            return WeightLoad.NONE if unchanged else WeightLoad.NEW_VALUES
         if not unchanged and self._was_replaced(now):
-            return Load.NEW_VALUES
-        return Load.NONE if before_load is None or self._was_swapped else Load.SAME_VALUES
+            return WeightLoad.NEW_VALUES
+        return (
+            WeightLoad.NONE if before_load is None or self._was_swapped else WeightLoad.SAME_VALUES
+        )
 
     def _was_replaced(self, now: _Sample) -> bool:
         """Return whether any parameter has values that are unrelated to its previous ones."""
@@ -165,4 +170,4 @@ def _equal(a: _Sample, b: _Sample) -> bool:
 
 def _to_rows(sample: _Sample) -> torch.Tensor:
     """Return a sample as float64 on the host, shape (parameters, SAMPLES)."""
-    return torch.cat([one.real.cpu().double() for one in sample]).view(-1, SAMPLES)
+    return torch.cat([values.real.cpu().double() for values in sample]).view(-1, SAMPLES)

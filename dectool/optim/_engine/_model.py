@@ -23,7 +23,7 @@ from dectool.optim._strategy import Strategy
 
 
 @final
-class Model:
+class ModelTensors:
     """The tensors of a wrapped optimizer and of its module; see ``DistributedOptimizer``.
 
     Attributes:
@@ -83,15 +83,17 @@ class Model:
             named = self.module.named_parameters()
             self.names.update({p: name for name, p in named if name not in self._ignored})
         check_parameters(optimizer, self.names)
-        for one in self.list_optimizers():
-            self.strategy.check(one)
+        for real in self.list_optimizers():
+            self.strategy.check(real)
         tensors = collect_tensors(optimizer, buffers, self.names)
 
         def exchange(group: Communicator) -> bool:
-            described_all = [*lines, *(describe_tensor(*one) for one in tensors.items())]
+            described_all = [*lines, *(describe_tensor(*item) for item in tensors.items())]
             unanimous = check_agreement(group, described_all, vote=vote)
             if self.broadcast:
-                broadcast_model(group, [one for one in tensors.values() if one not in known])
+                broadcast_model(
+                    group, [tensor for tensor in tensors.values() if tensor not in known]
+                )
             return unanimous
 
         unanimous: bool = run_among_survivors(self.comm, exchange)
@@ -126,7 +128,7 @@ class Model:
         if policy == "own" or self.module is None or not list_tensors(self.module, "buffers"):
             return
         chosen = [b for b in self.buffers() if integers or b.is_floating_point() or b.is_complex()]
-        if copies := [one.clone() for one in chosen]:  # sending a buffer would fix its size
+        if copies := [buffer.clone() for buffer in chosen]:  # sending a buffer would fix its size
             shared = run_among_survivors(
                 self.comm,
                 lambda group: (group.allreduce if policy == "mean" else group.broadcast)(copies),

@@ -48,7 +48,7 @@ class ModuleOptimizer(torch.optim.Optimizer):
     @property
     def optimizers(self) -> list[torch.optim.Optimizer]:
         """The optimizers that train the parameters, and still exist."""
-        return [one for reference in self._bound if (one := reference()) is not None]
+        return [optimizer for reference in self._bound if (optimizer := reference()) is not None]
 
     def select(self, parameters: list[torch.nn.Parameter]) -> None:
         """Replace the parameters."""
@@ -58,22 +58,24 @@ class ModuleOptimizer(torch.optim.Optimizer):
     def bind(self, optimizer: torch.optim.Optimizer) -> None:
         """Follow an optimizer, in place of earlier ones that train the same parameters."""
         if optimizer not in (earlier := self.optimizers):
-            own = set(parameters_of(optimizer)).intersection(self.parameters)
-            kept = [one for one in earlier if own.isdisjoint(parameters_of(one))]
-            self._bound = [weakref.ref(one) for one in (*kept, optimizer)]
+            trained = set(parameters_of(optimizer)).intersection(self.parameters)
+            kept = [other for other in earlier if trained.isdisjoint(parameters_of(other))]
+            self._bound = [weakref.ref(member) for member in (*kept, optimizer)]
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
         """Consecutive parameters of one group, whose options are read and written through."""
-        groups = [group for one in self.optimizers for group in one.param_groups]
+        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
         # load_state_dict replaces the groups, and add_param_group appends one.
         layout = [(id(group), len(group["params"])) for group in groups]
         if layout != self._layout:
             self._regroup(groups)
-            self._layout, self._identified = layout, groups  # keeps their ids from being reused
+            self._layout = layout
+            self._identified = groups  # keeps their ids from being reused
         return self._groups
 
     def _regroup(self, groups: list[dict[str, Any]]) -> None:
+        """Split the parameters into runs that belong to the same one of ``groups``."""
         self._options.update({p: group for group in groups for p in group["params"]})
         self._options = {p: self._options[p] for p in self.parameters if p in self._options}
         self._groups = []
@@ -107,5 +109,7 @@ class ModuleOptimizer(torch.optim.Optimizer):
 
 
 class _ChainedParamGroup(ChainMap[str, Any]):
+    """A parameter group whose options are read from, and written to, the script's group."""
+
     def __setitem__(self, name: str, value: object) -> None:
         self.maps[1][name] = value

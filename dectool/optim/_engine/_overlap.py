@@ -97,12 +97,14 @@ class Overlap:
                 self._versions = [*map(version, r.trained)]
             launches = r.passes.launches
             waits = launches is not None and not launches.may_launch()
-            if self._may_send_early and not (
-                r.on_device and (waits or r.passes.joining or self._find_new_edges())
-            ):
+            if self._may_send_early and not (r.on_device and self._may_reorder_nccl(waits=waits)):
                 self._request = self._send() if launches is None else launches.launch(self._send)
                 if self._request is None:  # the strategy has nothing to send early on this rank
                     self._may_send_early = False
+
+    def _may_reorder_nccl(self, *, waits: bool) -> bool:
+        """Return whether sending now could give the ranks different orders of NCCL calls."""
+        return waits or self._r.passes.joining or bool(self._find_new_edges())
 
     def before_gradient_average(self) -> None:
         """Start the messages in a simulation, before the time of the backward pass elapses."""
@@ -141,11 +143,11 @@ class Overlap:
             if graph is not r.comm.topology:
                 return None
             began = "the first gradient, which" if r.on_device else "a forward pass that"
-            why = (
+            message = (
                 f"the parameters were changed before step {r.k}, after {began} had sent them to "
                 "other ranks; change them right after a step, before the next forward pass"
             )
-            self._guard.check(self._sent_checksums, r.x.flats, lambda _: why)
+            self._guard.check(self._sent_checksums, r.x.flats, lambda _: message)
         return request
 
     def wait_for_transfers(self) -> None:

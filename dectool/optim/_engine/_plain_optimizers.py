@@ -76,7 +76,10 @@ def split_entries(entry: dict[str, Any] | None) -> list[dict[str, Any]]:
     """Return the entries of all engines from the entry of an optimizer."""
     if entry is None:
         return []
-    return [{key: one for key, one in entry.items() if key != "others"}, *entry.get("others", ())]
+    return [
+        {key: value for key, value in entry.items() if key != "others"},
+        *entry.get("others", ()),
+    ]
 
 
 def join_entries(entries: list[dict[str, Any]]) -> dict[str, Any]:
@@ -131,11 +134,12 @@ def _patch_state_dict() -> None:
         state: dict[str, Any] = save(optimizer)
         owner = _find_owner(optimizer) if _watched or loaded else optimizer
         if owner is not optimizer and (owner in _watched or owner in loaded):
-            state.update({key: one for key, one in save(owner).items() if key == KEY})
+            state.update({key: value for key, value in save(owner).items() if key == KEY})
         return state
 
 
 def _patch_at_import() -> None:
+    """Make all optimizers and schedulers register, and keep a strategy's state that they load."""
     SCHEDULER_REGISTRY.set(LRScheduler, "optimizer", _SchedulerOptimizer())
     construct = Optimizer.__init__
     load = Optimizer.load_state_dict

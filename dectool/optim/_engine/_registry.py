@@ -28,12 +28,12 @@ _MAX_ITEMS = 100
 
 def check_registered(objects: Mapping[str, object]) -> None:
     """Raise an ``ArgumentTypeError`` unless all objects can be restored in place."""
-    for name, one in objects.items():
-        if isinstance(one, (dict, list, torch.Tensor, np.ndarray)):
-            flatten({name: one})
-        elif not (_has_state(one) or isinstance(one, GENERATORS)):
+    for name, value in objects.items():
+        if isinstance(value, (dict, list, torch.Tensor, np.ndarray)):
+            flatten({name: value})
+        elif not (_has_state(value) or isinstance(value, GENERATORS)):
             raise ArgumentTypeError(
-                f"register({name}=...) got a {type(one).__name__}, which cannot be restored in "
+                f"register({name}=...) got a {type(value).__name__}, which cannot be restored in "
                 "place; keep numbers in a dict or a tensor and register that, or give the object "
                 "state_dict() and load_state_dict()"
             )
@@ -46,7 +46,7 @@ def _has_state(value: object) -> bool:
 
 
 @final
-class Registry:
+class ObjectRegistry:
     """The objects of one rank.
 
     Attributes:
@@ -62,23 +62,26 @@ class Registry:
 
     def add(self, objects: Mapping[str, object]) -> None:
         """Register objects; dectool's loaders and optimizers are part of the state anyway."""
-        for name, one in objects.items():
-            if isinstance(one, GENERATORS):
-                self.generators[name] = one
-            elif not any(hasattr(type(one), mark) for mark in ("_move_to", "consensus_distance")):
-                self._objects[name] = one
+        for name, value in objects.items():
+            if isinstance(value, GENERATORS):
+                self.generators[name] = value
+            elif not any(hasattr(type(value), mark) for mark in ("_move_to", "consensus_distance")):
+                self._objects[name] = value
 
     def capture(self) -> dict[str, object]:
         """Return the states by name; tensors are not copied."""
-        every = {**self._model_copies, **self._objects}
-        return {name: one.state_dict() if _has_state(one) else one for name, one in every.items()}
+        objects = {**self._model_copies, **self._objects}
+        return {
+            name: value.state_dict() if _has_state(value) else value
+            for name, value in objects.items()
+        }
 
     def restore(self, states: Mapping[str, object]) -> list[str]:
         """Load the states of the objects; return the names that have none."""
-        every = {**self._model_copies, **self._objects}
-        for name in (name for name in every if name in states):
-            _restore(every[name], states[name])
-        return [name for name in every if name not in states]
+        objects = {**self._model_copies, **self._objects}
+        for name in (name for name in objects if name in states):
+            _restore(objects[name], states[name])
+        return [name for name in objects if name not in states]
 
     def find_model_copies(
         self, models: Collection[Sequence[torch.Tensor]], own: Collection[torch.Tensor]
@@ -91,17 +94,17 @@ class Registry:
         """
         shapes = [Counter(p.shape for p in trained) for trained in models if trained]
         taken = {address(x) for x in own}
-        for one in self._objects.values():
-            taken.update(map(address, _list_tensors(one)))
+        for registered in self._objects.values():
+            taken.update(map(address, _list_tensors(registered)))
         self.lost = []
         for name, value in _list_candidates():
             try:
                 tensors = [x for x in _list_tensors(value) if address(x) not in taken]
-                has = Counter(x.shape for x in tensors)
+                present = Counter(x.shape for x in tensors)
             except RuntimeError:  # nested and traced tensors have no shape or no address
                 continue
             # A copy has at least the shapes of one model's trained parameters.
-            if all(needed - has for needed in shapes):
+            if all(needed - present for needed in shapes):
                 continue
             taken.update(map(address, tensors))
             if _has_state(value) and hasattr(type(value), "__weakref__"):
@@ -124,6 +127,7 @@ def _list_candidates() -> Iterator[tuple[str, object]]:
 
 
 def _list_items(value: object) -> list[tuple[object, object]]:
+    """Return the items of a small container, or the attributes of a small object."""
     if isinstance(value, (list, tuple)):
         return [*enumerate(value)] if len(value) <= _MAX_ITEMS else []
     if isinstance(value, (type, type(torch))):
@@ -137,8 +141,8 @@ def _list_tensors(value: object, depth: int = 2) -> list[torch.Tensor]:
     if isinstance(value, torch.Tensor):
         return [] if torch.nn.parameter.is_lazy(value) else [value]
     if isinstance(value, torch.nn.Module):
-        found = [*torch.nn.Module.parameters(value), *torch.nn.Module.buffers(value)]
-        return [x for x in found if not torch.nn.parameter.is_lazy(x)]
+        tensors = [*torch.nn.Module.parameters(value), *torch.nn.Module.buffers(value)]
+        return [x for x in tensors if not torch.nn.parameter.is_lazy(x)]
     if isinstance(value, (dict, list, tuple)):
         items = value.values() if isinstance(value, dict) else value
         return [x for x in items if isinstance(x, torch.Tensor)] if len(items) < 10_000 else []
@@ -147,16 +151,17 @@ def _list_tensors(value: object, depth: int = 2) -> list[torch.Tensor]:
     return [x for _, item in _list_items(value) for x in _list_tensors(item, depth - 1)]
 
 
-def _restore(own: Any, state: Any) -> None:
-    if _has_state(own):
-        own.load_state_dict(merge(own.state_dict(), state))
-    elif isinstance(own, torch.Tensor):
-        own.detach().copy_(state)
-    elif isinstance(own, np.ndarray):
-        own[...] = state
-    elif isinstance(own, list):
-        own[:] = merge(own, state)
+def _restore(target: Any, state: Any) -> None:
+    """Load a state into an object, in place."""
+    if _has_state(target):
+        target.load_state_dict(merge(target.state_dict(), state))
+    elif isinstance(target, torch.Tensor):
+        target.detach().copy_(state)
+    elif isinstance(target, np.ndarray):
+        target[...] = state
+    elif isinstance(target, list):
+        target[:] = merge(target, state)
     else:
-        merged = merge(own, state)
-        own.clear()
-        own.update({key: merged[key] for key in state})
+        merged = merge(target, state)
+        target.clear()
+        target.update({key: merged[key] for key in state})

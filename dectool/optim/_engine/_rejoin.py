@@ -18,6 +18,7 @@ dry up to it.
 from __future__ import annotations
 
 import copy
+import itertools
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -31,18 +32,18 @@ from dectool.communicator import Communicator, Message, _ambient
 from dectool.communicator.operations._membership import MembershipError
 from dectool.communicator.operations._survivors import RETURNS, Fallible, find_loop
 from dectool.errors import BackendError
-from dectool.optim._checkpoint._of_run import Notice, RunCheckpoint, logger
+from dectool.optim._checkpoint._of_run import RunCheckpoint, SigtermHandler, logger
 from dectool.optim._engine import _founding, _health, _plain_optimizers, _snapshot
 from dectool.optim._engine._checks import check_tolerance
 from dectool.optim._engine._frames import StepCounters, measure_lead
 from dectool.optim._engine._iterations import Iterations, IterationStart
-from dectool.optim._engine._registry import Registry, check_registered
+from dectool.optim._engine._registry import ObjectRegistry, check_registered
 from dectool.optim._engine._snapshot import RunState
-from dectool.optim._engine._workers import Workers
+from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._strategy import Strategy
 
 if TYPE_CHECKING:
-    from dectool.optim._engine._step import Stepper
+    from dectool.optim._engine._step import StrategyStepper
 
 _MAX_SKIPS = 10
 """Steps in a row that are skipped for non-finite gradients before the run fails."""
@@ -61,7 +62,7 @@ def find_recovery(comm: Communicator) -> Recovery | None:
 
 
 def get_recovery(
-    comm: Communicator, strategy: Strategy, workers: Workers | None = None
+    comm: Communicator, strategy: Strategy, workers: WorkerGroups | None = None
 ) -> Recovery | None:
     """Return the rank's recovery, if ranks can fail; a rank that rejoins waits for a peer here.
 
@@ -94,18 +95,21 @@ class Recovery:
         is_behind: Whether the rank runs dry steps that no other rank waits for.
     """
 
-    def __init__(self, comm: Communicator, workers: Workers | None, *, by_node: bool) -> None:
+    def __init__(self, comm: Communicator, workers: WorkerGroups | None, *, by_node: bool) -> None:
         self._comm = comm
         self._workers = workers
-        self._ops = ops = cast(Fallible, comm._operations)
-        self._steppers: weakref.WeakValueDictionary[int, Stepper] = weakref.WeakValueDictionary()
+        ops = cast(Fallible, comm._operations)
+        self._ops = ops
+        self._steppers: weakref.WeakValueDictionary[int, StrategyStepper] = (
+            weakref.WeakValueDictionary()
+        )
         self._positions: dict[int, int] = {}
-        self._registry = Registry()
+        self._registry = ObjectRegistry()
         self._counters = StepCounters()
         self._iterations = Iterations(comm, self._registry.generators)
-        self._created = 0
+        self._stepper_numbers = itertools.count()
         self._loop_depth = 0
-        self._skips = 0
+        self._consecutive_skips = 0
         self._received: RunState | None = None
         self._last_step_end: tuple[RunState, dict[int, dict[str, Any]]] | None = None
         self._progress: Callable[[], tuple[int, object] | None] = lambda: None
@@ -117,10 +121,10 @@ class Recovery:
         node = ops.node if by_node else None
         self._is_donor = node is None or node.rank == 0  # only that rank has the state of its node
         self._checkpoint = None
-        self._notice = None
+        self._sigterm = None
         if (site := ops.site) is not None:
             self._checkpoint = RunCheckpoint(site, (comm.size, comm._clock.seed))
-            self._notice = Notice(self._save_between_steps)
+            self._sigterm = SigtermHandler(self._save_between_steps)
         self._has_checked_resume = site is None or ops.rejoining
         ops.advance(0)
         if node is not None and node.size > 1:
@@ -135,6 +139,11 @@ class Recovery:
             self._request_state()
 
     @property
+    def _is_simulated(self) -> bool:
+        """Whether the rank is simulated; only real processes have a checkpoint of the run."""
+        return self._checkpoint is None
+
+    @property
     def is_dry(self) -> bool:
         """Whether steps do nothing, as the program has not reached that of the other ranks yet."""
         return self._received is not None or self._skips_step
@@ -142,11 +151,12 @@ class Recovery:
     @property
     def can_skip_computing(self) -> bool:
         """Whether a real process has so many dry steps left that it need not load or compute."""
-        if self._received is None or self._checkpoint is None:
+        if self._received is None or self._is_simulated:
             return False
         return self.is_behind or self._is_far_from(self._received)
 
     def _is_far_from(self, state: RunState) -> bool:
+        """Return whether more than two dry steps are left before the step of a state."""
         return self._total_position() < sum(state["positions"].values()) - 2
 
     @property
@@ -154,10 +164,9 @@ class Recovery:
         """Whether a newer state will replace whatever the program loads."""
         return self._received is not None
 
-    def add(self, stepper: Stepper) -> int:
+    def add(self, stepper: StrategyStepper) -> int:
         """Follow a new stepper; return its number, which is the same on all ranks."""
-        number = self._created
-        self._created = self._created + 1
+        number = next(self._stepper_numbers)
         self._steppers[number] = stepper
         self._positions.setdefault(number, 0)
         return number
@@ -185,13 +194,13 @@ class Recovery:
 
     # -- a step ----------------------------------------------------------------------------------
 
-    def begin_step(self, stepper: Stepper, *, averages: bool) -> None:
+    def begin_step(self, stepper: StrategyStepper, *, averages: bool) -> None:
         """Keep non-finite values from the other ranks, on real processes.
 
         Raises:
             BackendError: This rank's parameters, or gradients that it would share, are not finite.
         """
-        if self._is_in_step or self._checkpoint is None:
+        if self._is_in_step or self._is_simulated:
             return
         self.resume_from_newest_state()
         r = stepper.r
@@ -204,13 +213,13 @@ class Recovery:
             _health.check_finite(r, gradients=not averages)
         self._is_in_step = True
 
-    def _skip_if_not_finite(self, stepper: Stepper) -> None:
+    def _skip_if_not_finite(self, stepper: StrategyStepper) -> None:
         """Skip a step whose mean gradient is not finite; all ranks have the same."""
         r = stepper.r
         self._skips_step = not _health.are_finite(p.grad for p in r.trained)
-        self._skips = self._skips + 1 if self._skips_step else 0
+        self._consecutive_skips = self._consecutive_skips + 1 if self._skips_step else 0
         if self._skips_step:
-            _health.check_finite(r, gradients=self._skips > _MAX_SKIPS)
+            _health.check_finite(r, gradients=self._consecutive_skips > _MAX_SKIPS)
             if self._is_lowest_alive(range(self._comm.size)):
                 logger.warning("step %d is skipped, since its mean gradient is not finite", r.k)
 
@@ -250,9 +259,9 @@ class Recovery:
         """Admit the ranks that have asked, and wait for more while too few are present."""
         ops = self._ops
         while True:
-            if self._notice is not None and self._notice.is_given:
+            if self._sigterm is not None and self._sigterm.is_signaled:
                 self._save_checkpoint(last=True)
-                self._notice.end()
+                self._sigterm.end()
             if self._has_requests():
                 message = self._prepare_answer(self._describe_progress(number))
                 ops.admit(ops.survivors.issue_ticket(ops), message)
@@ -277,18 +286,19 @@ class Recovery:
         return self._can_serve() and ops.has_requests()
 
     def _any_in_worker(self, flag: bool) -> bool:
+        """Return whether any rank of this rank's worker has set a flag; collective among them."""
         if self._workers is None or self._ops.site is None:
             return flag
         return bool(self._workers.own.allreduce(int(flag), "max"))
 
     def _prepare_answer(self, progress: RunState) -> Message:
-        is_real = self._checkpoint is not None
+        """Return the state for the ranks that have asked, or only its description."""
         try:
             state = self._capture_state(progress, whole=self._ops.needs_state())
             # A simulated message shares memory with its sender, which trains on.
-            return _snapshot.encode(state, copy=not is_real)
+            return _snapshot.encode(state, copy=self._is_simulated)
         except Exception as error:
-            if not is_real or isinstance(error, BackendError):
+            if self._is_simulated or isinstance(error, BackendError):
                 raise
             # A joiner that gets only the description starts again, and this rank trains on.
             logger.error("rank %d cannot hand over its state: %r", self._ops.me, error)
@@ -297,11 +307,14 @@ class Recovery:
     def _can_serve(self) -> bool:
         """Return whether this rank's state is safe to send."""
         # A dry step cannot reproduce an average that awaits its step, or a place inside join().
-        busy = (one.sync.done or one.r.passes.joining for one in self._steppers.values())
+        busy = (
+            stepper.sync.done or stepper.r.passes.joining for stepper in self._steppers.values()
+        )
         return self._is_donor and not any(busy)
 
     @property
     def _leads_site(self) -> bool:
+        """Whether this is the lowest live rank of its site, which saves and logs for it."""
         return self._ops.site is not None and self._is_lowest_alive(self._ops.site.ranks)
 
     def _is_lowest_alive(self, ranks: Iterable[int]) -> bool:
@@ -313,7 +326,9 @@ class Recovery:
     def _describe_progress(self, number: int) -> RunState:
         """Return where the program is, at the end of a step."""
         # A wrapper registers an optimizer at its first step, so several need a whole dry iteration.
-        several = sum(len(one.model.list_optimizers()) for one in self._steppers.values()) > 1
+        several = (
+            sum(len(stepper.model.list_optimizers()) for stepper in self._steppers.values()) > 1
+        )
         return {
             "rank": self._ops.me,
             "after": (number, self._positions[number]),
@@ -327,32 +342,35 @@ class Recovery:
         """Add the state to a position; unless ``whole``, only what a rank needs for dry steps."""
         steppers = dict(self._steppers)
         mark = progress["mark"]
-        setups = {n: _snapshot.describe(one) for n, one in steppers.items()}
+        setups = {n: _snapshot.describe(stepper) for n, stepper in steppers.items()}
         mark = mark and mark.to_plain()
         state: RunState = {**progress, "mark": mark, "setups": setups, "objects": None}
         if not whole:  # neighbors read a window from the moment it is opened, with the model
-            shown = {n: one for n, one in steppers.items() if one.r.windows}
-            models = {n: {"tensors": _snapshot.capture_model(one)} for n, one in shown.items()}
+            shown = {n: stepper for n, stepper in steppers.items() if stepper.r.windows}
+            models = {
+                n: {"tensors": _snapshot.capture_model(stepper)} for n, stepper in shown.items()
+            }
             return {**state, "steppers": models}
-        for one in steppers.values() if self._checkpoint is not None else ():
-            _health.check_finite(one.r)
+        for stepper in () if self._is_simulated else steppers.values():
+            _health.check_finite(stepper.r)
         self._find_model_copies()
-        entries = {n: _snapshot.capture(one) for n, one in steppers.items()}
+        entries = {n: _snapshot.capture(stepper) for n, stepper in steppers.items()}
         return {**state, "steppers": entries, "objects": self._registry.capture()}
 
     def _find_model_copies(self) -> None:
-        steppers = [one for one in self._steppers.values() if one.model.shards is None]
-        own = [x for one in steppers for x in _snapshot.list_tensors(one).values()]
-        self._registry.find_model_copies([one.r.trained for one in steppers], own)
+        steppers = [stepper for stepper in self._steppers.values() if stepper.model.shards is None]
+        restored = [x for stepper in steppers for x in _snapshot.list_tensors(stepper).values()]
+        self._registry.find_model_copies([stepper.r.trained for stepper in steppers], restored)
 
     def _request_state(self) -> None:
+        """Ask a peer for the run's state, or for its description while this rank is behind."""
         self._received = None  # frees an earlier state before the next arrives
         ticket, message = self._ops.request_state(not self.is_behind)
         self._ops.survivors.apply_ticket(ticket)
         if message is None:
             self._ops.resume()  # nobody is left, so the run continues from this rank's own state
         else:
-            self._received = _snapshot.decode(message, copy=self._checkpoint is None)
+            self._received = _snapshot.decode(message, copy=self._is_simulated)
             if not self.is_behind and self._received["objects"] is None:
                 self._ops.leave()  # the peer could not read its state
 
@@ -360,8 +378,8 @@ class Recovery:
         """Ask to join once the loop is close, and apply the state at the step that it is of."""
         ops = self._ops
         is_restoring = self._ops.survivors.is_restoring
-        if self._notice is not None and self._notice.is_given:
-            self._notice.end()
+        if self._sigterm is not None and self._sigterm.is_signaled:
+            self._sigterm.end()
         if not self._has_skipped_ahead:  # a script may have resumed its own step counter
             self._positions[number] += measure_lead(received["counters"], self._total_position())
         if self.is_behind and is_restoring:  # it has the whole state already, and asks nobody
@@ -389,6 +407,7 @@ class Recovery:
                 _snapshot.check_setup(stepper, received["setups"][number], complete=True)
 
     def _apply_state(self, received: RunState) -> None:
+        """Replace the state of all steppers and registered objects, and end the dry steps."""
         self._check_setups(received)
         with torch.no_grad():
             for number, stepper in list(self._steppers.items()):
@@ -422,13 +441,16 @@ class Recovery:
         if not self._can_serve() or not all(map(_can_resume, self._steppers.values())):
             self._last_step_end = None
             return
-        schedules = {n: _snapshot.capture_schedules(one) for n, one in self._steppers.items()}
+        schedules = {
+            n: _snapshot.capture_schedules(stepper) for n, stepper in self._steppers.items()
+        }
         self._last_step_end = self._describe_progress(number), schedules
         # At an exit the program's variables are gone, so search them at steps 1, 2, 4, 8, ...
         if self._total_position().bit_count() == 1:
             self._find_model_copies()
 
     def _save_checkpoint(self, *, last: bool) -> None:
+        """Write the state at the end of the last step, if it can be resumed from."""
         if self._checkpoint is None or (end := self._last_step_end) is None or not self._steppers:
             return
         progress, schedules = end
@@ -476,15 +498,17 @@ class Recovery:
         if not getattr(ops.site, "resume", True):
             self._checkpoint.discard()
         # The wrapper hands a plain optimizer's loaded state to its stepper only at the first step.
-        waiting = [one.get("position", one["step"]) for one in _plain_optimizers.loaded.values()]
-        own = self._total_position() or sum(waiting)
-        saved, path = self._checkpoint.find() or (0, None)
-        newest = _founding.find_newest(self._comm, own, saved)
+        waiting = [
+            entry.get("position", entry["step"]) for entry in _plain_optimizers.loaded.values()
+        ]
+        loaded_step = self._total_position() or sum(waiting)
+        saved_step, path = self._checkpoint.find() or (0, None)
+        newest = _founding.find_newest(self._comm, loaded_step, saved_step)
         if newest.is_loaded and newest.is_everywhere:
             return
-        if (own if newest.is_loaded else saved) < newest.step:
+        if (loaded_step if newest.is_loaded else saved_step) < newest.step:
             text = "rank %d has the state of step %d, and gets that of step %d from another"
-            logger.warning(text, ops.me, max(own, saved), newest.step)
+            logger.warning(text, ops.me, max(loaded_step, saved_step), newest.step)
         if newest.is_loaded:
             # A state is handed over at the end of a step, so all skip their first one, alone.
             self._newest_position = newest.step + 1
@@ -492,7 +516,9 @@ class Recovery:
             ops.survivors.is_restoring = True
             return
         state = (
-            cast(RunState, self._checkpoint.read(path)) if path and saved == newest.step else None
+            cast(RunState, self._checkpoint.read(path))
+            if path and saved_step == newest.step
+            else None
         )
         if state is not None and self._leads_site:
             text = "the run resumes from %s; to start anew, delete it or set resume=false"
@@ -502,6 +528,7 @@ class Recovery:
         )
 
     def _share_loaded_state(self, number: int) -> None:
+        """Hand the newest state that a program has loaded to all ranks; collective."""
         state = None
         newest = self._newest_position
         self._newest_position = None
@@ -513,6 +540,7 @@ class Recovery:
         self._restore_from(_founding.share_state(self._comm, state))
 
     def _restore_from(self, state: RunState | None) -> None:
+        """Begin the dry steps that lead to a state."""
         if state is None:
             self._ops.leave()  # the ranks that had it were lost; all try again when they are back
         if self._leads_site:
@@ -533,15 +561,20 @@ class Recovery:
         Returns:
             A peer's result of ``progress``, from which the framework must continue, or ``None``.
         """
-        loop = self._framework_loops = self._framework_loops + 1
+        loop = self._framework_loops + 1
+        self._framework_loops = loop
         self._progress = lambda: (loop, progress())
         self.resume_from_newest_state()
         if (received := self._received) is None or received["progress"] is None:
             return None
-        (number, position) = received["after"]
-        (theirs, counters) = received["progress"]
-        ahead = {n for n, one in received["positions"].items() if one != self._positions.get(n, 0)}
-        if theirs != loop or counters is None or not ahead <= {number}:
+        number, position = received["after"]
+        peer_loop, counters = received["progress"]
+        ahead = {
+            n
+            for n, reached in received["positions"].items()
+            if reached != self._positions.get(n, 0)
+        }
+        if peer_loop != loop or counters is None or not ahead <= {number}:
             return None
         self._positions[number] = position - 1
         self._has_skipped_ahead = True
@@ -583,6 +616,6 @@ class Recovery:
         return mark.step
 
 
-def _can_resume(stepper: Stepper) -> bool:
+def _can_resume(stepper: StrategyStepper) -> bool:
     """Return whether one rank's state is enough to continue from; windows and shards are not."""
     return not stepper.r.windows and stepper.model.shards is None

@@ -37,14 +37,14 @@ class LossScale:
         Error feedback on scaled gradients is kept at the first scale, so it stays valid when the
         scale changes.
         """
-        if self.scaler is None or self._first is None:
+        if self.scaler is None or self._first_scale is None:
             return self._factor
-        return self._first / (self.scaler.get_scale() or self._first)
+        return self._first_scale / (self.scaler.get_scale() or self._first_scale)
 
     def restore(self, factor: float) -> None:
         """Set :attr:`factor` to a saved value."""
         self._factor = factor
-        self._first: float | None = None
+        self._first_scale: float | None = None
 
     def vote(self, voters: Communicator, overflow: bool | None, *, averaged: bool) -> bool:
         """Return whether the voters skip this step; collective.
@@ -59,13 +59,13 @@ class LossScale:
         scaler = None if overflow is None else self.scaler
         # One all-reduce of maxima gives the flag, the highest scale and the lowest.
         scales = [-math.inf] * 2 if scaler is None else [scaler.get_scale(), -scaler.get_scale()]
-        skip, highest, negated = allreduce_survivors(
+        skip, highest, negated_lowest = allreduce_survivors(
             voters, np.array([bool(overflow), *scales]), "max"
         )
-        if self._first is None and highest > 0:
-            self._first = self._factor * float(highest)
-        if averaged and scaler is not None and highest != -negated:
-            scaler.load_state_dict({**scaler.state_dict(), "scale": float(-negated)})
+        if self._first_scale is None and highest > 0:
+            self._first_scale = self._factor * float(highest)
+        if averaged and scaler is not None and highest != -negated_lowest:
+            scaler.load_state_dict({**scaler.state_dict(), "scale": float(-negated_lowest)})
             return True
         return bool(skip)
 
@@ -73,9 +73,9 @@ class LossScale:
         """Copy the state of the scaler from the voter with the highest priority; collective."""
         if self.voters is None:
             return
-        own = {} if self.scaler is None else self.scaler.state_dict()
-        values = [own.get("scale", 0.0), own.get("_growth_tracker", 0)]
-        leader = fetch_from_leader(self.voters, priority if own else -1, values)
+        state = {} if self.scaler is None else self.scaler.state_dict()
+        values = [state.get("scale", 0.0), state.get("_growth_tracker", 0)]
+        leader = fetch_from_leader(self.voters, priority if state else -1, values)
         if self.scaler is not None and leader is not None:
-            own.update(scale=leader[0], _growth_tracker=int(leader[1]))
-            self.scaler.load_state_dict(own)
+            state.update(scale=leader[0], _growth_tracker=int(leader[1]))
+            self.scaler.load_state_dict(state)

@@ -52,14 +52,15 @@ def identity(strategy: object) -> dict[str, Any]:
 
 
 def _field(value: object) -> object:
+    """Return a field of a strategy as a JSON value."""
     if isinstance(value, (np.generic, np.ndarray, torch.Tensor)):
         return value.tolist()
     if isinstance(value, _PLAIN):
         return value
     if isinstance(value, (list, tuple, range)):
-        return [_field(one) for one in value]
+        return [_field(item) for item in value]
     if isinstance(value, Mapping):
-        return {str(key): _field(one) for key, one in value.items()}
+        return {str(key): _field(item) for key, item in value.items()}
     if isinstance(value, (Compressor, Topology, Schedule)):
         return value.name
     return identity(value)
@@ -86,7 +87,7 @@ def describe(value: object) -> str:
     """Return an :func:`identity` in the form of a constructor call."""
     if not isinstance(value, Mapping) or value.keys() != {"name", "fields"}:
         return repr(value)
-    fields = ", ".join(f"{name}={describe(one)}" for name, one in value["fields"].items())
+    fields = ", ".join(f"{name}={describe(field)}" for name, field in value["fields"].items())
     return f"{value['name']}({fields})"
 
 
@@ -112,9 +113,9 @@ def encode(value: object, path: str, *, copy: bool = True) -> Any:
     if isinstance(value, Buckets):
         return {"__buckets__": [inner(_flat.read(bucket), path) for bucket in value]}
     if isinstance(value, Mapping):
-        return {inner(key, path): inner(one, f"{path}.{key}") for key, one in value.items()}
+        return {inner(key, path): inner(item, f"{path}.{key}") for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        items = [inner(one, f"{path}.{index}") for index, one in enumerate(value)]
+        items = [inner(item, f"{path}.{index}") for index, item in enumerate(value)]
         return items if isinstance(value, list) else tuple(items)
     raise ArgumentTypeError(
         f"{path} has type {type(value).__name__}, which cannot be saved; convert it to tensors, "
@@ -125,7 +126,7 @@ def encode(value: object, path: str, *, copy: bool = True) -> Any:
 def decode(value: Any, r: Replica) -> Any:
     """Invert :func:`encode`; buckets get the layout and device of the model."""
     if isinstance(value, (list, tuple)):
-        return type(value)(decode(one, r) for one in value)
+        return type(value)(decode(item, r) for item in value)
     if not isinstance(value, Mapping):
         return value
     if "__array__" in value:
@@ -133,7 +134,7 @@ def decode(value: Any, r: Replica) -> Any:
     if "__device__" in value:
         return value["__device__"].to(r.trained[0].device)
     if "__buckets__" not in value:
-        return {key: decode(one, r) for key, one in value.items()}
+        return {key: decode(item, r) for key, item in value.items()}
     flats = decode(value["__buckets__"], r)
     if [len(flat) for flat in flats] == [_flat.numel(bucket) for bucket in r.x]:
         return r.in_state_dtype(_flat.pad(flats, r.x))
@@ -145,8 +146,8 @@ def decode_window(saved: object, like: object, r: Replica) -> dict[str, Any]:
     state: dict[str, Any] = decode(saved, r)
     for cell in state["cells"].values():
         flats = cell["content"]
-        if isinstance(like, list) and all(isinstance(one, torch.Tensor) for one in like):
-            if [one.shape for one in flats] != [one.shape for one in like]:
+        if isinstance(like, list) and all(isinstance(flat, torch.Tensor) for flat in like):
+            if [flat.shape for flat in flats] != [flat.shape for flat in like]:
                 flats = _flat.pad(flats, r.x).flats
             cell["content"] = [a.to(b) for a, b in zip(flats, like, strict=True)]
         elif isinstance(like, np.ndarray):

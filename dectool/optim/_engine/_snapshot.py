@@ -32,7 +32,7 @@ from dectool.optim._params._parameters import parameters_of
 from dectool.optim._replica import Replica
 
 if TYPE_CHECKING:
-    from dectool.optim._engine._step import Stepper
+    from dectool.optim._engine._step import StrategyStepper
 
 
 class Setup(TypedDict):
@@ -80,7 +80,7 @@ def _view_bytes(x: torch.Tensor) -> Any:
 
 def decode(message: Message, *, copy: bool) -> RunState:
     """Invert :func:`encode`."""
-    (structure, described) = json.loads(np.asarray(message.buffers[0]).tobytes())
+    structure, described = json.loads(np.asarray(message.buffers[0]).tobytes())
     tensors = {}
     for (name, (kind, shape, order)), data in zip(
         described.items(), message.buffers[1:], strict=True
@@ -98,13 +98,13 @@ def decode(message: Message, *, copy: bool) -> RunState:
     return state
 
 
-def save(stepper: Stepper, path: Path) -> None:
+def save(stepper: StrategyStepper, path: Path) -> None:
     """Write the model and the optimizers as a plain PyTorch checkpoint, without communication."""
     stepper.lifecycle.finish_average()
     stepper.read_shards()
     module = stepper.model.module
     local = stepper.r.optimizer
-    states = [one.state_dict() for one in stepper.model.list_optimizers()]
+    states = [optimizer.state_dict() for optimizer in stepper.model.list_optimizers()]
     # The optimizers of a wrapped module add the entry themselves.
     if not isinstance(unwrap(local), ModuleOptimizer):
         states[0][_serialization.KEY] = stepper.state_dict()
@@ -120,7 +120,7 @@ def save(stepper: Stepper, path: Path) -> None:
         torch.serialization.save(checkpoint, draft)  # a script's torch.save is watched
 
 
-def describe(stepper: Stepper) -> Setup:
+def describe(stepper: StrategyStepper) -> Setup:
     """Return what must be equal on ranks that train together."""
     parameters = {
         n: x for n, x in list_tensors(stepper).items() if isinstance(x, torch.nn.Parameter)
@@ -128,11 +128,11 @@ def describe(stepper: Stepper) -> Setup:
     return {
         "strategy": _serialization.describe(_serialization.identity(stepper.strategy)),
         "parameters": {n: f"of shape {list(x.shape)} in {x.dtype}" for n, x in parameters.items()},
-        "optimizers": [type(one).__name__ for one in stepper.model.list_optimizers()],
+        "optimizers": [type(optimizer).__name__ for optimizer in stepper.model.list_optimizers()],
     }
 
 
-def check_setup(stepper: Stepper, theirs: Setup, *, complete: bool) -> None:
+def check_setup(stepper: StrategyStepper, theirs: Setup, *, complete: bool) -> None:
     """Raise a ``ContractError`` if a peer's :func:`describe` differs.
 
     Until the rank has taken a step, its set-up is not ``complete``: it may yet cast its model, or
@@ -142,10 +142,14 @@ def check_setup(stepper: Stepper, theirs: Setup, *, complete: bool) -> None:
     pairs = [("strategy", own["strategy"], theirs["strategy"])]
     for name, text in own["parameters"].items():
         other = theirs["parameters"].get(name, "nowhere" if complete else text)
-        mine, other = (one if complete else one.split(" in ")[0] for one in (text, other))
+        # The dtype, which follows " in ", counts only once the set-up is complete.
+        mine, other = (
+            description if complete else description.split(" in ")[0]
+            for description in (text, other)
+        )
         pairs.append((name, mine, other))
     if complete and not {*own["optimizers"]} <= {*theirs["optimizers"]}:
-        mine, other = (", ".join(one["optimizers"]) for one in (own, theirs))
+        mine, other = (", ".join(setup["optimizers"]) for setup in (own, theirs))
         pairs.append(("the optimizer", mine, other))
     for name, mine, other in pairs:
         if mine != other:
@@ -155,28 +159,31 @@ def check_setup(stepper: Stepper, theirs: Setup, *, complete: bool) -> None:
             )
 
 
-def capture_model(stepper: Stepper) -> dict[str, torch.Tensor]:
+def capture_model(stepper: StrategyStepper) -> dict[str, torch.Tensor]:
     """Return the parameters and buffers after the last step."""
     stepper.lifecycle.finish_average()
     return list_tensors(stepper)
 
 
-def capture_schedules(stepper: Stepper) -> dict[str, Any]:
+def capture_schedules(stepper: StrategyStepper) -> dict[str, Any]:
     """Return a copy of what schedulers change after a step: their state, and the options."""
 
     def kept(group: Mapping[str, Any]) -> dict[str, Any]:
-        options = {key: one for key, one in group.items() if key != "params"}
+        options = {key: value for key, value in group.items() if key != "params"}
         return {k: v.clone() if isinstance(v, torch.Tensor) else v for k, v in options.items()}
 
     return {
         "schedulers": [
-            (type(one).__name__, one.state_dict()) for one in _find_schedulers(stepper.r)
+            (type(scheduler).__name__, scheduler.state_dict())
+            for scheduler in _find_schedulers(stepper.r)
         ],
-        "options": [[*map(kept, one.param_groups)] for one in stepper.model.list_optimizers()],
+        "options": [
+            [*map(kept, optimizer.param_groups)] for optimizer in stepper.model.list_optimizers()
+        ],
     }
 
 
-def capture(stepper: Stepper) -> dict[str, Any]:
+def capture(stepper: StrategyStepper) -> dict[str, Any]:
     """Return the state of a stepper at the end of a step; it waits for means in flight."""
     r = stepper.r
     lifecycle = stepper.lifecycle
@@ -193,11 +200,11 @@ def capture(stepper: Stepper) -> dict[str, Any]:
         "step": r.k,
         "timing": (r.timing.steps, float(r.timing.exposed)),
         "tensors": tensors,
-        "frozen": [name for name, one in tensors.items() if not one.requires_grad],
-        "trained": [name for name, one in tensors.items() if one in trained],
+        "frozen": [name for name, tensor in tensors.items() if not tensor.requires_grad],
+        "trained": [name for name, tensor in tensors.items() if tensor in trained],
         # The next of several optimizers may step with gradients that are averaged already.
         "gradients": {n: p.grad for n, p in tensors.items() if len(optimizers) > 1},
-        "optimizers": [_capture_optimizer(one) for one in optimizers],
+        "optimizers": [_capture_optimizer(optimizer) for optimizer in optimizers],
         **capture_schedules(stepper),
         "scaler": None if scaler is None else scaler.state_dict(),
         "loss_scale_factor": stepper.loss_scale.factor,
@@ -213,7 +220,7 @@ def _capture_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     return {**state, "state": localize(state["state"])} if "state" in state else state
 
 
-def restore_model(stepper: Stepper, saved: Mapping[str, Any]) -> None:
+def restore_model(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
     """Write the parameters and buffers of a :func:`capture` that the stepper has."""
     with torch.no_grad():
         for name, tensor in list_tensors(stepper).items():
@@ -221,7 +228,7 @@ def restore_model(stepper: Stepper, saved: Mapping[str, Any]) -> None:
                 tensor.copy_(saved["tensors"][name])
 
 
-def restore(stepper: Stepper, saved: Mapping[str, Any]) -> None:
+def restore(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
     """Continue from a :func:`capture`.
 
     Raises:
@@ -231,15 +238,20 @@ def restore(stepper: Stepper, saved: Mapping[str, Any]) -> None:
         _restore(stepper, saved)
 
 
-def _restore(stepper: Stepper, saved: Mapping[str, Any]) -> None:
+def _restore(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
+    """Do :func:`restore`: the model first, then optimizers, schedulers and the strategy."""
     r = stepper.r
     stepper.adopt_parameters()
     r.parameters.take_back()
     tensors = list_tensors(stepper)
     optimizers = stepper.model.list_optimizers()
-    own, theirs = ({n: x.shape for n, x in one.items()} for one in (tensors, saved["tensors"]))
-    groups = [len(one.param_groups) for one in optimizers]
-    if own != theirs or groups != [len(one["param_groups"]) for one in saved["optimizers"]]:
+    own_shapes, peer_shapes = (
+        {n: x.shape for n, x in by_name.items()} for by_name in (tensors, saved["tensors"])
+    )
+    groups = [len(optimizer.param_groups) for optimizer in optimizers]
+    if own_shapes != peer_shapes or groups != [
+        len(state["param_groups"]) for state in saved["optimizers"]
+    ]:
         raise ContractError(
             f"rank {r.comm.rank} rejoins after step {saved['step']} with other parameters or "
             "optimizers than its peer has; comm.steps skips the earlier steps, so loop over "
@@ -270,7 +282,7 @@ def _restore(stepper: Stepper, saved: Mapping[str, Any]) -> None:
         stepper.loss_scale.scaler.load_state_dict(saved["scaler"])
     stepper.loss_scale.restore(saved["loss_scale_factor"])
     r.k = saved["step"]
-    (r.timing.steps, r.timing.exposed) = saved["timing"]
+    r.timing.steps, r.timing.exposed = saved["timing"]
     stepper.lifecycle.rejoin(_serialization.decode(saved["strategy"], r))
     if r.pipeline.buckets is not None:
         r.pipeline.buckets.restore_order(*saved["buckets"])
@@ -287,18 +299,22 @@ def _match_layouts(optimizer: torch.optim.Optimizer, *, is_sharded: bool) -> Non
                 entries[key] = torch.empty_like(p, dtype=x.dtype).copy_(x)
 
 
-def list_tensors(stepper: Stepper) -> dict[str, torch.Tensor]:
+def list_tensors(stepper: StrategyStepper) -> dict[str, torch.Tensor]:
     """Return the parameters and buffers by name."""
     model = stepper.model
-    own = {p: f"parameter {i}" for i, p in enumerate(parameters_of(stepper.r.optimizer))}
-    buffers = {f"buffer {i}": one for i, one in enumerate(model.buffers())}
-    return {**{name: p for p, name in (own | model.names).items()}, **buffers}
+    default_names = {p: f"parameter {i}" for i, p in enumerate(parameters_of(stepper.r.optimizer))}
+    buffers = {f"buffer {i}": buffer for i, buffer in enumerate(model.buffers())}
+    return {**{name: p for p, name in (default_names | model.names).items()}, **buffers}
 
 
 def _find_schedulers(r: Replica) -> list[LRScheduler]:
-    own = set(parameters_of(unwrap(r.optimizer)))
+    parameters = set(parameters_of(unwrap(r.optimizer)))
     schedulers = list(_plain_optimizers.schedulers)
-    return [one for one in schedulers if not own.isdisjoint(parameters_of(one.optimizer))]
+    return [
+        scheduler
+        for scheduler in schedulers
+        if not parameters.isdisjoint(parameters_of(scheduler.optimizer))
+    ]
 
 
 def merge(own: Any, received: Any) -> Any:
@@ -309,8 +325,8 @@ def merge(own: Any, received: Any) -> Any:
         return received.to(own.device)
     if isinstance(received, dict):
         merged = copy.copy(own) if isinstance(own, dict) else {}
-        for key, one in received.items():
-            merged[key] = merge(merged.get(key), one)
+        for key, value in received.items():
+            merged[key] = merge(merged.get(key), value)
         return merged
     if isinstance(received, (list, tuple)) and isinstance(own, (list, tuple)):
         padded = [*own, *[None] * len(received)]

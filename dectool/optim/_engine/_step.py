@@ -6,7 +6,7 @@ announced first, so that idle ranks can take part.
 backward pass -> synchronize -> unscale and vote on overflows -> step or skip -> share buffers
 
 A gradient takes this way to the wire: ``BackwardPasses.record`` (its hook),
-``Stepper.on_gradient_ready``, ``GradientSync.send``, ``GradientBuckets.mark_ready``,
+``StrategyStepper.on_gradient_ready``, ``GradientSync.send``, ``GradientBuckets.mark_ready``,
 ``Exchange.post``. Buckets that have not started by the end of the pass follow ``on_pass_end``,
 ``GradientSync.average`` and the strategy's ``synchronize``.
 """
@@ -30,7 +30,7 @@ from dectool.optim._engine._fsdp import unwrap
 from dectool.optim._engine._host_copies import warn_of_host_copies
 from dectool.optim._engine._join import Join, JoinEvent
 from dectool.optim._engine._lifecycle import Lifecycle
-from dectool.optim._engine._model import Model
+from dectool.optim._engine._model import ModelTensors
 from dectool.optim._engine._overlap import GraphSplits
 from dectool.optim._engine._rejoin import get_recovery
 from dectool.optim._engine._scaling import LossScale
@@ -46,7 +46,7 @@ FoundInf = dict[torch.device, torch.Tensor]
 
 
 @final
-class Stepper:
+class StrategyStepper:
     """Runs a strategy for either wrapper; call its methods under ``no_grad``.
 
     Creating it is collective.
@@ -66,7 +66,7 @@ class Stepper:
 
     def __init__(
         self,
-        model: Model,
+        model: ModelTensors,
         *,
         flops: float | None = None,
         check: bool = True,
@@ -92,7 +92,8 @@ class Stepper:
             lines.insert(1, f"{type(real).__name__} with the state of {len(real.state)} parameters")
         all_loaded = model.check_and_broadcast(lines, vote=loaded is not None)
         declared = strategy.kinds is not None
-        self.r = r = Replica(comm, optimizer, model.names, flops, declared=declared, sync=sync)
+        r = Replica(comm, optimizer, model.names, flops, declared=declared, sync=sync)
+        self.r = r
         self._follows_module = follows_module
         self._averages = averages_gradients(strategy)
         self._after_backward = self._averages and r.sync == "backward"
@@ -189,6 +190,7 @@ class Stepper:
         return nullcontext() if self.model.shards is None else self.model.shards.shards_synced()
 
     def _synced_step(self) -> AbstractContextManager[None]:
+        """Return :meth:`shards_synced` for a step, which copies no shards if it is local."""
         r = self.r
         shards = self.model.shards
         if shards is None:
@@ -282,20 +284,21 @@ class Stepper:
         if (self._after_backward or self.r.has_buckets) and not self._only_in_backward:
             self.synchronize()
         self.sync.check_edits()
-        found = unscale()
+        found_inf = unscale()
         self.sync.accept_edits()
-        if not found:  # this rank has no gradients
+        if not found_inf:  # this rank has no gradients
             device = self.r.trained[0].device
-            found[device] = torch.zeros((), dtype=torch.float32, device=device)
+            found_inf[device] = torch.zeros((), dtype=torch.float32, device=device)
         # Only dectool's GradScaler has a communicator, on which all ranks vote.
         everyone: Communicator | None = getattr(scaler, "_comm", None)
-        self.loss_scale.voters = voters = everyone or self.replicas
+        voters = everyone or self.replicas
+        self.loss_scale.voters = voters
         if voters is not None:
             self.join.announce(JoinEvent.VOTE_OF_ALL if everyone else JoinEvent.VOTE_OF_REPLICAS)
-            skip = self.loss_scale.vote(voters, any(found.values()), averaged=self.sync.done)
-            for flag in found.values():
+            skip = self.loss_scale.vote(voters, any(found_inf.values()), averaged=self.sync.done)
+            for flag in found_inf.values():
                 flag.fill_(float(skip))
-        return found
+        return found_inf
 
     def scaled_step(self, overflow: bool, scale: torch.Tensor | None) -> bool:
         """Step with gradients that are multiplied by ``scale``; return whether a step was taken."""
@@ -344,6 +347,7 @@ class Stepper:
             self._recovery.forget_step()
 
     def _step(self) -> None:
+        """Issue the collectives of a step, in the order that all ranks share."""
         self.r.comm._operations.check_devices()  # after an abort, the weights are not valid
         self.join.announce(JoinEvent.STEP)
         self.prepare()
@@ -385,7 +389,7 @@ class Stepper:
         with torch.no_grad(), self.shards_synced():
             iterate = self.lifecycle.iterate()
             tensors = [*self.r.trained, *self.model.buffers()]
-            kept = [tensor.clone() for tensor in tensors]
+            originals = [tensor.clone() for tensor in tensors]
             self.r.vector = allreduce_survivors(self.r.comm, iterate)
             self.model.share_buffers("mean")
         paused = overlap.paused
@@ -395,7 +399,7 @@ class Stepper:
         finally:
             overlap.paused = paused
             with torch.no_grad(), self.shards_synced():
-                for tensor, before in zip(tensors, kept, strict=True):
+                for tensor, before in zip(tensors, originals, strict=True):
                     if tensor.shape != before.shape:  # a quantization observer has resized it
                         tensor.resize_(before.shape)
                     tensor.copy_(before)
@@ -414,8 +418,8 @@ class Stepper:
             if not self.r.parameters.is_converted():
                 self.r.parameters.take_back()
             x = self.r.position()
-            apart = x - allreduce_survivors(self.r.comm, x)
-            return sum(float(flat.abs().double().square().sum()) for flat in apart.flats)
+            deviation = x - allreduce_survivors(self.r.comm, x)
+            return sum(float(flat.abs().double().square().sum()) for flat in deviation.flats)
 
     # -- saving and loading ----------------------------------------------------------------------
 

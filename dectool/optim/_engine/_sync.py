@@ -114,8 +114,10 @@ class GradientSync:
         r = self._r
         buckets = self._r.pipeline.buckets
         # model.zero_grad() bypasses the optimizer, so dropped gradients show only here.
-        matters = self.pending is not None and (self.pending or r.passes.joining)
-        if (matters or (buckets is not None and buckets.begun)) and self._was_cleared(first):
+        has_state_to_drop = self.pending is not None and (self.pending or r.passes.joining)
+        if (has_state_to_drop or (buckets is not None and buckets.begun)) and self._was_cleared(
+            first
+        ):
             self.discard()
 
     def send(self, parameter: torch.Tensor, backward: object) -> None:
@@ -140,13 +142,16 @@ class GradientSync:
     # -- edits before the average ----------------------------------------------------------------
 
     def _record_baseline(self, parameter: torch.Tensor) -> None:
+        """Note a parameter's gradient, so that :meth:`check_edits` can tell if it changes."""
         gradient = parameter.grad
-        self._baselines[parameter] = mark = self._fingerprint(gradient)
+        mark = self._fingerprint(gradient)
+        self._baselines[parameter] = mark
         if gradient is not None and mark is not None:
             # Views of one buffer share a version, which each of their accumulations increments.
             self._versions[gradient.untyped_storage().data_ptr()] = version(gradient)
 
     def _was_edited(self, gradient: torch.Tensor, mark: object) -> bool:
+        """Return whether a gradient's fingerprint or version differs from its baseline."""
         if self._fingerprint(gradient) != mark:
             return True
         return mark is not None and (
@@ -154,6 +159,7 @@ class GradientSync:
         )
 
     def _fingerprint(self, gradient: torch.Tensor | None) -> object:
+        """Return a gradient's address and, in the first averages on a CPU, its checksum."""
         if gradient is None or gradient.is_meta or gradient.layout != torch.strided:
             return None
         summed = self._averages < _CHECKSUMMED_AVERAGES and not self._r.on_device

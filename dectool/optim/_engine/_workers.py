@@ -16,7 +16,7 @@ from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.topology import Schedule, Topology
 
 
-class Workers(NamedTuple):
+class WorkerGroups(NamedTuple):
     """The groups of one rank.
 
     Attributes:
@@ -32,7 +32,7 @@ class Workers(NamedTuple):
 
 def divide(
     world: Communicator, peers: Sequence[int], topology: Topology | Schedule | None
-) -> Workers:
+) -> WorkerGroups:
     """Return the workers, given this rank's peers; it sends nothing, so it suits a rejoin.
 
     Raises:
@@ -58,12 +58,12 @@ def divide(
         group._schedule = topology
     if topology is not None:
         group.topology = topology.at(0) if isinstance(topology, Schedule) else topology
-    return Workers(world, world.subgroup(f"worker {number}", own), group)
+    return WorkerGroups(world, world.subgroup(f"worker {number}", own), group)
 
 
 def find_workers(
     world: Communicator, parameters: Sequence[torch.Tensor], topology: Topology | Schedule | None
-) -> Workers:
+) -> WorkerGroups:
     """Return the workers of parameters that are sharded over the mesh of one worker."""
     meshes = {getattr(p, "device_mesh", None) for p in parameters}
     if len(meshes) > 1 or (mesh := meshes.pop()) is None:

@@ -23,7 +23,7 @@ def find_inner(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
     """Return the optimizers that one holds as attributes."""
     attributes = getattr(optimizer, "__dict__", {})  # GradScaler takes any object with a step
     values = [value for name, value in attributes.items() if name != "param_groups"]
-    items = (x for one in values for x in (one if type(one) in (list, tuple) else (one,)))
+    items = (x for value in values for x in (value if type(value) in (list, tuple) else (value,)))
     return [x for x in items if isinstance(x, torch.optim.Optimizer) and x is not optimizer]
 
 
@@ -37,8 +37,8 @@ def find_innermost(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimiz
     if not inner or is_sharded_optimizer(optimizer):
         return [optimizer]
     # An inner optimizer may refer back to this one.
-    inner = [one for one in inner if optimizer not in find_inner(one)]
-    covered = {p for one in inner for p in parameters_of(one)}
+    inner = [candidate for candidate in inner if optimizer not in find_inner(candidate)]
+    covered = {p for wrapped in inner for p in parameters_of(wrapped)}
     if not inner or not covered.issuperset(parameters_of(optimizer)):
         return [optimizer]
-    return [leaf for one in inner for leaf in find_innermost(one)]
+    return [leaf for wrapped in inner for leaf in find_innermost(wrapped)]

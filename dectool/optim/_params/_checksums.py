@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, final
+from typing import Any, NamedTuple, final
 
 import torch
 
@@ -14,8 +14,8 @@ from dectool.errors import UnsupportedOperation
 
 _KINDS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
-_FIRST = 3
-_EVERY = 100
+_FIRST_CHECKS = 3
+_CHECK_INTERVAL = 100
 """On a GPU, the first few checks and then every so many compare values; the others, versions."""
 
 
@@ -47,13 +47,20 @@ def sum_of_bits(x: torch.Tensor) -> Any:
     return total if lives_on_device(x) else int(total)
 
 
+class _PendingCheck(NamedTuple):
+    """A comparison whose result may still be on its way from a GPU."""
+
+    poll: Callable[[], Any]  # returns for each array whether it differs, or None until then
+    why: Callable[[int], str]
+
+
 @final
 class ChangeGuard:
     """Raises if arrays were modified; on a GPU with a delay, to avoid synchronization."""
 
     def __init__(self) -> None:
         self._checks = 0
-        self._open: deque[tuple[Callable[[], Any], Callable[[int], str]]] = deque()
+        self._pending: deque[_PendingCheck] = deque()
 
     def mark(self, x: torch.Tensor) -> Any:
         """Return what the next :meth:`check` compares an array with.
@@ -61,7 +68,7 @@ class ChangeGuard:
         On a GPU a checksum costs a kernel launch, so it is mostly the version counter. That misses
         changes through ``.data``, which a training loop also makes in its first steps.
         """
-        if self._checks >= _FIRST and self._checks % _EVERY and lives_on_device(x):
+        if self._checks >= _FIRST_CHECKS and self._checks % _CHECK_INTERVAL and lives_on_device(x):
             return x.data_ptr(), version(x)
         return sum_of_bits(x)
 
@@ -78,19 +85,22 @@ class ChangeGuard:
         Raises:
             UnsupportedOperation: An array has changed; on a GPU, one of this call or an earlier.
         """
-        by_version = any(type(one) is tuple for one in sums)
+        by_version = any(type(mark) is tuple for mark in sums)
         now = [*map(self.mark if by_version else sum_of_bits, arrays)]
         self._checks += 1
-        if now and all(isinstance(one, torch.Tensor) for one in (*sums, *now)):
+        if now and all(isinstance(mark, torch.Tensor) for mark in (*sums, *now)):
             device = device_arrays()
             if device.is_capturing("torch"):
                 return
             differ = device.opened(torch.stack([*sums]) != torch.stack(now), 0)
-            self._open.append((device.start_fetch(differ), why))
+            self._pending.append(_PendingCheck(device.start_fetch(differ), why))
         else:
-            self._open.append((lambda: [a != b for a, b in zip(sums, now, strict=True)], why))
-        while self._open and (found := self._open[0][0]()) is not None:
-            _, why = self._open.popleft()
-            for place, differs in enumerate(found):
+            self._pending.append(
+                _PendingCheck(lambda: [a != b for a, b in zip(sums, now, strict=True)], why)
+            )
+        # A GPU's result is not ready at once; it is then read in a later call.
+        while self._pending and (differences := self._pending[0].poll()) is not None:
+            why = self._pending.popleft().why
+            for index, differs in enumerate(differences):
                 if differs:
-                    raise UnsupportedOperation(why(place))
+                    raise UnsupportedOperation(why(index))

@@ -31,14 +31,17 @@ def check_agreement(comm: Communicator, lines: Sequence[str], *, vote: bool = Fa
         ContractError: Names a rank, and the first line in which it differs from rank 0.
     """
     first_half, second_half = digest_numbers(list(lines))
-    mine = np.array([first_half, second_half & ~1 | vote], np.uint64)  # the vote is its last bit
-    most, least = comm.allreduce((mine, ~mine), "max")
-    if not ((most ^ ~least) >> np.array([0, 1], np.uint64)).any():
-        return bool(~least[1] & 1)
+    own_digest = np.array(
+        [first_half, second_half & ~1 | vote], np.uint64
+    )  # the vote is its last bit
+    # The maximum of the inverted bits gives their minimum; the two are equal if all ranks agree.
+    highest, inverted_lowest = comm.allreduce((own_digest, ~own_digest), "max")
+    if not ((highest ^ ~inverted_lowest) >> np.array([0, 1], np.uint64)).any():
+        return bool(~inverted_lowest[1] & 1)
     text = np.frombuffer("\n".join(lines).encode(), np.uint8)
-    room = np.zeros(int(comm.allreduce(len(text), "max")), np.uint8)
-    room[: len(text)] = text
-    texts = [bytes(row).rstrip(b"\0").decode().split("\n") for row in comm.allgather(room)]
+    padded = np.zeros(int(comm.allreduce(len(text), "max")), np.uint8)
+    padded[: len(text)] = text
+    texts = [bytes(row).rstrip(b"\0").decode().split("\n") for row in comm.allgather(padded)]
     rank = next(rank for rank, other in enumerate(texts) if other != texts[0])
     pairs = itertools.zip_longest(texts[0], texts[rank], fillvalue="nothing more")
     here, there = next((a, b) for a, b in pairs if a != b)
@@ -81,12 +84,17 @@ def find_differing(comm: Communicator, tensors: Sequence[torch.Tensor]) -> list[
     """Return the tensors whose values differ between ranks, by exchanging hashes; collective."""
     if not tensors or comm.size == 1:
         return []
-    mine = np.frombuffer(b"".join(map(_digest, tensors)), np.uint64).copy()
-    most, least = allreduce_survivors(comm, (mine, ~mine), "max")
-    return [tensor for tensor, equal in zip(tensors, most == ~least, strict=True) if not equal]
+    digests = np.frombuffer(b"".join(map(_digest, tensors)), np.uint64).copy()
+    highest, inverted_lowest = allreduce_survivors(comm, (digests, ~digests), "max")
+    return [
+        tensor
+        for tensor, equal in zip(tensors, highest == ~inverted_lowest, strict=True)
+        if not equal
+    ]
 
 
 def _digest(tensor: torch.Tensor) -> bytes:
+    """Return an 8-byte hash of a tensor's values; zeros if it has none."""
     if tensor.is_meta or not tensor.numel():
         return bytes(8)
     # A copy, because NumPy's view of a tensor makes its storage impossible to resize.

@@ -46,13 +46,15 @@ def _retype(bucket: Bucket, flat: torch.Tensor) -> Bucket:
     align = bucket.layout.align
     if align > 1:
         align = align * flat.dtype.itemsize // bucket.flat.dtype.itemsize
-    leaves = [one._replace(dtype=leaf.dtype, origin=leaf.origin) for one in bucket.layout.leaves]
+    leaves = [old._replace(dtype=leaf.dtype, origin=leaf.origin) for old in bucket.layout.leaves]
     return Bucket(buffer, layout_of(leaves, align), bucket.indices)
 
 
 def same_shapes(a: Buckets, b: Buckets) -> bool:
     """Return whether two arrays have the same elements at the same offsets, in any dtypes."""
-    first, second = ([(one.indices, one.starts, one.flat.shape) for one in x] for x in (a, b))
+    first, second = (
+        [(bucket.indices, bucket.starts, bucket.flat.shape) for bucket in x] for x in (a, b)
+    )
     return first == second
 
 
@@ -67,28 +69,28 @@ def runs(bucket: Bucket, start: int, stop: int | None) -> list[slice]:
     stop = group.elements if stop is None else min(stop, group.elements)
     if not bucket.layout.padded:
         return [slice(min(start, stop), stop)]
-    found: list[slice] = []
+    slices: list[slice] = []
     before = 0
     for offset, count in zip(group.starts, group.counts, strict=True):
         first = offset + max(start - before, 0)
         last = offset + min(stop - before, count)
         before += count
         if first < last:
-            adjacent = bool(found) and found[-1].stop == first
-            found.append(slice(found.pop().start if adjacent else first, last))
-    return found or [slice(0, 0)]
+            adjacent = bool(slices) and slices[-1].stop == first
+            slices.append(slice(slices.pop().start if adjacent else first, last))
+    return slices or [slice(0, 0)]
 
 
 def join(flat: torch.Tensor, slices: Sequence[slice]) -> torch.Tensor:
     """Return slices of a tensor as one: a view of a single slice, else a copy."""
-    return flat[slices[0]] if len(slices) == 1 else torch.cat([flat[one] for one in slices])
+    return flat[slices[0]] if len(slices) == 1 else torch.cat([flat[run] for run in slices])
 
 
 def distribute(values: torch.Tensor, flat: torch.Tensor, slices: Sequence[slice]) -> None:
     """Copy values to slices of a tensor; the inverse of :func:`join`."""
-    parts = values.split_with_sizes([one.stop - one.start for one in slices])
-    for one, part in zip(slices, parts, strict=True):
-        if (run := flat[one]).data_ptr() != part.data_ptr():
+    parts = values.split_with_sizes([target.stop - target.start for target in slices])
+    for target, part in zip(slices, parts, strict=True):
+        if (run := flat[target]).data_ptr() != part.data_ptr():
             run.copy_(part)
 
 
@@ -130,19 +132,19 @@ def offsets(bucket: Bucket, positions: torch.Tensor) -> torch.Tensor:
 
 def zeros(like: Buckets, device: Any = None) -> Buckets:
     """Return zeros laid out like ``like``, in at least float32; by default on its device."""
-    made = []
+    buckets = []
     for bucket in like:
         dtype = torch.promote_types(bucket.flat.dtype, torch.float32)
-        made.append(_retype(bucket, torch.zeros_like(bucket.flat, dtype=dtype, device=device)))
-    return like._like(made)
+        buckets.append(_retype(bucket, torch.zeros_like(bucket.flat, dtype=dtype, device=device)))
+    return like._like(buckets)
 
 
 def copy(x: Buckets, device: Any = None) -> Buckets:
     """Return a copy in at least float32; by default on the same device."""
-    made = zeros(x, device)
-    for into, values in zip(made.flats, x.flats, strict=True):
+    result = zeros(x, device)
+    for into, values in zip(result.flats, x.flats, strict=True):
         into.copy_(values)
-    return made
+    return result
 
 
 def dense(x: Buckets) -> Buckets:

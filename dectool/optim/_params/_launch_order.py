@@ -40,11 +40,12 @@ class LaunchWatch:
     """
 
     def __init__(self, comm: Communicator) -> None:
-        self._ops = ops = comm._operations
+        ops = comm._operations
+        self._ops = ops
         world = cast(GroupMember, ops).world
         self._rank = world(comm.rank)
         self._peers = {*map(world, range(comm.size))} - {self._rank}
-        self._own = 0
+        self._own_launches = 0
         self._is_alone = True
         self._has_asked = False
         _watches[next(_numbers)] = self
@@ -63,12 +64,13 @@ class LaunchWatch:
         """Return ``start()``, whose NCCL calls are the replica's own."""
         before = self._ops.count_launches()
         result = start()
-        self._own += self._ops.count_launches() - before
+        self._own_launches += self._ops.count_launches() - before
         return result
 
     def _count_others(self) -> int:
+        """Return the number of NCCL calls so far that were not made through :meth:`launch`."""
         by_script = _torch_compat.count_collectives(self._rank, self._peers)
-        return by_script + self._ops.count_launches() - self._own
+        return by_script + self._ops.count_launches() - self._own_launches
 
 
 @contextmanager

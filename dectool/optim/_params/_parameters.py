@@ -63,7 +63,7 @@ class Parameters:
         self.keeps_frozen = False
         self.all = parameters_of(optimizer)
         self.trained: list[torch.nn.Parameter] = []
-        self._places: list[_ParameterView] = []
+        self._views: list[_ParameterView] = []
         self.lay_out(self.trainable())
 
     def name(self, parameter: torch.nn.Parameter) -> str:
@@ -71,8 +71,8 @@ class Parameters:
         known = self._names.get(parameter)
         if known is not None:
             return f"parameter {known!r}"
-        place = next(i for i, one in enumerate(self.all) if one is parameter)
-        return f"parameter {place} of the optimizer"
+        index = next(i for i, other in enumerate(self.all) if other is parameter)
+        return f"parameter {index} of the optimizer"
 
     def trainable(self) -> list[torch.nn.Parameter]:
         """Return the optimizer's parameters that require a gradient now."""
@@ -92,7 +92,7 @@ class Parameters:
         """Return whether the dtype, device or shape of a parameter has changed."""
         return any(
             parameter.data_ptr() != address and _find_difference(parameter, view)
-            for parameter, view, address in self._places
+            for parameter, view, address in self._views
         )
 
     def take_back(self) -> None:
@@ -101,15 +101,15 @@ class Parameters:
         Raises:
             ArgumentError: The shape, dtype or device of a parameter has changed.
         """
-        for parameter, view, address in self._places:
+        for parameter, view, address in self._views:
             if parameter.data_ptr() != address or parameter.dtype != view.dtype:
                 self._take_back(parameter, view)
 
     def _take_back(self, parameter: torch.nn.Parameter, view: torch.Tensor) -> None:
-        if what := _find_difference(parameter, view):
+        if attribute := _find_difference(parameter, view):
             raise ArgumentError(
-                f"{self.name(parameter)} has {what} {getattr(parameter, what)}, but had "
-                f"{getattr(view, what)} when it was wrapped; cast and move the model before "
+                f"{self.name(parameter)} has {attribute} {getattr(parameter, attribute)}, but had "
+                f"{getattr(view, attribute)} when it was wrapped; cast and move the model before "
                 "creating the DistributedOptimizer"
             )
         view.copy_(parameter.data)
@@ -121,7 +121,7 @@ class Parameters:
         self.previous = self.trained
         self.trained = trained
         staying = set(trained)
-        for parameter, _, address in self._places:
+        for parameter, _, address in self._views:
             if parameter not in staying and parameter.data_ptr() == address:
                 parameter.data = parameter.data.clone()  # releases the old buffer
         if not self.trained:
@@ -132,12 +132,12 @@ class Parameters:
         self._refuse_shared_memory()
         specs = [spec(parameter) for parameter in trained]
         self.x = Buckets(specs, bucket_bytes=None, align=self._align)._in(self._room)
-        self._places = []
+        self._views = []
         for parameter, array in zip(self.trained, self.x.views, strict=True):
             view = view_like(_with_own_storage(array), parameter)
             view.copy_(parameter.data)
             parameter.data = view
-            self._places.append(_ParameterView(parameter, view, view.data_ptr()))
+            self._views.append(_ParameterView(parameter, view, view.data_ptr()))
 
     def _refuse_shared_memory(self) -> None:
         """Raise if two parameters share memory, which moving them would separate.
@@ -169,6 +169,7 @@ def _with_own_storage(x: torch.Tensor) -> torch.Tensor:
 
 
 def _find_difference(a: torch.Tensor, b: torch.Tensor) -> str | None:
+    """Return the name of the first of dtype, device and shape in which two tensors differ."""
     return next((x for x in ("dtype", "device", "shape") if getattr(a, x) != getattr(b, x)), None)
 
 

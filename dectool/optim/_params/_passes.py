@@ -73,12 +73,17 @@ class _PassTracker:
         self._call: FrameType | None = None
         self._pass = _Pass()
 
-    def current(self, program: int) -> _Pass:
+    def current(self, program_thread: int) -> _Pass:
+        """Return the running pass, given the identifier of the thread that has called it."""
         task = _torch_compat.graph_task_id()
         if task == self._task:
             return self._pass
-        elsewhere = program != threading.get_ident()
-        call = _find_outermost_backward(sys._current_frames().get(program)) if elsewhere else None
+        is_other_thread = program_thread != threading.get_ident()
+        call = (
+            _find_outermost_backward(sys._current_frames().get(program_thread))
+            if is_other_thread
+            else None
+        )
         call = call or _find_outermost_backward(sys._getframe())
         if call is None or call is not self._call:
             self._pass = _Pass()
@@ -285,6 +290,7 @@ class BackwardPasses:
         self._advance(self._next, until)
 
     def _carry_over_time(self, backward: _Pass) -> _Pass:
+        """Credit a pass with the time that :meth:`begin_next` has let elapse for it."""
         begun = self._next
         self._next = None
         if begun is not None:
@@ -307,20 +313,21 @@ class BackwardPasses:
         passes = [*self._reached]
         if until == 1.0:
             self._reached.clear()
-        for one in passes:
-            self._advance(one, until if one is passes[-1] else 1.0)
+        for backward in passes:
+            self._advance(backward, until if backward is passes[-1] else 1.0)
 
-    def _advance(self, one: _Pass, until: float) -> None:
+    def _advance(self, backward: _Pass, until: float) -> None:
+        """Let the modeled time of a pass elapse, up to the share ``until`` of it."""
         clock = self._comm._clock
-        if one.share >= until:
+        if backward.share >= until:
             return
-        if until == 1.0 and one.seconds is None:
+        if until == 1.0 and backward.seconds is None:
             with self._comm.computing(self._flops):
                 pass
         elif not clock.virtual:
             return
         else:
-            if one.seconds is None:
-                one.seconds = clock.draw(self._flops)
-            clock.elapse(one.seconds * (until - one.share))
-        one.share = until
+            if backward.seconds is None:
+                backward.seconds = clock.draw(self._flops)
+            clock.elapse(backward.seconds * (until - backward.share))
+        backward.share = until

@@ -50,17 +50,17 @@ def by_pieces(change: Callable[..., Any], *buckets: Buckets) -> None:
 
     Arrays that are offloaded to the host visit the device of the others, a piece at a time.
     """
-    for flats in zip(*(one.flats for one in buckets), strict=True):
+    for flats in zip(*(array.flats for array in buckets), strict=True):
         resident = [flat for flat in flats if lives_on_device(flat)]
         if len(resident) == len(flats):  # a GPU would only wait for more launches
             change(*flats)
         elif resident:
-            for each in pieces(*flats, size=_TRANSFER):
-                moved = [piece.to(resident[0].device) for piece in each]
+            for chunks in pieces(*flats, size=_TRANSFER):
+                moved = [piece.to(resident[0].device) for piece in chunks]
                 change(*moved)
-                for piece, values in zip(each, moved, strict=True):
+                for piece, values in zip(chunks, moved, strict=True):
                     if values is not piece:
                         piece.copy_(values)
         elif not flats[0].is_meta:
-            for each in pieces(*flats):
-                change(*each)
+            for chunks in pieces(*flats):
+                change(*chunks)

@@ -111,7 +111,13 @@ def split_by_tensors(x: Buckets, most: int | None) -> list[BucketSpan]:
 
 
 def _edges(counts: Sequence[int], most: int, unsplit: int) -> Iterator[int]:
-    position = end = sum(counts)
+    """Yield bucket boundaries for tensors of ``counts`` elements, from the last to the first.
+
+    Tensors share a bucket of up to ``most`` elements. A larger one has its own buckets, of up to
+    ``unsplit`` elements each.
+    """
+    position = sum(counts)
+    end = position
     for count in reversed(counts):
         if end - position + count > most:
             yield (end := position)

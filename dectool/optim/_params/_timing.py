@@ -39,7 +39,7 @@ class Costs:
     def spent(self) -> Spent:
         """Return the totals until now."""
         now, sent = self._paused or (self._clock.now(), self._clock.bytes_sent)
-        exposed = sum(one.exposed for one in self.timings or ())
+        exposed = sum(timing.exposed for timing in self.timings or ())
         return Spent(now - self._seconds, sent - self._bytes, exposed)
 
     @contextmanager
@@ -48,7 +48,9 @@ class Costs:
         if self._paused is not None:
             yield
             return
-        start, sent = self._paused = self._clock.now(), self._clock.bytes_sent
+        start = self._clock.now()
+        sent = self._clock.bytes_sent
+        self._paused = start, sent
         try:
             yield
         finally:
@@ -109,6 +111,7 @@ class Timing:
 
     @contextmanager
     def _count_exposed(self, now: Callable[[], float], sign: float) -> Iterator[None]:
+        """Add the time of a block to :attr:`exposed`, or subtract it if ``sign`` is -1."""
         start = now()
         self._inside = sign > 0
         yield

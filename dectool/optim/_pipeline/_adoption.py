@@ -36,11 +36,11 @@ class MeanMemory:
         self._trained = trained
         self._spans = spans
         self._spare = spare
-        self._places: list[int] = []
+        self._offsets: list[int] = []
         self._sizes: dict[int, tuple[int, torch.dtype]] = {}
         for span in spans:
             dtype = trained[span.parts[0].parameter].dtype
-            self._places.append(start := self._sizes.get(span.buffer, (0,))[0])
+            self._offsets.append(start := self._sizes.get(span.buffer, (0,))[0])
             self._sizes[span.buffer] = start + span.numel, dtype
         # With zero_grad(set_to_none=False), the gradients keep the first.
         self._room = Room(most=2 * len(self._sizes), largest=None)
@@ -65,7 +65,7 @@ class MeanMemory:
     def select(self, flats: dict[int, torch.Tensor], k: int) -> torch.Tensor:
         """Return the elements of bucket k; the first has the spare ones in front."""
         span = self._spans[k]
-        start = self._spare + self._places[k]
+        start = self._spare + self._offsets[k]
         return flats[span.buffer][start if k else 0 : start + span.numel]
 
     def adopt(self, flats: dict[int, torch.Tensor], is_alone: Mapping[int, bool]) -> None:
@@ -76,14 +76,14 @@ class MeanMemory:
             is_alone: By parameter, whether its gradient shares memory with nothing. Others are
                 overwritten, since the program may read them through a view.
         """
-        for span, place in zip(self._spans, self._places, strict=True):
-            place += self._spare
+        for span, offset in zip(self._spans, self._offsets, strict=True):
+            offset += self._spare
             for i, start, stop in span.parts:
                 parameter = self._trained[i]
                 gradient = self._trained[i].grad
                 assert gradient is not None
                 if start == 0:
-                    rest = flats[span.buffer][place:]
+                    rest = flats[span.buffer][offset:]
                     mean = rest.as_strided(parameter.shape, parameter.stride())
                     if (
                         is_alone[i]
@@ -93,4 +93,4 @@ class MeanMemory:
                         gradient.data = mean
                     else:
                         gradient.copy_(mean)
-                place += stop - start
+                offset += stop - start

@@ -53,9 +53,9 @@ def encode_topk(C: BlockTopK, x: Tensor) -> Tensor:
         torch.sort(blocks, descending=True, stable=True).indices[:, : C.k].sort().values.flatten()
         for blocks in (magnitudes[:full].view(-1, C.block), magnitudes[None, full:])
     ]
-    places = torch.cat(within)
-    values = x[places + _starts(C, places)]
-    return torch.cat([regroup(places, C._bits(len(x)), 8), values.view(torch.uint8)])
+    indices = torch.cat(within)
+    values = x[indices + _starts(C, indices)]
+    return torch.cat([regroup(indices, C._bits(len(x)), 8), values.view(torch.uint8)])
 
 
 def decode_topk(C: BlockTopK, data: Tensor, like: Tensor) -> Tensor:
@@ -63,10 +63,11 @@ def decode_topk(C: BlockTopK, data: Tensor, like: Tensor) -> Tensor:
     count = len(like)
     kept = C.kept(count)
     head = C.head_size(count, kept)
-    places = regroup(data[:head], 8, C._bits(count))[:kept].long()
+    indices = regroup(data[:head], 8, C._bits(count))[:kept].long()
     values = data[head:].clone().view(like.dtype)  # the copy is aligned
-    return torch.zeros_like(like).index_copy_(0, places + _starts(C, places), values)
+    return torch.zeros_like(like).index_copy_(0, indices + _starts(C, indices), values)
 
 
-def _starts(C: BlockTopK, places: Tensor) -> Tensor:
-    return torch.arange(len(places), device=places.device) // C.k * C.block
+def _starts(C: BlockTopK, indices: Tensor) -> Tensor:
+    """Return for each kept index the offset of its block."""
+    return torch.arange(len(indices), device=indices.device) // C.k * C.block

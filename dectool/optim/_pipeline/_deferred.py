@@ -16,7 +16,7 @@ from dectool.optim._params._hooks import ModuleHook, bind_weakly
 from dectool.optim._pipeline._exchange import Exchange, FlatModel
 from dectool.optim.flops import FORWARD
 
-_existing: weakref.WeakSet[Deferred] = weakref.WeakSet()
+_existing: weakref.WeakSet[DeferredAverage] = weakref.WeakSet()
 
 
 def finish_averages(module: torch.nn.Module) -> None:
@@ -27,7 +27,7 @@ def finish_averages(module: torch.nn.Module) -> None:
 
 
 @final
-class Deferred:
+class DeferredAverage:
     """Applies each bucket of an exchange just before the first module that needs it runs.
 
     A module needs its own parameters, and those of the submodules that the previous forward passes
@@ -55,7 +55,8 @@ class Deferred:
         self.done: Callable[[], None] | None = None
         # A compiled model calls this hook too, between its graphs.
         forward = torch.compiler.disable(bind_weakly(self._before_forward))  # type: ignore[no-untyped-call]
-        self._access = access = ModuleHook(bind_weakly(self._before_access))
+        access = ModuleHook(bind_weakly(self._before_access))
+        self._access = access
         self._modules = {m for m in model.modules() if next(m.parameters(), None) is not None}
         for module in self._modules:
             # First, since pruning and spectral normalization read the weight in their own hook.
@@ -83,8 +84,9 @@ class Deferred:
             self._plan(exchange)
 
     def _plan(self, exchange: Exchange) -> None:
+        """Work out for each module how many buckets must be applied before it runs."""
         trained = self._r.trained
-        last = {
+        buckets_until = {
             trained[part.parameter]: k + 1
             for k, span in enumerate(exchange.spans)
             for part in span.parts
@@ -93,18 +95,19 @@ class Deferred:
         @functools.cache
         def needs(module: torch.nn.Module) -> int:
             hooked = _torch_compat.has_forward_pre_hooks(module, besides=ModuleHook)
-            own = (last.get(p, 0) for p in module.parameters(recurse=hooked))
-            silent = (needs(one) for one in module.children() if one not in self._called)
-            return max(itertools.chain(own, silent), default=0)
+            own = (buckets_until.get(p, 0) for p in module.parameters(recurse=hooked))
+            of_uncalled = (needs(child) for child in module.children() if child not in self._called)
+            return max(itertools.chain(own, of_uncalled), default=0)
 
         # No hook would apply the parameters of an uncalled root, or those outside the model.
-        outside = last.keys() - set(self._model.parameters())
-        least = max((last[p] for p in outside), default=0)
+        outside = buckets_until.keys() - set(self._model.parameters())
+        minimum = max((buckets_until[p] for p in outside), default=0)
         if self._model not in self._called:
-            least = max(least, needs(self._model))
-        self._needs = {module: max(least, needs(module)) for module in self._called}
+            minimum = max(minimum, needs(self._model))
+        self._needs = {module: max(minimum, needs(module)) for module in self._called}
 
     def _before_forward(self, module: torch.nn.Module, *inputs: Any) -> None:
+        """Apply the buckets that a module needs, or all if it has not been called before."""
         self._called.add(module)
         if self._exchange is not None:
             training = module.training and torch.is_grad_enabled()
@@ -131,8 +134,8 @@ class Deferred:
             f"the parameters were changed after step {r.k - 1}, while overlap=True was still "
             "averaging them; call optimizer.synchronize() before changing them"
         )
-        while exchange.in_flight and (count is None or exchange.in_flight[0][0] < count):
-            k = exchange.in_flight[0][0]
+        while exchange.in_flight and (count is None or exchange.in_flight[0].bucket < count):
+            k = exchange.in_flight[0].bucket
             if computing:
                 r.passes.begin_next(FORWARD * k / len(exchange.spans))
             with torch.no_grad():

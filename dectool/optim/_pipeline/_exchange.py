@@ -5,7 +5,7 @@ from __future__ import annotations
 import abc
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, Protocol, Self
+from typing import Any, NamedTuple, Protocol, Self
 
 import torch
 
@@ -47,6 +47,13 @@ class FlatModel(Protocol):
     def expect_gradients(self, order: Sequence[int]) -> None: ...
 
 
+class BucketInFlight(NamedTuple):
+    """The index of a bucket that has started, and its request."""
+
+    bucket: int
+    request: Request[Any]
+
+
 class Exchange(abc.ABC):
     """One pass of all buckets through the pipeline; subclasses define what happens to a bucket.
 
@@ -69,7 +76,7 @@ class Exchange(abc.ABC):
         self.spans = spans
         self.blocking = blocking
         self.waiting = deque(range(len(spans)) if order is None else order)
-        self.in_flight: deque[tuple[int, Request[Any]]] = deque()
+        self.in_flight: deque[BucketInFlight] = deque()
 
     @abc.abstractmethod
     def start(self, k: int) -> Request[Any]:
@@ -82,7 +89,7 @@ class Exchange(abc.ABC):
     def post(self) -> None:
         """Start the next bucket, without waiting unless the exchange is blocking."""
         k = self.waiting.popleft()
-        self.in_flight.append((k, self.start(k)))
+        self.in_flight.append(BucketInFlight(k, self.start(k)))
         if self.blocking:
             self.complete()
 

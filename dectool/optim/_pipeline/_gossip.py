@@ -44,6 +44,7 @@ class ModelExchange(Exchange):
         self._comm = r.apart if later else r.comm
 
     def _write(self, k: int, values: torch.Tensor) -> None:
+        """Store the average of bucket k; autograd must learn of a write to the parameters."""
         span = self.spans[k]
         span.write(self._x, values)
         if self._x is self._r.x:
@@ -52,7 +53,7 @@ class ModelExchange(Exchange):
 
 
 @final
-class Neighbors(ModelExchange):
+class NeighborAverage(ModelExchange):
     """x = W x."""
 
     def start(self, k: int) -> Request[Any]:
@@ -92,7 +93,7 @@ class NodeAverage(ModelExchange):
 
 
 def init_replicas(r: FlatModel) -> State:
-    """Return the state of :class:`Compressed`, with replicas at zero."""
+    """Return the state of :class:`CompressedAverage`, with replicas at zero."""
     return State(sent=r.zeros(), pull=r.zeros(), graph=_identify(r.comm.topology).copy())
 
 
@@ -113,12 +114,12 @@ def _identify(topology: Topology) -> np.ndarray[Any, Any]:
 
 
 def restore_replicas(r: FlatModel, saved: dict[str, Any]) -> State:
-    """Return a saved state of :class:`Compressed`; one without ``graph`` is of the present W."""
+    """Return a saved state of :class:`CompressedAverage`; ``graph`` defaults to the present W."""
     return State(**{"graph": _identify(r.comm.topology).copy(), **saved}) if saved else State()
 
 
 @final
-class Compressed(ModelExchange):
+class CompressedAverage(ModelExchange):
     r"""An average with the neighbors that sends compressed differences from their estimates of x.
 
     .. math:: \hat x_i \leftarrow \hat x_i + C(x_i - \hat x_i), \qquad
@@ -227,6 +228,7 @@ def _at_a_time(x: torch.Tensor, compressor: Compressor) -> tuple[Compressor, int
 
 
 def _compress(C: Compressor, x: torch.Tensor, rng: Any) -> Payload:
+    """Compress a piece; :class:`BlockTopK` on a GPU uses PyTorch operations."""
     if type(C) is not BlockTopK or not lives_on_device(x):
         return C.compress(x, rng)
     codes: Any = device_arrays().opened(_codecs.encode_topk(C, x), 0)

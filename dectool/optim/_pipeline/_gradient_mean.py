@@ -67,6 +67,7 @@ class GradientMean(Mean):
         return views
 
     def _list_values(self, k: int) -> list[torch.Tensor]:
+        """Return the gradients of bucket k, behind the flags if those travel in it."""
         parts = self._parts(k, writing=not self._early)
         if self._fused and k == 0:
             parts.insert(0, self._own_flags(()).to(parts[0].dtype))
@@ -107,6 +108,7 @@ class GradientMean(Mean):
         self._record_sum(out)
 
     def _record_sum(self, values: torch.Tensor) -> torch.Tensor:
+        """Keep the sum of some values, in which :meth:`finish` looks for an overflow."""
         if self._sums is not None:
             self._sums.append(values.sum(dtype=torch.promote_types(values.dtype, torch.float32)))
         return values
@@ -115,9 +117,9 @@ class GradientMean(Mean):
         """Copy the mean of bucket k to the gradients, or leave it for :meth:`finish`."""
         parts = self._parts(k, writing=True)
         if self._memory is not None:
-            room = self._memory.select(self._means, k)
-            if room.data_ptr() != mean.data_ptr():
-                room.copy_(mean)
+            target = self._memory.select(self._means, k)
+            if target.data_ptr() != mean.data_ptr():
+                target.copy_(mean)
         if self._fused and k == 0:
             count = len(self._r.trained)
             self._flags = mean[:count].clone()
@@ -154,10 +156,14 @@ class GradientMean(Mean):
         """
         request = None
         if not self._fused:
-            own = self._own_flags(arrived)
+            own_flags = self._own_flags(arrived)
             if self._sums:
-                own = own + 0.0 * torch.stack([one.real.float() for one in self._sums]).sum()
-            request = self._start_flags(own)
+                # Zero times a non-finite sum is NaN, which the flags carry to all ranks.
+                own_flags = (
+                    own_flags
+                    + 0.0 * torch.stack([total.real.float() for total in self._sums]).sum()
+                )
+            request = self._start_flags(own_flags)
         self.wait()
         if self._memory is not None:  # only now, since a parameter may span several buckets
             self._memory.adopt(self._means, self._is_alone)
@@ -194,7 +200,7 @@ class PersistentMean(GradientMean):
         if not parameters:
             return self._parts(k, writing=writing)
         gradients: list[Any] = [p.grad for p in parameters]
-        if {getattr(one, "layout", None) for one in gradients} != {torch.strided}:
+        if {getattr(gradient, "layout", None) for gradient in gradients} != {torch.strided}:
             parts = zip(self._parts(k, writing=writing), parameters, strict=True)
             return [view_like(*pair) for pair in parts]
         return gradients

@@ -110,6 +110,7 @@ class GradientBuckets:
         return self._persistent
 
     def _begin(self) -> None:
+        """Reset what is known of the gradients, for the next average."""
         self._passes: set[Any] = set()
         self._arrived: dict[int, Any] = {}
         self._unused: dict[int, Any] = {}
@@ -119,6 +120,7 @@ class GradientBuckets:
         self._repeated = False
 
     def _start_mean(self, s: State, *, early: bool) -> GradientMean:
+        """Return the average in progress, which the first call creates."""
         if self._mean is None:
             if self._kind is None:
                 fits = bool(self.spans) and PersistentBuckets.fits(self.r, self.comm, self.how)
@@ -166,6 +168,7 @@ class GradientBuckets:
                 self._post_complete(mean, parameter, followers)
 
     def _mark(self, parameter: torch.Tensor) -> Any:
+        """Return what :meth:`_check` compares a parameter's gradient with, if anything."""
         # With sync="backward", no user code runs between the hooks and the average.
         if self.r.passes.reports_end or parameter.grad is None:
             return None
@@ -250,6 +253,7 @@ class GradientBuckets:
         self._place_parameters()
 
     def _check(self) -> None:
+        """Raise if gradients were added to or changed after the backward pass sent them."""
         if len(self._passes) > 1:
             raise UnsupportedOperation(
                 f"{len(self._passes)} backward passes since the last step, and with bucket_bytes "

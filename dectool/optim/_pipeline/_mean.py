@@ -43,8 +43,8 @@ def init_errors(r: FlatModel) -> State:
 def restore_errors(r: FlatModel, saved: dict[str, Any]) -> State:
     """Return a saved state with error feedback; format 1 has pairs of NumPy arrays."""
     if "errors" in saved:
-        own, blocks = zip(*saved["errors"], strict=True)
-        error = _flat.pad([torch.from_numpy(one) for one in own], r.x)
+        own_errors, blocks = zip(*saved["errors"], strict=True)
+        error = _flat.pad([torch.from_numpy(array) for array in own_errors], r.x)
         saved = {"error": error, "mean_error": blocks, "draws": saved["draws"]}
     if "mean_error" not in saved:
         return State(**saved)
@@ -147,7 +147,9 @@ class Mean(Exchange):
 
 
 @final
-class _InPlace(Mean):
+class _InPlaceMean(Mean):
+    """Replaces each bucket of ``x`` by its mean."""
+
     x: Buckets
 
     def read(self, k: int) -> torch.Tensor:
@@ -161,7 +163,7 @@ class _InPlace(Mean):
 
 
 @final
-class _AtOnce(Mean):
+class _WholeBufferMean(Mean):
     """One all-reduce for each dtype, in place and with the padding."""
 
     x: Buckets
@@ -197,7 +199,7 @@ def start_average(
     how = MeanOptions(compressor=compressor)
     error = None if compressor is None else s.get("error")
     blocking = not later and (len(spans) == 1 or not r.concurrent)
-    kind = _AtOnce if whole and on_gpus else _InPlace
+    kind = _WholeBufferMean if whole and on_gpus else _InPlaceMean
     mean = kind(r, r.comm, how, s, error, spans, blocking=blocking)
     mean.x = x
     return mean.post_all()

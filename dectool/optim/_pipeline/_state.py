@@ -6,7 +6,7 @@ import dataclasses
 from typing import Any, final
 
 from dectool.communicator import Communicator
-from dectool.optim._pipeline._deferred import Deferred
+from dectool.optim._pipeline._deferred import DeferredAverage
 from dectool.optim._pipeline._exchange import FlatModel
 from dectool.optim._pipeline._gradients import GradientBuckets
 from dectool.optim._pipeline._mean import MeanOptions
@@ -27,7 +27,7 @@ class Pipeline:
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self.buckets: GradientBuckets | None = None
-        self.deferred: Deferred | None = None
+        self.deferred: DeferredAverage | None = None
         self._after_backward: dict[Any, GradientBuckets] = {}
 
     def get_buckets(

@@ -19,8 +19,8 @@ from dectool.optim._params._pieces import in_parts, pieces
 from dectool.optim._pipeline._exchange import Exchange
 from dectool.optim._pipeline._gossip import (
     REPLICAS,
-    Compressed,
-    Neighbors,
+    CompressedAverage,
+    NeighborAverage,
     init_replicas,
     restore_replicas,
 )
@@ -75,8 +75,8 @@ class GossipStrategy(Strategy[State]):
 
     def _exchange(self, r: Replica, s: State, *, later: bool) -> Exchange:
         if self.compressor is None:
-            return Neighbors(r, r.comm.topology, later=later)
-        return Compressed(r, r.comm.topology, resolved(self.compressor), s, later=later)
+            return NeighborAverage(r, r.comm.topology, later=later)
+        return CompressedAverage(r, r.comm.topology, resolved(self.compressor), s, later=later)
 
 
 def check_accurate(who: str, compressor: Compressor | None) -> None:
@@ -170,6 +170,7 @@ class FrozenAdam(Strategy[AdamState]):
         return s.replace(steps=[k + int(flag) for k, flag in zip(s.steps, used, strict=True)])
 
     def _exact_moments(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
+        """Update m and v of some tensors with their exact mean gradient."""
         m = s.m.views
         v = s.v.views
         groups = r.groups
@@ -179,7 +180,7 @@ class FrozenAdam(Strategy[AdamState]):
             if mean.is_meta:
                 continue
             g = mean.to(m[i].dtype)
-            (b1, b2) = map(float, groups[i]["betas"])
+            b1, b2 = map(float, groups[i]["betas"])
             m[i].mul_(b1).add_(g, alpha=1 - b1)
             v[i].mul_(b2).addcmul_(g, g, value=1 - b2)
 

@@ -58,6 +58,7 @@ class Coordinatewise(OfAlgorithm):
         return s
 
     def _advance_bucket(self, r: Replica, s: State, k: int, span: BucketSpan, d: Any) -> None:
+        """Take the algorithm's step on bucket k, and write its part of the state in place."""
         part = {n: v[k] if isinstance(v, list) else _open(span.read(v)) for n, v in s.items()}
         new = self.advance(r.comm, State(**part), d)
         for name, field in s.items():

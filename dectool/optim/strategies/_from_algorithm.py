@@ -113,14 +113,14 @@ class OfAlgorithm(Strategy[State]):
 
     def saved(self, r: Replica, s: State) -> dict[str, Any]:
         """Return the last state, and the gradients passed to the algorithm since."""
-        past: Past = s.dialogue.past
+        past: ReplayState = s.dialogue.past
         return past._asdict()
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> State:
         """Run the algorithm from the stored state to where it waited for a gradient."""
         saved = _without_padding(saved)
         state = saved["state"]
-        past = Past(**{**saved, "state": None if state is None else State(**state)})
+        past = ReplayState(**{**saved, "state": None if state is None else State(**state)})
         # It may have been saved on another kind of device.
         r.in_buckets = isinstance(past.start if past.state is None else past.state.x, Buckets)
         return AlgorithmCoroutine(self.algorithm, r, past).start()
@@ -162,7 +162,7 @@ def has_moved(r: Replica, point: Any) -> bool:
 def _without_padding(value: Any) -> Any:
     """Return a saved state with arrays like those of :func:`_point`."""
     if isinstance(value, dict):
-        return {name: _without_padding(one) for name, one in value.items()}
+        return {name: _without_padding(item) for name, item in value.items()}
     if isinstance(value, (list, tuple)):
         return type(value)(map(_without_padding, value))
     return _flat.dense(value) if isinstance(value, Buckets) else value
@@ -220,7 +220,7 @@ def as_strategy(strategy: Any) -> Strategy:
     raise ArgumentTypeError(f"strategy is {strategy!r}; {hint}")
 
 
-class Past(NamedTuple):
+class ReplayState(NamedTuple):
     """The data needed to replay an algorithm up to its pending gradient request.
 
     Attributes:
@@ -257,15 +257,17 @@ class AlgorithmCoroutine:
         asked: Point at which the algorithm waits for the gradient, shape (d,).
     """
 
-    def __init__(self, algorithm: Algorithm, replica: Replica, past: Past | None = None) -> None:
-        begun = Past(replica.k, start=_point(replica).copy()) if past is None else past
+    def __init__(
+        self, algorithm: Algorithm, replica: Replica, past: ReplayState | None = None
+    ) -> None:
+        begun = ReplayState(replica.k, start=_point(replica).copy()) if past is None else past
         self._algorithm = algorithm
         self._replica = replica
         self._k = replica.k
         self._step = begun.step
         self._state = begun.state
         self._start = begun.start
-        self._known = list(begun.answers)
+        self._replayed_answers = list(begun.answers)
         self._resumes = past is not None
         self._answers: list[Any] = []
         self._answered = begun.state.x if begun.state and begun.at_iterate else None
@@ -273,9 +275,9 @@ class AlgorithmCoroutine:
 
     def start(self) -> State:
         """Run the algorithm until it asks for a gradient; return the strategy's state."""
-        self._line = create_greenlet(self._run)
+        self._greenlet = create_greenlet(self._run)
         # The copy makes settings of the loop, such as np.errstate, hold in the algorithm.
-        self._line.gr_context = contextvars.copy_context()
+        self._greenlet.gr_context = contextvars.copy_context()
         self._switch(None)
         # The garbage collector cannot free a suspended greenlet, nor the model that it refers to.
         # So the greenlet is ended when the state, which alone holds this token, is dropped.
@@ -285,12 +287,12 @@ class AlgorithmCoroutine:
 
     def _close(self) -> None:
         with contextlib.suppress(ValueError, greenlet.error):  # collected by another thread
-            self._line.parent = greenlet.getcurrent()
-            self._line.throw()
+            self._greenlet.parent = greenlet.getcurrent()
+            self._greenlet.throw()
 
     def answer(self, gradient: np.ndarray[Any, Any]) -> None:
         """Pass the gradient to the algorithm, and run it until it asks again."""
-        if self._line.dead:
+        if self._greenlet.dead:
             raise UnsupportedOperation(
                 f"{self._algorithm.name} has ended with an error; make a new DistributedOptimizer"
             )
@@ -305,11 +307,13 @@ class AlgorithmCoroutine:
         return _as_in_model(self._replica, self.asked) - _point(self._replica)
 
     @property
-    def past(self) -> Past:
+    def past(self) -> ReplayState:
         """The data needed to replay the algorithm up to this point."""
         at_iterate = self._state is not None and self._state.x is self._answered
         asked = self.asked if self.moved or _flat.is_half(self._replica.x) else None
-        return Past(self._step, self._state, self._start, list(self._answers), at_iterate, asked)
+        return ReplayState(
+            self._step, self._state, self._start, list(self._answers), at_iterate, asked
+        )
 
     @property
     def moved(self) -> bool:
@@ -328,14 +332,15 @@ class AlgorithmCoroutine:
         return self._state.x
 
     def _switch(self, gradient: Any) -> None:
-        self._line.parent = greenlet.getcurrent()
-        self._line.switch(gradient)
-        if self._line.dead:  # the run ends, and with it both greenlets
+        """Resume the algorithm's greenlet with a gradient, until it asks for the next."""
+        self._greenlet.parent = greenlet.getcurrent()
+        self._greenlet.switch(gradient)
+        if self._greenlet.dead:  # the run ends, and with it both greenlets
             raise greenlet.GreenletExit
 
     def _run(self, _: None) -> None:
         try:
-            self._go_on()
+            self._run_steps()
         except (AttributeError, IndexError, TypeError, ValueError) as error:
             if not isinstance(_point(self._replica), Buckets):
                 raise
@@ -345,7 +350,8 @@ class AlgorithmCoroutine:
                 "model.float(), or use another strategy, such as optim.AWC()"
             ) from error
 
-    def _go_on(self) -> None:
+    def _run_steps(self) -> None:
+        """Run the algorithm's steps forever; each request for a gradient suspends it."""
         comm = self._replica.comm
         algorithm = self._algorithm
         # The constructor has rejected algorithms that need more than gradients.
@@ -376,8 +382,8 @@ class AlgorithmCoroutine:
 
     def __call__(self, x: Any) -> Any:
         """Request the gradient at x from the loop."""
-        if self._known:
-            gradient = self._known.pop(0)
+        if self._replayed_answers:
+            gradient = self._replayed_answers.pop(0)
         else:
             if self._resumes:
                 # What waits in a window may have changed since the point was read from it.
@@ -386,7 +392,7 @@ class AlgorithmCoroutine:
             else:
                 self._replica.vector = x
             self.asked = x
-            gradient = self._line.parent.switch()
+            gradient = self._greenlet.parent.switch()
         self._answers.append(gradient)
         self._replica.select_graph(self._step)
         return gradient

@@ -16,7 +16,7 @@ from dectool.optim._params import _flat
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._from_algorithm import (
     OfAlgorithm,
-    Past,
+    ReplayState,
     _as_in_model,
     _point,
     _without_padding,
@@ -53,7 +53,7 @@ class OnWindow(OfAlgorithm):
         """Return the state, in the form in which the adapter of algorithms does."""
         x = s.x.copy()
         asked = x if has_moved(r, x) or _flat.is_half(r.x) else None
-        return Past(r.k, s.replace(x=x), asked=asked)._asdict()
+        return ReplayState(r.k, s.replace(x=x), asked=asked)._asdict()
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> State:
         """Return the stored state."""

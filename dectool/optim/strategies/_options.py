@@ -24,16 +24,16 @@ _NEUTRAL = {
 """Options that affect the update, with their neutral values."""
 
 
-def as_compressor(who: str, given: Any, *, needed: bool = False) -> Compressor | None:
+def as_compressor(who: str, value: Any, *, needed: bool = False) -> Compressor | None:
     """Return the compressor for an instance or a name, or ``None`` for no compression.
 
     Raises:
         ArgumentTypeError: The value is not a supported compressor, or a required one is missing.
         ArgumentError: Its message size depends on the data.
     """
-    if given is None and not needed:
+    if value is None and not needed:
         return None
-    compressor = plain_compressor(who, given)
+    compressor = plain_compressor(who, value)
     if not compressor.fixed_size or compressor.per_tensor:
         raise ArgumentError(
             f"{who}: {compressor.name} works per tensor or has a data-dependent payload "

@@ -88,6 +88,7 @@ def _subtract_signs(z: Tensor, scale: Tensor) -> None:
 
 
 def _pack_signs(z: Tensor, nbytes: int) -> Tensor:
+    """Return the sign bits of a flat tensor, eight to a byte, padded to ``nbytes``."""
     if z.is_cpu:
         signs = torch.from_numpy(np.packbits(np.signbit(z.numpy()), bitorder="little"))
     else:

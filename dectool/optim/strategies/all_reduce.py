@@ -97,6 +97,7 @@ class AllReduce(Strategy[State]):
         return init_errors(r) if self._has_errors else State()
 
     def _buckets(self, r: Replica) -> GradientBuckets:
+        """Return the replica's gradient buckets for these options."""
         most = self.bucket_bytes or ("auto" if r.sync == "backward" else None)
         algorithm = self.algorithm
         unbucketed = self._has_errors and most is None and algorithm == "auto"

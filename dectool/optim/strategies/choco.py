@@ -8,7 +8,12 @@ from typing import Any, ClassVar, final
 from dectool._utils._checks import check_real
 from dectool.algorithms import Needs, State
 from dectool.compression import Compressor
-from dectool.optim._pipeline._gossip import REPLICAS, Compressed, init_replicas, restore_replicas
+from dectool.optim._pipeline._gossip import (
+    REPLICAS,
+    CompressedAverage,
+    init_replicas,
+    restore_replicas,
+)
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_MESSAGES, Kinds, Strategy
 from dectool.optim._traits import GOSSIP, Traits
@@ -69,5 +74,5 @@ class CHOCO(Strategy):
     def step(self, r: Replica, s: State) -> State:
         """Descend, then gossip."""
         r.descend()
-        Compressed(r, r.comm.topology, resolved(self.compressor), s, self.gamma).wait()
+        CompressedAverage(r, r.comm.topology, resolved(self.compressor), s, self.gamma).wait()
         return s

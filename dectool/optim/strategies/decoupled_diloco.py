@@ -98,10 +98,10 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         """Begin a round at x; with a quorum, open the windows of the global model."""
         n = r.comm.size
         for name in ("every", "batch"):
-            given = getattr(self, name)
-            if np.ndim(given) and len(given) != n:
+            values = getattr(self, name)
+            if np.ndim(values) and len(values) != n:
                 raise ArgumentError(
-                    f"{self.name}: {name} has {len(given)} values for {n} ranks; pass one per rank"
+                    f"{self.name}: {name} has {len(values)} values for {n} ranks; pass one per rank"
                 )
         s = _DecoupledState(start=r.snapshot(), m=r.zeros(), steps=0)
         if self.quorum is None:
@@ -122,8 +122,8 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         r.descend()
         s = s.replace(steps=s.steps + 1)
         every, batch = (
-            float(np.broadcast_to(np.asarray(given), r.comm.size)[r.comm.rank])
-            for given in (self.every, self.batch)
+            float(np.broadcast_to(np.asarray(option), r.comm.size)[r.comm.rank])
+            for option in (self.every, self.batch)
         )
         if s.steps < every:
             return s
@@ -153,9 +153,10 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         )
         with _raising_on_loss(r.comm), tally.lock([0]):
             reports.add(d.flats, [0])
+            # The tally holds the reports' total weight, their number, and the model's version.
             tally.add(np.array([weight, 1.0, 0.0]), [0])
-            weights, count, version = (float(one) for one in tally._read_into(np.zeros(3), 0))
-            if steps := count >= self.quorum:  # type: ignore[operator]
+            weights, count, version = (float(entry) for entry in tally._read_into(np.zeros(3), 0))
+            if has_quorum := count >= self.quorum:  # type: ignore[operator]
                 d = d.of(reports._read_into(d.flats, 0))
                 by_pieces(torch.Tensor.neg_, d)
                 reports.add(d.flats, [0])
@@ -173,7 +174,7 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
                 momentum.add(dm.flats, [0])
                 tally.add(np.array([-weights, -count, 1.0]), [0])
                 version += 1
-            if steps or version != s.version:
+            if has_quorum or version != s.version:
                 r.x = d.of(model._read_into(d.flats, 0))
         by_pieces(torch.Tensor.copy_, s.start, r.x)
         return s.replace(steps=0, version=int(version))

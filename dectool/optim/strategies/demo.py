@@ -95,7 +95,7 @@ class DeMo(Strategy[_DeMoState]):
             if not p.numel():
                 continue
             blocks = _Blocks(p, self.keep, self.chunk)
-            arrays = (view_like(one, p) for one in (flat, r.flat_gradient(i), x_views[i]))
+            arrays = (view_like(array, p) for array in (flat, r.flat_gradient(i), x_views[i]))
             for delta, g, x in zip(*map(blocks.tiles.split, arrays), strict=True):
                 if p.grad is None:  # δ stays as it is if no rank has a gradient
                     indices, values = blocks.largest(beta * delta)

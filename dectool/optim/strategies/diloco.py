@@ -9,7 +9,7 @@ from dectool._utils._checks import check_flag
 from dectool.algorithms import State
 from dectool.compression import Compressor
 from dectool.optim._params import _flat
-from dectool.optim._pipeline._gossip import Compressed, Neighbors
+from dectool.optim._pipeline._gossip import CompressedAverage, NeighborAverage
 from dectool.optim._pipeline._mean import ERRORS, average, init_errors, restore_errors
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import (
@@ -109,7 +109,11 @@ class DiLoCo(OuterSteps[OuterState]):
                 average(r, x)
             else:
                 W = W.at(r.k // self.every) if isinstance(W, Schedule) else W
-                (Neighbors(r, W, x) if C is None else Compressed(r, W, C, State(), x=x)).wait()
+                (
+                    NeighborAverage(r, W, x)
+                    if C is None
+                    else CompressedAverage(r, W, C, State(), x=x)
+                ).wait()
             change(s.start, x)
         nesterov(s.start, x, s.m, self.lr, self.momentum)
         r.x = s.start

@@ -52,5 +52,5 @@ class GradientTracking(Coordinatewise):
         if "g" not in s:
             return s
         r.select_graph(saved["step"])
-        x, y = (r.comm.neighbor_allreduce(one) for one in (s.x - s.y, s.y))
+        x, y = (r.comm.neighbor_allreduce(array) for array in (s.x - s.y, s.y))
         return State(x=x, y=y - s.g)

@@ -62,6 +62,7 @@ class NoLoCo(OuterSteps[OuterState]):
         return s
 
     def _partners(self, turn: int, size: int) -> Sequence[int]:
+        """Return each rank's partner in a round; an unpaired rank is its own."""
         if self.pairs is not None:
             return self.pairs(turn)
         order = np.random.default_rng([self.seed, turn]).permutation(size)
@@ -85,13 +86,13 @@ class _PairStep(Exchange):
         self._d = change(s.start, r.position(s.start))
 
     def start(self, k: int) -> Request[Any]:
-        values = (self.spans[k].read(one) for one in (self._d, self._s.start))
+        values = (self.spans[k].read(array) for array in (self._d, self._s.start))
         return combine_requests(
             self._comm, [self._comm.ipair_gossip(x, self._peer) for x in values], list
         )
 
     def apply(self, k: int, result: Any) -> None:
-        (d, mean_start) = result
+        d, mean_start = result
         span = self.spans[k]
         start = span.read(self._s.start)
         m = span.read(self._s.m)

@@ -137,6 +137,7 @@ class PowerSGD(Strategy[_PowerState]):
         return min(self.rank, rows, columns) * (rows + columns) < p.numel()
 
     def _first(self, p: torch.nn.Parameter) -> torch.Tensor:
+        """Return the initial Q of a parameter, shape (columns, rank)."""
         columns = p.numel() // len(p)
         dtype = torch.promote_types(p.dtype, torch.float32)
         return self._draw_q(columns, min(self.rank, len(p), columns)).to(p.device, dtype)
@@ -157,7 +158,7 @@ class PowerSGD(Strategy[_PowerState]):
 def _approximate(g: torch.Tensor, M: torch.Tensor, P: torch.Tensor, Q: torch.Tensor) -> None:
     """Write P Qᵀ to g and subtract it from M, a cache-sized block of rows at a time."""
     rows = max(1, PIECE // len(Q)) if g.is_cpu else len(g)
-    for into, error, left in zip(*(torch.split(one, rows) for one in (g, M, P)), strict=True):
+    for into, error, left in zip(*(torch.split(matrix, rows) for matrix in (g, M, P)), strict=True):
         if into.is_contiguous() and into.dtype == left.dtype:
             mean = torch.mm(left, Q.T, out=into.view(len(into), -1)).view(into.shape)
         else:

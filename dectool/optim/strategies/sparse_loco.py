@@ -139,8 +139,8 @@ class SparseLoCo(Periodic[RoundState]):
     def _encode(self, x: Tensor) -> tuple[list[Tensor], _Sparse]:
         """Return Q(x) as a message (packed indices, then values or levels and codes), and as is."""
         tiles, k, index_bits = self._layout(x)
-        found = [tiles.topk(rows, k) for rows in tiles.split(x)]
-        indices, values = map(torch.cat, zip(*found, strict=True))
+        largest = [tiles.topk(rows, k) for rows in tiles.split(x)]
+        indices, values = map(torch.cat, zip(*largest, strict=True))
         message = [pack(indices, index_bits), values]
         if self.bits == 2:
             levels, codes = _quantize(values)
@@ -151,12 +151,18 @@ class SparseLoCo(Periodic[RoundState]):
     def _decode(
         self, like: Tensor, indices: Tensor, values: Tensor, codes: Tensor | None = None
     ) -> _Sparse:
+        """Return the sparse tensor of a message of :meth:`_encode`."""
         tiles, k, index_bits = self._layout(like)
         if codes is not None:
             values = values[unpack(codes, tiles.count * k, 2)]
         return tiles.flat_indices(unpack(indices, tiles.count * k, index_bits), k), values
 
     def _terms_of_mean(self, q: list[_Sparse], like: Tensor) -> list[_Sparse]:
+        """Return the ranks' sparse tensors, scaled so that their sum is the mean.
+
+        With ``senders``, each is clipped to the median norm, and an entry is divided by the number
+        of ranks that sent it.
+        """
         if not self.senders:
             return [(i, v / len(q)) for i, v in q]
         norms = torch.stack([torch.linalg.vector_norm(v) for _, v in q])

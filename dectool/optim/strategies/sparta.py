@@ -65,12 +65,13 @@ class SPARTA(Strategy):
         return s
 
     def _draw_indices(self, k: int, bucket: Bucket) -> torch.Tensor:
+        """Return the indices into ``bucket.flat`` of the entries that step k averages."""
         count = _flat.numel(bucket)
         if self.places is not None:
             places = np.asarray(self.places(k, count))
         else:
             # Stratified sampling from equally long runs, so that no index is drawn twice.
-            many = max(1, round(self.share * count))
-            edges = np.arange(many + 1) * count // many
+            sample_size = max(1, round(self.share * count))
+            edges = np.arange(sample_size + 1) * count // sample_size
             places = np.random.default_rng([self.seed, k]).integers(edges[:-1], edges[1:])
         return _flat.offsets(bucket, torch.from_numpy(places)).to(bucket.flat.device)

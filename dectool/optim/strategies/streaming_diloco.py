@@ -89,6 +89,7 @@ class StreamingDiLoCo(OuterSteps[_StreamingState]):
 
     @property
     def _turn(self) -> int:
+        """Number of steps between the outer steps of two consecutive fragments."""
         return self.every // self.fragments
 
     def _is_local_step(self, k: int) -> bool:
@@ -103,7 +104,7 @@ class StreamingDiLoCo(OuterSteps[_StreamingState]):
         r.descend()
         p, place = divmod(r.k % self.every, self._turn)
         if place + 1 == self._turn - self.delay:
-            x, G = (self._fragment(one, p) for one in (r.x, s.common))
+            x, G = (self._fragment(array, p) for array in (r.x, s.common))
             # The model holds G rounded to its dtype, and that rounding is no local progress.
             d = _flat.widen(_flat.round_like(G, x)) - _flat.widen(x)
             s = s.replace(flight=self._start_allreduce(r, d))
@@ -114,7 +115,7 @@ class StreamingDiLoCo(OuterSteps[_StreamingState]):
         if s.flight is None:  # the state was reset, resized or resharded during this turn
             return s
         p = r.k % self.every // self._turn
-        x, G, m = (self._fragment(one, p) for one in (r.x, s.common, s.m))
+        x, G, m = (self._fragment(array, p) for array in (r.x, s.common, s.m))
         nesterov(G, s.flight.wait(), m, self.lr, self.momentum)
         x = _flat.widen(x)
         by_pieces(lambda x, G: x.mul_(self.mix).add_((1 - self.mix) * G), x, G)
