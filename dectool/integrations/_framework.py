@@ -19,7 +19,7 @@ from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator, _ambient
 from dectool.errors import ArgumentError, MissingDependencyError
 from dectool.optim import checkpoint
-from dectool.optim._engine._step import Stepper
+from dectool.optim._engine._step import StrategyStepper
 from dectool.optim._engine._wrapping import find_innermost, is_sharded_optimizer
 from dectool.optim._params._collectives import allreduce_survivors
 from dectool.optim._params._pieces import in_parts
@@ -57,10 +57,10 @@ def check_ranks(comm: Communicator, seen: int, advice: str) -> None:
         )
 
 
-def _list_diverging(model: object) -> list[Stepper]:
+def _list_diverging(model: object) -> list[StrategyStepper]:
     """Return the parts of a wrapped model that differ between ranks; none for any other object."""
     steppers = model._steppers if isinstance(model, optim.DistributedDataParallel) else []
-    return [one for one in steppers if one.differs_between_ranks]
+    return [stepper for stepper in steppers if stepper.differs_between_ranks]
 
 
 @contextmanager
@@ -101,25 +101,26 @@ def consensus_distance(model: object) -> float:
     """Return the consensus distance of all parameters; collective."""
     with torch.inference_mode(False):
         squares = (
-            allreduce_survivors(one.r.comm, one.sum_squared_deviation())
-            for one in _list_diverging(model)
+            allreduce_survivors(stepper.r.comm, stepper.sum_squared_deviation())
+            for stepper in _list_diverging(model)
         )
         return float(sum(squares) ** 0.5)
 
 
 def can_save_ranks(path: str | Path, optimizers: Sequence[torch.optim.Optimizer]) -> bool:
     """Return whether each rank's state can be stored beside a framework's checkpoint."""
-    inner = (one for optimizer in optimizers for one in find_innermost(optimizer))
+    inner = (leaf for optimizer in optimizers for leaf in find_innermost(optimizer))
     return "://" not in str(path) and not any(map(is_sharded_optimizer, inner))
 
 
 def _find_handles(
     model: optim.DistributedDataParallel, optimizers: Sequence[torch.optim.Optimizer]
 ) -> tuple[optim.DistributedOptimizer, dict[str, optim.DistributedOptimizer]]:
+    """Return the first handle, and the others by the keywords under which they are saved."""
     first, *others = (
         handle for optimizer in optimizers for handle in model._register_optimizer(optimizer)
     )
-    return first, {f"optimizer{k}": one for k, one in enumerate(others, 1)}
+    return first, {f"optimizer{k}": handle for k, handle in enumerate(others, 1)}
 
 
 def save_ranks(

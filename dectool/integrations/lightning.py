@@ -124,11 +124,14 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
                 logger.log_metrics(metrics, step=trainer.global_step)
 
     def _average_weight_averages(self) -> None:
+        """Average the moving averages that the callbacks and the module keep; collective."""
         callbacks = self.lightning_module.trainer.callbacks
-        held = (x for one in (*callbacks, self.lightning_module) for x in vars(one).values())
+        held = (x for owner in (*callbacks, self.lightning_module) for x in vars(owner).values())
         copies = [x for x in held if isinstance(x, torch.optim.swa_utils.AveragedModel)]
         # StochasticWeightAveraging keeps a plain copy of the model.
-        copies += [x for one in callbacks if (x := vars(one).get("_average_model")) is not None]
+        copies += [
+            x for callback in callbacks if (x := vars(callback).get("_average_model")) is not None
+        ]
         _framework.average_copies(self.model, list(dict.fromkeys(copies)))
 
     def on_validation_start(self) -> None:
@@ -189,7 +192,7 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
         # Earlier formats record no owner, only the step.
         if manifest.format >= 3:
             return manifest.owner == self._resumed
-        steps = [one.get(KEY, {}).get("step") for one in checkpoint["optimizer_states"]]
+        steps = [state.get(KEY, {}).get("step") for state in checkpoint["optimizer_states"]]
         return manifest.step in steps
 
     def remove_checkpoint(self, filepath: str | Path) -> None:

@@ -60,7 +60,9 @@ def rank(tmp_path, monkeypatch):
     _file_calls.active = None
     for module in [one for one in sys.modules.values() if issubclass(type(one), types.ModuleType)]:
         names = object.__getattribute__(module, "__dict__")
-        routed = {key: one for key, one in names.items() if type(one) is _file_calls._Routed}
+        routed = {
+            key: one for key, one in names.items() if type(one) is _file_calls._RoutedFunction
+        }
         names.update({key: one.__wrapped__ for key, one in routed.items()})
 
 

@@ -33,10 +33,10 @@ def install() -> None:
             with follow(kind, trainer, _ambient.script.comm if _ambient.script else None):
                 return original(trainer, *args, **kwargs)
 
-    when_imported("transformers.trainer", lambda one: patch(one, "train", TrainerLoop))
+    when_imported("transformers.trainer", lambda module: patch(module, "train", TrainerLoop))
     for package in ("lightning.pytorch", "pytorch_lightning"):
         when_imported(
-            f"{package}.trainer.trainer", lambda one: patch(one, "_run_stage", LightningLoop)
+            f"{package}.trainer.trainer", lambda module: patch(module, "_run_stage", LightningLoop)
         )
 
 

@@ -9,7 +9,14 @@ from typing import Any, final
 
 import torch
 
-from dectool.integrations._resuming._loop import Loop, Method, State, has_attributes, pack, unpack
+from dectool.integrations._resuming._loop import (
+    FrameworkLoop,
+    Method,
+    State,
+    has_attributes,
+    pack,
+    unpack,
+)
 
 
 @final
@@ -32,20 +39,20 @@ def _restart_fetcher(fetcher: Any, count: int) -> None:
     combined = fetcher.combined_loader
     data = torch.utils.data
     is_indexed = all(
-        type(one).__iter__ is data.DataLoader.__iter__
-        and not isinstance(one.dataset, data.IterableDataset)
-        for one in combined.flattened
+        type(loader).__iter__ is data.DataLoader.__iter__
+        and not isinstance(loader.dataset, data.IterableDataset)
+        for loader in combined.flattened
     )
     combined.reset()  # persistent workers would keep their sampler
     with ExitStack() as stack:
         for loader in combined.flattened if is_indexed else ():
             name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-            own = vars(loader)
+            attributes = vars(loader)
             cycles = combined._mode == "max_size_cycle" and fetcher.length
-            skipping = _SkippingSampler(own[name], count % len(loader) if cycles else count)
-            stack.callback(own.__setitem__, name, own[name])
+            skipping = _SkippingSampler(attributes[name], count % len(loader) if cycles else count)
+            stack.callback(attributes.__setitem__, name, attributes[name])
             stack.callback(setattr, skipping, "count", 0)
-            own[name] = skipping  # a DataLoader refuses the assignment of an attribute
+            attributes[name] = skipping  # a DataLoader refuses the assignment of an attribute
         iter(fetcher)
     if is_indexed:
         fetcher.fetched += count
@@ -55,12 +62,13 @@ def _restart_fetcher(fetcher: Any, count: int) -> None:
 
 
 def _set_progress(progress: Any, total: int, current: int) -> None:
+    """Set all counters of a Lightning progress object: those of the run, and of the epoch."""
     for tracker, count in ((progress.total, total), (progress.current, current)):
         vars(tracker).update(dict.fromkeys(vars(tracker), count))
 
 
 @final
-class LightningLoop(Loop):
+class LightningLoop(FrameworkLoop):
     """Lightning's ``fit`` loop.
 
     Loading a checkpoint from within an epoch would neither call the hooks of its start nor skip its
@@ -94,6 +102,7 @@ class LightningLoop(Loop):
         self._target: State | None = None
 
     def _run(self, method: Method) -> object:
+        """Run the ``fit`` loop, from the start of a peer's epoch if this rank rejoins."""
         fit = self._trainer.fit_loop
         fit.setup_data()
         self._can_skip = self._is_skippable()
@@ -124,9 +133,11 @@ class LightningLoop(Loop):
         return (
             trainer.lightning_module.automatic_optimization
             and hasattr(fetcher, "prefetch_batches")  # or training_step takes the iterator
-            and not any(hasattr(one, "state_dict") for one in fetcher.combined_loader.flattened)
+            and not any(
+                hasattr(loader, "state_dict") for loader in fetcher.combined_loader.flattened
+            )
             # StochasticWeightAveraging loads the number of its models only before it starts.
-            and not any(hasattr(one, "swa_start") for one in trainer.callbacks)
+            and not any(hasattr(callback, "swa_start") for callback in trainer.callbacks)
         )
 
     @property
@@ -135,6 +146,7 @@ class LightningLoop(Loop):
         return loop.optim_progress.optimizer.step
 
     def _start_epoch(self, method: Method, fetcher: Any) -> None:
+        """Start an epoch, and move on to the peer's batch if this rank rejoins in it."""
         fit = self._trainer.fit_loop
         batches = self._trainer.fit_loop.epoch_loop.batch_progress
         method(fetcher)
@@ -149,6 +161,7 @@ class LightningLoop(Loop):
             fit._last_train_dl_reload_epoch = target["reloaded"]
 
     def _report(self, method: Method) -> object:
+        """Run validation or an epoch's end, after keeping the state of the last step."""
         if self._trainer.sanity_checking:
             return method()
         self._freeze_state()
@@ -177,25 +190,25 @@ class LightningLoop(Loop):
 
     def _list_stateful(self) -> State:
         """Return the data module, the callbacks, and their averages of the weights."""
-        found = {} if (data := self._trainer.datamodule) is None else {"datamodule": data}
+        stateful = {} if (data := self._trainer.datamodule) is None else {"datamodule": data}
         for callback in self._trainer.callbacks:
-            found[callback.state_key] = callback
-            for name, one in vars(callback).items():
-                if isinstance(one, torch.optim.swa_utils.AveragedModel):
-                    found[f"{callback.state_key}.{name}"] = one
-        return found
+            stateful[callback.state_key] = callback
+            for name, value in vars(callback).items():
+                if isinstance(value, torch.optim.swa_utils.AveragedModel):
+                    stateful[f"{callback.state_key}.{name}"] = value
+        return stateful
 
     def _read_state(self) -> State:
-        states = {name: one.state_dict() for name, one in self._list_stateful().items()}
+        states = {name: holder.state_dict() for name, holder in self._list_stateful().items()}
         # Callbacks decide by these metrics whether to communicate. The trainer's property of that
         # name would compute them, which is collective.
         metrics = getattr(self._trainer._logger_connector, "_callback_metrics", {})
         return {"callbacks": {k: pack(v) for k, v in states.items()}, "metrics": {**metrics}}
 
     def _write_state(self, state: State) -> None:
-        for name, one in self._list_stateful().items():
-            if own := unpack(state["callbacks"].get(name)):
-                one.load_state_dict(own)
+        for name, holder in self._list_stateful().items():
+            if saved := unpack(state["callbacks"].get(name)):
+                holder.load_state_dict(saved)
         metrics = getattr(self._trainer._logger_connector, "_callback_metrics", {})
         device = self._trainer.strategy.root_device
         metrics.update({name: x.to(device) for name, x in state["metrics"].items()})

@@ -23,7 +23,7 @@ Method = Callable[..., Any]
 State = dict[str, Any]
 
 
-class Loop(ABC):
+class FrameworkLoop(ABC):
     """One call of a framework's training loop, and its state for the registry.
 
     Args:
@@ -78,9 +78,10 @@ class Loop(ABC):
         return counters
 
     def _count_groups(self) -> int:
-        return sum(len(one.param_groups) for one in self._list_optimizers())
+        return sum(len(optimizer.param_groups) for optimizer in self._list_optimizers())
 
     def _describe_step(self) -> State | None:
+        """Return the counters from which a peer can start at this step, or ``None``."""
         if self._trainer is None:
             return None
         self._frozen = None

@@ -10,7 +10,14 @@ from typing import Any, final
 
 import torch
 
-from dectool.integrations._resuming._loop import Loop, Method, State, has_attributes, pack, unpack
+from dectool.integrations._resuming._loop import (
+    FrameworkLoop,
+    Method,
+    State,
+    has_attributes,
+    pack,
+    unpack,
+)
 
 _HISTORY = (
     "best_metric",
@@ -37,11 +44,11 @@ def _read_numbers(owner: object) -> State:
             return [*map(read, value)]
         raise TypeError
 
-    found = {}
+    numbers = {}
     for name, value in vars(owner).items():
         with suppress(TypeError, RecursionError):
-            found[name] = read(value)
-    return found
+            numbers[name] = read(value)
+    return numbers
 
 
 def _refill(own: object, value: object) -> object:
@@ -69,7 +76,7 @@ class _FirstEpoch:
 
 
 @final
-class TrainerLoop(Loop):
+class TrainerLoop(FrameworkLoop):
     """The loop of Hugging Face's ``Trainer``."""
 
     @staticmethod
@@ -79,8 +86,8 @@ class TrainerLoop(Loop):
         if not has_attributes(trainer, "_run_epoch", "_load_rng_state", *methods):
             return False
         names = {"epochs_trained", "steps_trained_in_current_epoch", "resume_from_checkpoint"}
-        own = (vars(kind).get("_run_epoch") for kind in type(trainer).__mro__[::-1])
-        base = next(filter(None, own), None)
+        definitions = (vars(kind).get("_run_epoch") for kind in type(trainer).__mro__[::-1])
+        base = next(filter(None, definitions), None)
         is_known = base is not None and names <= {*inspect.signature(base).parameters}
         return is_known and "_run_epoch" not in vars(trainer)
 
@@ -98,6 +105,7 @@ class TrainerLoop(Loop):
         return self._first, batches
 
     def _prepare(self, method: Method, *args: object, **kwargs: object) -> object:
+        """Let the trainer wrap its model; a rank that rejoins then takes a peer's counters."""
         result = method(*args, **kwargs)
         self._initial = _read_numbers(self._trainer)
         if (target := self._follow()) is not None:
@@ -109,6 +117,7 @@ class TrainerLoop(Loop):
         return result
 
     def _run_epoch(self, method: Method, **kwargs: Any) -> object:
+        """Run an epoch; a rank that rejoins skips the batches before the peer's step."""
         trainer = self._trainer
         args = self._trainer.args
         kwargs["epochs_trained"] = self._first.epoch
@@ -133,6 +142,7 @@ class TrainerLoop(Loop):
         return method(**kwargs)
 
     def _report(self, method: Method, *args: object, **kwargs: object) -> object:
+        """Log, evaluate and save as is due, except in the dry step of a rank that has skipped."""
         control = self._trainer.control
         if self._has_skipped and self._recovery.awaits_state:
             # The model is not the run's, so its metrics might end the training early.
@@ -153,30 +163,33 @@ class TrainerLoop(Loop):
         return {"step": step, "epochs": epochs, "epoch": self._epoch, "origin": self._origin}
 
     def _list_callbacks(self) -> State:
-        found = {}
+        """Return the callbacks that have a state, by class name and number."""
+        callbacks = {}
         seen = Counter[str]()
-        for one in self._trainer.callback_handler.callbacks:
-            if has_attributes(one, "state", "from_state"):
-                seen[name := type(one).__name__] += 1
-                found[f"{name} {seen[name]}"] = one
-        return found
+        for callback in self._trainer.callback_handler.callbacks:
+            if has_attributes(callback, "state", "from_state"):
+                seen[name := type(callback).__name__] += 1
+                callbacks[f"{name} {seen[name]}"] = callback
+        return callbacks
 
     def _find_changes(self) -> State:
         """Return the numbers that the loop has changed, such as the metrics that TRL collects."""
         now = _read_numbers(self._trainer).items()
-        return {name: one for name, one in now if self._initial.get(name, one) != one}
+        return {name: value for name, value in now if self._initial.get(name, value) != value}
 
     def _read_state(self) -> State:
         trainer = self._trainer
-        own = vars(self._trainer.state)
+        fields = vars(self._trainer.state)
         callbacks = self._list_callbacks().items()
         return {
             "log": [*trainer.state.log_history],
-            "history": {name: own[name] for name in _HISTORY if name in own},
+            "history": {name: fields[name] for name in _HISTORY if name in fields},
             "sums": {name: getattr(trainer, name) for name in _SUMS if hasattr(trainer, name)},
             "numbers": pack(self._find_changes()),
             "loss": trainer._tr_loss.clone() if hasattr(trainer, "_tr_loss") else None,
-            "callbacks": {k: pack(one.state().get("attributes", {})) for k, one in callbacks},
+            "callbacks": {
+                k: pack(callback.state().get("attributes", {})) for k, callback in callbacks
+            },
         }
 
     def _write_state(self, state: State) -> None:

@@ -49,7 +49,7 @@ def install(preparation: Callable[[], CallOnLoad]) -> None:
         file = getattr(sys.modules["__main__"], "__file__", None)
         imports = file is not None and _source.is_safe_to_import(Path(file))
         if not imports:  # these keys make the child import the main module
-            data = {key: one for key, one in data.items() if not key.startswith("init_main_")}
+            data = {key: value for key, value in data.items() if not key.startswith("init_main_")}
 
         def goes_by_value(value: type | FunctionType) -> bool:
             is_local = "<" in value.__qualname__ and get_spawning_popen() is not None

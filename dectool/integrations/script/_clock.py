@@ -47,7 +47,7 @@ _TICK = 1e-6
 _TICKS_PER_LOOP = 1000
 """Number of readings without other progress after which the script counts as waiting."""
 
-_PATIENCE = 0.05
+_MAX_REAL_SLEEP = 0.05
 """Real time that a repeated sleep gives to the script's threads and child processes [s]."""
 
 
@@ -121,7 +121,7 @@ class ScriptClock:
         place = (caller.f_code, caller.f_lasti) if caller else (None, 0)
         if caller and self._sleep == (*place, self.clock.latest) and _has_helpers():
             with self.stopwatch.paused():  # it may be polling for their result
-                _real["sleep"](min(seconds, _PATIENCE))
+                _real["sleep"](min(seconds, _MAX_REAL_SLEEP))
         self.stopwatch.owed += seconds
         self.clock.catch_up()
         self._sleep = (*place, self.clock.latest)
@@ -129,7 +129,7 @@ class ScriptClock:
 
 def _has_helpers() -> bool:
     """Return whether this process has child processes, or threads besides a progress bar's."""
-    if sum(not type(one).__module__.startswith("tqdm") for one in threading.enumerate()) > 1:
+    if sum(not type(thread).__module__.startswith("tqdm") for thread in threading.enumerate()) > 1:
         return True
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
@@ -196,6 +196,7 @@ class _ClockFunction:
 
 
 def _create_reader(name: str) -> Callable[..., object]:
+    """Return the simulated form of a function of ``time`` that reads a clock."""
     base = name.removesuffix("_ns")
 
     def read(clock: ScriptClock, caller: FrameType, *args: object) -> object:
@@ -208,6 +209,8 @@ def _create_reader(name: str) -> Callable[..., object]:
 
 
 def _create_converter(name: str, position: int) -> Callable[..., object]:
+    """Return the simulated form of a function of :data:`_CALENDAR`."""
+
     def convert(clock: ScriptClock, caller: FrameType, *args: object) -> object:
         if len(args) < position or args[position:] not in ((), (None,)):
             return _real[name](*args)
@@ -264,7 +267,10 @@ def install(zeros: Mapping[str, float]) -> None:
     for name in ("time", "monotonic", "perf_counter", "clock_gettime"):
         virtual |= {name: _create_reader(name), f"{name}_ns": _create_reader(f"{name}_ns")}
     CLOCKS.check(*virtual)
-    replaced = {id(_real[name]): _ClockFunction(_real[name], one) for name, one in virtual.items()}
+    replaced = {
+        id(_real[name]): _ClockFunction(_real[name], replacement)
+        for name, replacement in virtual.items()
+    }
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] not in _REAL_TIME and type(module) is type(time):
             names = vars(module)

@@ -38,10 +38,11 @@ class CurveRecorder:
     divides for gradient accumulation. Several optimizers that step in turn make one step.
     """
 
-    def __init__(self, rank: _state.Rank) -> None:
+    def __init__(self, rank: _state.RankContext) -> None:
         self._rank = rank
         self._costs = costs_of(rank.comm)
-        self._timings = self._costs.timings = []
+        self._costs.timings = []
+        self._timings = self._costs.timings
         self._is_late = rank.comm._operations.rejoining
         self._marks: list[Spent] = []
         self._losses: list[torch.Tensor | float | None] = []
@@ -104,6 +105,7 @@ class CurveRecorder:
             self._marks[-1] = Spent(*map(max, zip(self._marks[-1], *ends, strict=True)))
 
     def _note_output(self) -> None:
+        """Record how much the script has printed so far."""
         if self._file is not None:
             _flush()
             self._offsets.append(os.fstat(self._file).st_size)
@@ -112,10 +114,10 @@ class CurveRecorder:
     def capturing(self, path: Path) -> Iterator[None]:
         """Send all output of the process to a file, also that of loggers and of C code."""
         _flush()
-        saved = {number: os.dup(number) for number in (1, 2)}
+        saved = {descriptor: os.dup(descriptor) for descriptor in (1, 2)}
         with path.open("wb") as file:
-            for number in saved:
-                os.dup2(file.fileno(), number)
+            for descriptor in saved:
+                os.dup2(file.fileno(), descriptor)
             sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
             self._file = file.fileno()
             try:
@@ -123,8 +125,8 @@ class CurveRecorder:
             finally:
                 _flush()
                 self._file = None
-                for number, before in saved.items():
-                    os.dup2(before, number)
+                for descriptor, before in saved.items():
+                    os.dup2(before, descriptor)
                     os.close(before)
         self._output = path.read_bytes()
 
@@ -133,7 +135,7 @@ class CurveRecorder:
         if self._is_late or not self._losses:
             return None
         self._complete_mark()
-        losses = {k: float(one) for k, one in enumerate(self._losses, 1) if one is not None}
+        losses = {k: float(loss) for k, loss in enumerate(self._losses, 1) if loss is not None}
         return RankLog(np.array(self._marks), {"loss": losses} if losses else {})
 
     def output(self) -> dict[int, str]:
@@ -162,8 +164,8 @@ def install(*, shifts_seeds: bool) -> None:
 
     def before_backward(backward: BackwardPass) -> None:
         if active is not None and backward.accumulates:
-            roots = (one for one in backward.roots if isinstance(one, torch.Tensor))
-            active.record_losses([one for one in roots if one.numel() == 1 and not one.is_meta])
+            roots = (root for root in backward.roots if isinstance(root, torch.Tensor))
+            active.record_losses([root for root in roots if root.numel() == 1 and not root.is_meta])
 
     def after_step(optimizer: torch.optim.Optimizer | None) -> None:
         if active is not None:
@@ -193,6 +195,8 @@ def install(*, shifts_seeds: bool) -> None:
 
 
 def _shift_seeds(set_seed: Callable[..., object]) -> Callable[..., object]:
+    """Wrap a function that sets a seed, so that each run of a study gets other seeds."""
+
     @functools.wraps(set_seed)
     def call(*args: object, **named: object) -> object:
         isolation = None if active is None else _state.current().options.isolation

@@ -35,6 +35,7 @@ def _count_pass(backward: object) -> None:
 
 
 def _is_behind() -> bool:
+    """Return whether the rank is far enough behind to skip loading, in the main thread."""
     loop = _state.rank and find_loop(_state.rank.comm._operations)
     return (
         bool(loop and loop.can_skip_computing)
@@ -59,10 +60,11 @@ class _LoaderPass:
         self._is_cached = False
 
     def _feeds_training(self) -> bool:
+        """Return whether the batches so far meet the conditions in the class's docstring."""
         if len(self._taken) < 3 or self._is_cached or not torch.is_grad_enabled():
             return False
         first, usual, latest = self._taken
-        is_freed = bool(self._first) and all(one() is None for one in self._first or ())
+        is_freed = bool(self._first) and all(reference() is None for reference in self._first or ())
         return is_freed and first <= 2 * usual and latest <= usual
 
     def fetch(self, iterator: object, run: Callable[[], object]) -> object:
@@ -104,6 +106,7 @@ class _LoaderPass:
 
 
 def _fetch(iterator: object, run: Callable[[], object]) -> object:
+    """Return an iterator's next batch, through its :class:`_LoaderPass` if it has indices."""
     if not _torch_compat.reads_by_index(iterator):
         return run()
     if "dectool_pass" not in vars(iterator):  # a rank may fall behind in the middle of a pass

@@ -83,11 +83,11 @@ def _find_caches() -> tuple[str, ...]:
     folders = [os.path.expanduser(f"~/{name}") for name in (".cache", ".triton", ".nv")]
     folders += filter(None, map(os.environ.get, _CACHE_VARIABLES))
     work = os.path.join(os.getcwd(), "")
-    found = [os.path.join(os.path.realpath(folder), "") for folder in folders]
+    prefixes = [os.path.join(os.path.realpath(folder), "") for folder in folders]
     temporary = os.path.realpath(tempfile.gettempdir())
     return (
         *("/dev/", "/proc/", "/sys/", f"{temporary}/torchinductor_", f"{temporary}/pymp-"),
-        *(folder for folder in found if not work.startswith(folder)),
+        *(folder for folder in prefixes if not work.startswith(folder)),
     )
 
 
@@ -164,10 +164,12 @@ class DryFiles:
         if self.view is not None and self.phase is Phase.SETUP:
             self.phase = Phase.DRY
             self._created.clear()
-            for number, handle in self._flush():
+            for descriptor, handle in self._flush():
                 if not handle.is_diverted and not self._is_exempt(handle.path):
                     with suppress(FileNotFoundError):  # its directory was deleted
-                        self._move(number, handle, self.view.before_write(handle.path, keep=True))
+                        self._move(
+                            descriptor, handle, self.view.before_write(handle.path, keep=True)
+                        )
 
     def begin_pass(self, trains: bool) -> None:
         """Note a forward pass, a backward pass or an iteration of ``comm.steps``."""
@@ -187,6 +189,7 @@ class DryFiles:
             self._reopen_logs()
 
     def _drop_view(self, view: Overlay) -> None:
+        """Delete the overlay after the rejoin, and note the paths that existed only in it."""
         was_dry = self.phase is Phase.DRY
         self.view = None
         self.phase = Phase.REJOINED
@@ -202,39 +205,40 @@ class DryFiles:
 
     def _flush(self) -> list[tuple[int, _Handle]]:
         """Empty the buffers of the files that are still open, and return those."""
-        for number, handle in [*self._handles.items()]:
+        for descriptor, handle in [*self._handles.items()]:
             file = None if handle.file is None else handle.file()
             with suppress(OSError, ValueError):
                 is_open = handle.file is None or (file is not None and not file.closed)
-                if is_open and os.path.samestat(os.fstat(number), handle.status):
+                if is_open and os.path.samestat(os.fstat(descriptor), handle.status):
                     if file is not None:
                         file.flush()
                     continue
-            self._handles.pop(number, None)
+            self._handles.pop(descriptor, None)
         return [*self._handles.items()]
 
-    def _move(self, number: int, handle: _Handle, target: str) -> None:
+    def _move(self, descriptor: int, handle: _Handle, target: str) -> None:
         """Let a descriptor continue in another file, at its end unless the script edits it."""
         flags = handle.flags & ~(os.O_TRUNC | os.O_EXCL) | os.O_CREAT
         new = os.open(target, flags, 0o666)
         if handle.flags & (os.O_TRUNC | os.O_EXCL | os.O_APPEND):
             os.lseek(new, 0, os.SEEK_END)
         else:
-            os.lseek(new, os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET)
-        for one in {number, 1, 2}:  # a script may have sent its output to the file
+            os.lseek(new, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+        for alias in {descriptor, 1, 2}:  # a script may have sent its output to the file
             with suppress(OSError):
-                if os.path.samestat(os.fstat(one), handle.status):
-                    os.dup2(new, one, os.get_inheritable(one))
+                if os.path.samestat(os.fstat(alias), handle.status):
+                    os.dup2(new, alias, os.get_inheritable(alias))
         handle.status = os.fstat(new)
         handle.is_diverted = target != handle.path
         os.close(new)
 
     def _reopen_logs(self) -> None:
+        """Let the logs that were diverted continue in their real files."""
         self.phase = Phase.REAL
-        for number, handle in self._flush():
+        for descriptor, handle in self._flush():
             if handle.is_diverted and handle.is_log:
                 os.makedirs(os.path.dirname(handle.path), exist_ok=True)
-                self._move(number, handle, handle.path)
+                self._move(descriptor, handle, handle.path)
 
     def open(
         self, file: PathArg, flags: int, mode: int, *, buffered: bool, text: bool = False
@@ -246,8 +250,8 @@ class DryFiles:
         # Several processes share such a descriptor to say what they do, as they share their output.
         is_trace = appends and not buffered and not self._has_begun
         if is_trace or _is_own_call():
-            self._handles.pop(number := os.open(file, flags, mode), None)
-            return number
+            self._handles.pop(descriptor := os.open(file, flags, mode), None)
+            return descriptor
         where: PathArg | None = file
         is_diverted = False
         if (path := self.claim(file, follow=not flags & os.O_NOFOLLOW)) is not None:
@@ -262,18 +266,20 @@ class DryFiles:
                 is_diverted = True
                 flags |= os.O_CREAT if exists else 0
         elif appends and self.phase is Phase.REJOINED and not self._is_exempt(self._resolve(file)):
-            where, is_diverted = None, True  # what is logged now describes the last dry step
+            # What is logged now describes the last dry step.
+            where = None
+            is_diverted = True
         if where is None:
             with tempfile.TemporaryFile(dir=self._make_directory()) as scratch:
-                number = os.dup(scratch.fileno())
+                descriptor = os.dup(scratch.fileno())
         else:
-            number = os.open(where, flags, mode)
-        if stat.S_ISREG((status := os.fstat(number)).st_mode):
+            descriptor = os.open(where, flags, mode)
+        if stat.S_ISREG((status := os.fstat(descriptor)).st_mode):
             path = path or self._resolve(file)
             # Another binary file is one save, perhaps by a thread; its end alone would be garbage.
             is_log = text or appends or self.phase is not Phase.DRY or "tfevents" in path
-            self._handles[number] = _Handle(path, flags, status, is_diverted, is_log)
-        return number
+            self._handles[descriptor] = _Handle(path, flags, status, is_diverted, is_log)
+        return descriptor
 
     def attach(self, file: IO[Any]) -> None:
         """Note the object that buffers a descriptor."""
@@ -286,6 +292,7 @@ class DryFiles:
         return os.path.realpath(os.fsdecode(file))
 
     def _is_exempt(self, path: str) -> bool:
+        """Return whether a path is always real: a cache, a lock or a temporary file."""
         if f"{path}/".startswith(self._caches) or "/__pycache__" in path or path.endswith(".lock"):
             return True
         return is_below(path, self.temporary)
@@ -297,10 +304,14 @@ class DryFiles:
             or (path := self._resolve_in_view(self.view, file, follow=follow)) is None
         ):
             return file
-        found = self.view.locate(path)
-        if found == path and os.path.lexists(file) and (not follow or self._resolve(file) == path):
+        location = self.view.locate(path)
+        if (
+            location == path
+            and os.path.lexists(file)
+            and (not follow or self._resolve(file) == path)
+        ):
             return file
-        return found
+        return location
 
     def _resolve_in_view(self, view: Overlay, file: PathArg, *, follow: bool = True) -> str | None:
         """Return the path in the view, or ``None`` if the caller gets the real file."""
@@ -314,6 +325,7 @@ class DryFiles:
         return path
 
     def _hide_if_torn(self, view: Overlay, path: str) -> None:
+        """During the set-up, hide a checkpoint that a crash has left incomplete."""
         if self.phase is not Phase.SETUP or path in self._created:
             return
         if is_torn(path) and view.locate(path) == path:

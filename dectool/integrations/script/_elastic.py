@@ -13,10 +13,10 @@ from pathlib import Path
 from dectool.errors import DectoolError
 from dectool.integrations.script import _training
 from dectool.integrations.script._findings import Observed
-from dectool.integrations.script._state import Rank
+from dectool.integrations.script._state import RankContext
 
 
-def conclude(rank: Rank, observed: Observed) -> Observed:
+def conclude(rank: RankContext, observed: Observed) -> Observed:
     """Add what needs the other ranks, or note that this one has left before them."""
     worker = rank.elastic_worker
     if not (rank.optimizers and worker.mailbox.me.has_joined):
@@ -33,7 +33,7 @@ def conclude(rank: Rank, observed: Observed) -> Observed:
     return observed
 
 
-def _save_without_rank_0(rank: Rank) -> None:
+def _save_without_rank_0(rank: RankContext) -> None:
     """Save the final model on the lowest surviving rank, as scripts save theirs on rank 0."""
     comm = rank.comm
     if comm.rejoining or not comm.rank:

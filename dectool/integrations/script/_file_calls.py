@@ -26,7 +26,7 @@ from dectool.communicator import _ambient, when_imported
 from dectool.communicator.operations._survivors import RETURNS, Fallible, find_loop
 from dectool.integrations.script import _state, _workspace
 from dectool.integrations.script._dry_files import DryFiles, Phase
-from dectool.integrations.script._overlay import PathArg, Scan
+from dectool.integrations.script._overlay import PathArg, ScandirIterator
 
 _PATHS = (str, bytes, os.PathLike)
 _Call = Callable[..., object]
@@ -51,7 +51,7 @@ def _look_up(module: str, name: str) -> object:
 
 
 @final
-class _Routed:
+class _RoutedFunction:
     """Takes the place of a function; like a built-in one, it does not become a method.
 
     Args:
@@ -121,11 +121,13 @@ def _load(files: DryFiles, call: _Call, path: object, *args: object, **named: ob
 
 
 def _listdir(files: DryFiles, call: _Call, path: PathArg = ".") -> object:
-    return call(path) if (entries := files.scan(path)) is None else [one.name for one in entries]
+    return (
+        call(path) if (entries := files.scan(path)) is None else [entry.name for entry in entries]
+    )
 
 
 def _scandir(files: DryFiles, call: _Call, path: PathArg = ".") -> object:
-    return call(path) if (entries := files.scan(path)) is None else Scan(entries)
+    return call(path) if (entries := files.scan(path)) is None else ScandirIterator(entries)
 
 
 # -- writing -------------------------------------------------------------------------------------
@@ -139,6 +141,8 @@ def _open(
     *args: object,
     **named: object,
 ) -> object:
+    """Do the built-in ``open``, on the file that :class:`DryFiles` chooses."""
+
     def opener(path: PathArg, flags: int) -> int:
         with _real_files():
             return files.open(path, flags, 0o666, buffered=True, text="b" not in mode)
@@ -176,6 +180,7 @@ def _os_open(
 
 
 def _mkdir(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object) -> object:
+    """Create a directory: in the view, if the change belongs there."""
     _note_temporary(files, file)
     if (path := files.claim(file)) is None or files.view is None:
         return call(file, *args, **named)
@@ -186,14 +191,15 @@ def _mkdir(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: 
 
 
 def _delete(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object) -> object:
+    """Delete a file or a directory: in the view, if the change belongs there."""
     path = files.claim(file, creates=False)
     view = files.view
     if path is None or view is None:
         return None if files.has_vanished(file) else call(file, *args, **named)
-    found = view.locate(path)
-    is_folder = os.path.isdir(found) and not os.path.islink(found)
+    location = view.locate(path)
+    is_folder = os.path.isdir(location) and not os.path.islink(location)
     if not view.exists(path) or is_folder != (call.__name__ in ("rmdir", "rmtree")):
-        return call(found, *args, **named)  # which fails as it should
+        return call(location, *args, **named)  # which fails as it should
     if call.__name__ == "rmdir" and view.scan(path, path):
         raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), file)
     view.remove(path)
@@ -201,6 +207,7 @@ def _delete(files: DryFiles, call: _Call, file: PathArg, *args: object, **named:
 
 
 def _rename(files: DryFiles, call: _Call, src: PathArg, dst: PathArg, **named: object) -> object:
+    """Rename a path, of which the source, the target or both may be in the view."""
     source = files.claim(src, creates=False)
     if files.has_vanished(src, to=dst):
         return None
@@ -224,6 +231,7 @@ def _rename(files: DryFiles, call: _Call, src: PathArg, dst: PathArg, **named: o
 def _link(
     files: DryFiles, call: _Call, src: PathArg, dst: PathArg, *args: object, **named: object
 ) -> object:
+    """Create a hard or symbolic link; in the view, a copy stands in for a hard one."""
     if (path := files.claim(dst)) is None or (view := files.view) is None:
         return call(files.find(src) if call.__name__ == "link" else src, dst, *args, **named)
     if files.phase is Phase.SETUP and view.exists(path):
@@ -243,12 +251,13 @@ def _edit(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: o
 def _set_attribute(
     files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object
 ) -> object:
+    """Change a file's times, mode or owner, unless the view shows the real file."""
     path = files.claim(file, follow=_follows(named), creates=False)
     if path is None or files.view is None:
         return call(file, *args, **named)
-    if (found := files.view.locate(path)) == path and os.path.lexists(path):
+    if (location := files.view.locate(path)) == path and os.path.lexists(path):
         return None  # which is not worth a copy of the file
-    return call(found, *args, **named)
+    return call(location, *args, **named)
 
 
 def _chdir(files: DryFiles, call: _Call, path: PathArg) -> object:
@@ -339,23 +348,31 @@ _ROUTES: dict[str, list[tuple[str, _Call, tuple[str, ...]]]] = {
 def _replace(routes: list[tuple[str, _Call, tuple[str, ...]]], module: ModuleType) -> None:
     """Replace functions, also in the modules that have imported them by name."""
     FILES.check(*(name for name, _, _ in routes))
-    new = {
-        id(getattr(module, name)): _Routed(module, name, route, keywords)
+    replacements = {
+        id(getattr(module, name)): _RoutedFunction(module, name, route, keywords)
         for name, route, keywords in routes
-        if hasattr(module, name) and not isinstance(getattr(module, name), _Routed)
+        if hasattr(module, name) and not isinstance(getattr(module, name), _RoutedFunction)
     }
     for name, other in [*sys.modules.items()]:
         # Not isinstance: the libraries of cffi claim to be modules, and have no attributes to set.
         if issubclass(type(other), type(sys)) and name not in ("posix", "_io"):
             names = object.__getattribute__(other, "__dict__")  # which wakes no lazy module
-            names.update({key: new[id(one)] for key, one in [*names.items()] if id(one) in new})
+            names.update(
+                {
+                    key: replacements[id(value)]
+                    for key, value in [*names.items()]
+                    if id(value) in replacements
+                }
+            )
     globber = getattr(glob, "_StringGlobber", None)  # of Path.glob, from Python 3.13 on
     for name in ("lstat", "scandir"):
-        if id(one := getattr(globber, name, None)) in new:
-            setattr(globber, name, new[id(one)])
+        if id(original := getattr(globber, name, None)) in replacements:
+            setattr(globber, name, replacements[id(original)])
     # shutil chooses its implementations by looking for the functions in these sets.
     for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-        functions.update([new[id(one)] for one in functions if id(one) in new])
+        functions.update(
+            [replacements[id(function)] for function in functions if id(function) in replacements]
+        )
 
 
 def _follow_backward(torch: Any) -> None:
@@ -393,7 +410,7 @@ def routed(files: DryFiles) -> Iterator[None]:
 
 
 @contextmanager
-def protect_files(rank: _state.Rank) -> Iterator[None]:
+def protect_files(rank: _state.RankContext) -> Iterator[None]:
     """Run a script within the block, whose dry steps then leave no trace in files."""
     comm = rank.comm
     ops = rank.comm._operations

@@ -61,13 +61,14 @@ class Observed(NamedTuple):
 
 def findings(ranks: Sequence[Observed | None]) -> Iterator[str]:
     """Yield the warnings about a run; ``None`` stands for a rank that has crashed."""
-    alive = [one for one in ranks if one is not None]
+    alive = [observed for observed in ranks if observed is not None]
     if len(alive) > 1:
         yield from _find_frequent_collectives(alive)
         yield from _find_saved_replicas(ranks)
 
 
 def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
+    """Yield a warning if the script's own collectives make the ranks wait in most steps."""
     first = ranks[0].report
     steps = first.steps or 0
     if ranks[0].waits or steps < 2:
@@ -76,8 +77,8 @@ def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
     for site in first.call_sites:
         if 2 * site.steps > steps and site.steps > 2 and site.operation not in ("send", "recv"):
             seconds = mean(
-                sum(other.seconds for other in one.report.call_sites if other[:2] == site[:2])
-                for one in ranks
+                sum(other.seconds for other in observed.report.call_sites if other[:2] == site[:2])
+                for observed in ranks
             )
             share = seconds / first.seconds if first.seconds else 0.0
             costs.append(
@@ -97,15 +98,24 @@ def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
 
 
 def _find_saved_replicas(ranks: Sequence[Observed | None]) -> Iterator[str]:
-    saves = {k: one.replicas.saves for k, one in enumerate(ranks) if one and one.replicas.saves}
-    for rank, own in saves.items():
-        for step, (line, checksum) in sorted(own.items(), reverse=True):
+    """Yield a warning if a rank saved its own model while those of its peers differed."""
+    saves = {
+        k: observed.replicas.saves
+        for k, observed in enumerate(ranks)
+        if observed and observed.replicas.saves
+    }
+    for rank, own_saves in saves.items():
+        for step, (line, checksum) in sorted(own_saves.items(), reverse=True):
             shard = cast(Observed, ranks[rank]).shard
-            peers = (one for k, one in enumerate(ranks) if one and k != rank and one.shard == shard)
-            others = [one.replicas for one in peers]
-            if all(step in one.saves for one in others):  # a checkpoint of every rank
+            peers = (
+                observed
+                for k, observed in enumerate(ranks)
+                if observed and k != rank and observed.shard == shard
+            )
+            others = [peer.replicas for peer in peers]
+            if all(step in replica.saves for replica in others):  # a checkpoint of every rank
                 continue
-            if any(one.checksums.get(step, checksum) != checksum for one in others):
+            if any(replica.checksums.get(step, checksum) != checksum for replica in others):
                 whose = "worker"
                 fix = ""
                 if shard is None:

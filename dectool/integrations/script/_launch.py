@@ -162,14 +162,14 @@ def _launch_here(
     shards = options.ranks_per_worker
     if shards is not None and size % check_int("ranks_per_worker", shards, 1):
         raise ArgumentError(f"ranks_per_worker={shards} must divide the {size} ranks")
-    each = settings.get("ranks_per_node")
+    ranks_per_node = settings.get("ranks_per_node")
     network = settings.get("network")
     slots = backend._options.slots if isinstance(backend, Elastic) else None
     nodes = Nodes.requested(
-        size, each or (len(slots) if slots else None), network, settings.get("hosts")
+        size, ranks_per_node or (len(slots) if slots else None), network, settings.get("hosts")
     )
     compute = settings.get("compute") if isinstance(settings.get("compute"), ComputeModel) else None
-    counts = simulated and compute is not None and compute.needs_work
+    counts_operators = simulated and compute is not None and compute.needs_work
     gpus = list_gpus(compute, size)
     tree = _source.parse(file)
     options = options._replace(
@@ -180,14 +180,14 @@ def _launch_here(
         simulated=simulated,
         cuda_is_cpu=options.cuda_is_cpu or bool(gpus),
         gpus=gpus,
-        measured=compute is None or counts,
-        counted=compute if counts else None,
+        measured=compute is None or counts_operators,
+        counted=compute if counts_operators else None,
     )
     program: Callable[..., object] = run_rank
     if simulated:
         if nodes.count == 1 and not getattr(network, "node_sizes", None):
             settings["ranks_per_node"] = size
-        elif nodes.count == size and each is None and options.compat is None:
+        elif nodes.count == size and ranks_per_node is None and options.compat is None:
             # A network with a link for each rank says nothing about the launcher, and many
             # scripts work only under one: they spawn their workers, or take LOCAL_RANK for RANK.
             options = options._replace(nodes=Nodes.requested(size))
@@ -209,13 +209,13 @@ def _launch_here(
         backend = "sim-processes" if simulated else backend
         result = run(program, size, backend=backend, args=arguments, **settings)
     ranks = result.values
-    if any(one and not one.has_left for one in ranks):
-        ranks = [None if one and one.has_left else one for one in ranks]
+    if any(observed and not observed.has_left for observed in ranks):
+        ranks = [None if observed and observed.has_left else observed for observed in ranks]
     report = ScriptReport(
-        dataclasses.replace(result, values=[one and one.report for one in ranks]),
+        dataclasses.replace(result, values=[observed and observed.report for observed in ranks]),
         tuple(findings(ranks)),
         ranks if options.curve else (),
-        is_complete=not any(one and one.lacks_rank_0 for one in ranks),
+        is_complete=not any(observed and observed.lacks_rank_0 for observed in ranks),
     )
     for text in report.warnings:
         warnings.warn(text, RuntimeWarning, stacklevel=3)
@@ -236,6 +236,7 @@ def list_gpus(compute: object, size: int) -> tuple[GPU, ...]:
 
 
 def _size(n: int | None, settings: dict[str, Any]) -> int:
+    """Return the number of ranks; without ``n`` or a topology, that of the hosts or nodes."""
     topology = settings.get("topology")
     network = settings.get("network")
     hosts = settings.get("hosts")

@@ -77,6 +77,7 @@ def is_in_source(pattern: str) -> bool:
 
 
 def _named(frame: FrameType, line: int) -> str:
+    """Return "file, line n", with the file relative to the working directory or the path."""
     file = frame.f_code.co_filename
     for root in (os.getcwd(), *sorted(sys.path, key=len, reverse=True)):
         if file.startswith(prefix := os.path.join(root, "")) and "site-packages" not in (
@@ -134,8 +135,8 @@ def locate_warnings() -> Iterator[None]:
     ) -> None:
         stack = [*traceback.walk_stack(None)]
         if any(f.f_code.co_filename == file and package(f) in _MACHINERY for f, _ in stack):
-            own = ((f.f_code.co_filename, number) for f, number in stack if is_scripts(f))
-            file, line = next(own, (file, line))
+            script_lines = ((f.f_code.co_filename, number) for f, number in stack if is_scripts(f))
+            file, line = next(script_lines, (file, line))
         if (str(message), file, line) not in seen:
             seen.add((str(message), file, line))
             show(message, category, file, line, *a, **k)
@@ -150,20 +151,25 @@ def locate_warnings() -> Iterator[None]:
 def explain(error: Exception, options: Options) -> None:
     """Add notes to an error of a script: the line that raised it, and what may help."""
     places = list(traceback.walk_tb(error.__traceback__))
-    own = [place for place in places if is_scripts(place[0])]
-    if own:
-        frame, line = own[-1]
+    script_places = [place for place in places if is_scripts(place[0])]
+    if script_places:
+        frame, line = script_places[-1]
         source = linecache.getline(frame.f_code.co_filename, line).strip()
         error.add_note(f"{_named(frame, line)}: {source}")
     if isinstance(error, DectoolError):
         return
-    if places[-1] not in own and package(places[-1][0]) not in ("dectool", "importlib", "runpy"):
+    if places[-1] not in script_places and package(places[-1][0]) not in (
+        "dectool",
+        "importlib",
+        "runpy",
+    ):
         error.add_note(f"in {_named(*places[-1])}")
     if advice := _advice(error, options):
         error.add_note(advice)
 
 
 def _advice(error: Exception, options: Options) -> str | None:
+    """Return the fix for an error about a missing library or GPU, if it is one."""
     text = str(error)
     missing = (error.name or "").partition(".")[0] if isinstance(error, ImportError) else None
     if missing in LIBRARIES and missing != options.compat:

@@ -59,7 +59,7 @@ def _run_worker(
 
 
 @final
-class _Schedule:
+class _LoaderTimeline:
     """The simulated times of one pass over a loader.
 
     Attributes:
@@ -72,6 +72,7 @@ class _Schedule:
         self.free: dict[int, float] = {}
 
     def note_requests(self, outstanding: dict[int, int], now: float) -> None:
+        """Record the time of the requests that are new, given the worker of each batch."""
         for number, worker in outstanding.items():
             self.requested.setdefault(number, (worker, now))
 
@@ -88,12 +89,13 @@ class _Schedule:
 
 
 def _fetch(iterator: object, fetch: Callable[[], object], *, restart: bool) -> object:
+    """Fetch a batch, and charge the simulated time until its worker had it ready."""
     clock = _clock.active
     if clock is None or not clock.is_programs_thread():
         return fetch()
     if restart:
-        vars(iterator)["dectool_schedule"] = _Schedule()
-    schedule = vars(iterator).setdefault("dectool_schedule", _Schedule())
+        vars(iterator)["dectool_schedule"] = _LoaderTimeline()
+    schedule = vars(iterator).setdefault("dectool_schedule", _LoaderTimeline())
     stopwatch = clock.stopwatch
     began = time.thread_time()
     clock.settle()

@@ -46,7 +46,7 @@ def guard_world(module: ModuleType) -> None:
         if rank is None or rank.comm.size == 1 or not is_scripts(frame):
             return real
         place = rank.comm.rank, rank.comm.size
-        is_true = module.Is_initialized() and (real.rank, real.size) == place
-        return real if is_true else _World(*place)
+        matches_job = module.Is_initialized() and (real.rank, real.size) == place
+        return real if matches_job else _World(*place)
 
     serve_by_caller(MPI_WORLD, module, {"COMM_WORLD": choose})

@@ -74,7 +74,7 @@ class _CompiledCode:
 
 
 @final
-class _Counter:
+class _OperatorTimer:
     """The time of a rank's operators.
 
     Attributes:
@@ -88,10 +88,12 @@ class _Counter:
         self._steps = 0
         self._depth = 0
         self._factor = self._times.drawn(0)[comm.rank]
-        self.seconds = self._ahead = 0.0  # how far the host is ahead of the device [s]
+        self.seconds = 0.0
+        self._ahead = 0.0  # how far the host is ahead of the device [s]
         self.compiled = _CompiledCode()
 
     def add(self, operator: Operator) -> None:
+        """Add the modeled time of an operator."""
         if self._gpu is None:
             self.seconds += self._factor * operator.flops
             return
@@ -100,7 +102,7 @@ class _Counter:
         if self.compiled.is_running():
             operator = operator.fuse()
         host, device = self._gpu._issue(operator, -self._ahead, 0.0)
-        self.seconds = self.seconds + self._factor * device
+        self.seconds += self._factor * device
         self._ahead = device - host
 
     def synchronize(self) -> None:
@@ -120,7 +122,8 @@ class _Counter:
 
 def start(model: ComputeModel, comm: Communicator) -> Meter:
     """Count the operators of this process from now on; return what sees them."""
-    counter, stopwatch = _Counter(model, comm), comm._clock.stopwatch  # type: ignore[attr-defined]
+    counter = _OperatorTimer(model, comm)
+    stopwatch = comm._clock.stopwatch  # type: ignore[attr-defined]
     with stopwatch.paused():
         stopwatch.read = lambda: float(counter.seconds)
         stopwatch.owed = 0.0  # the host's time until here, which varies from run to run

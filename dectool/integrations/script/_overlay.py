@@ -55,12 +55,14 @@ class Overlay:
     def __init__(self, scratch: str) -> None:
         self.scratch = os.path.realpath(scratch)
         self.hidden: set[str] = set()
-        self._made: set[str] = set()
+        self._created_directories: set[str] = set()
 
     def resolve(self, file: PathArg, *, follow: bool = True) -> str:
         """Return the absolute path without links; ``follow`` applies to its last part."""
-        given = os.fsdecode(file)
-        parts = (given if os.path.isabs(given) else f"{os.getcwd()}/{given}").split("/")[::-1]
+        original = os.fsdecode(file)
+        parts = (original if os.path.isabs(original) else f"{os.getcwd()}/{original}").split("/")[
+            ::-1
+        ]
         path = "/"
         links = 0
         while parts:
@@ -69,10 +71,10 @@ class Overlay:
             inner = os.path.dirname(path) if name == ".." else os.path.join(path, name)
             if inner in ("/dev", "/proc"):  # their links lead to pipes, and to open files
                 return os.path.join(inner, *parts[::-1])
-            if (follow or parts) and os.path.islink(found := self.locate(inner)):
+            if (follow or parts) and os.path.islink(location := self.locate(inner)):
                 if (links := links + 1) > _LINKS:
-                    raise _error(errno.ELOOP, given)
-                parts += (target := os.readlink(found)).split("/")[::-1]
+                    raise _error(errno.ELOOP, original)
+                parts += (target := os.readlink(location)).split("/")[::-1]
                 path = "/" if os.path.isabs(target) else path
             else:
                 path = inner
@@ -104,35 +106,35 @@ class Overlay:
 
     def before_write(self, path: str, *, keep: bool) -> str:
         """Return where a file is written; with ``keep``, it starts as a copy of the real one."""
-        found = self.locate(path)
+        location = self.locate(path)
         upper = self.place(path)
-        if os.path.isdir(found):
+        if os.path.isdir(location):
             raise _error(errno.EISDIR, path)
-        if keep and found != upper and os.path.exists(found):
-            shutil.copyfile(found, upper)
+        if keep and location != upper and os.path.exists(location):
+            shutil.copyfile(location, upper)
         return upper
 
-    def scan(self, path: str, given: PathArg) -> list[Entry]:
-        """Return the entries of a directory, as ``os.scandir(given)`` does."""
+    def scan(self, path: str, folder: PathArg) -> list[Entry]:
+        """Return the entries of a directory, as ``os.scandir(folder)`` does."""
         entries: dict[str, Entry] = {}
-        found = self.locate(path)
+        location = self.locate(path)
         upper = self.scratch + path
-        if found == path:
-            with os.scandir(cast(str, given)) as real:
-                entries = {os.fsdecode(one.name): one for one in real}
+        if location == path:
+            with os.scandir(cast(str, folder)) as real:
+                entries = {os.fsdecode(entry.name): entry for entry in real}
             for hidden in [*self.hidden]:
                 if os.path.dirname(hidden) == path:
                     entries.pop(os.path.basename(hidden), None)
-        for name in os.listdir(upper) if found == upper or os.path.isdir(upper) else ():
-            entries[name] = _Entry(given, name)
+        for name in os.listdir(upper) if location == upper or os.path.isdir(upper) else ():
+            entries[name] = _Entry(folder, name)
         return [*entries.values()]
 
     def mkdir(self, path: str) -> None:
         """Create a directory, unless this view has created it already."""
-        if path in self._made or os.path.isfile(self.locate(path)):
+        if path in self._created_directories or os.path.isfile(self.locate(path)):
             raise _error(errno.EEXIST, path)
         os.makedirs(self.place(path), exist_ok=True)
-        self._made.add(path)
+        self._created_directories.add(path)
 
     def remove(self, path: str) -> None:
         """Delete a file, or a directory with all its contents."""
@@ -142,14 +144,18 @@ class Overlay:
             shutil.rmtree(upper)
         elif os.path.lexists(upper):
             os.unlink(upper)
-        self._made = {one for one in self._made if not f"{one}/".startswith(f"{path}/")}
+        self._created_directories = {
+            directory
+            for directory in self._created_directories
+            if not f"{directory}/".startswith(f"{path}/")
+        }
         if os.path.lexists(path):
             self.hidden.add(path)
 
     def copy(self, path: str, target: str) -> None:
         """Copy what is visible at a path to a place outside of the view."""
-        if not _is_folder(found := self.locate(path)):
-            shutil.copy2(found, target, follow_symlinks=False)
+        if not _is_folder(location := self.locate(path)):
+            shutil.copy2(location, target, follow_symlinks=False)
             return
         os.makedirs(target, exist_ok=True)
         for entry in self.scan(path, path):
@@ -165,7 +171,7 @@ class Overlay:
             self.remove(target)
         if is_below(source, self.hidden) or not os.path.lexists(source):
             os.rename(self.scratch + source, self.place(target))
-            self._made.discard(source)
+            self._created_directories.discard(source)
         else:
             self.copy(source, self.place(target))
             self.remove(source)
@@ -216,7 +222,7 @@ class _Entry:
 
 
 @final
-class Scan:
+class ScandirIterator:
     """Entries of a directory, in the form that ``os.scandir`` returns."""
 
     def __init__(self, entries: list[Entry]) -> None:

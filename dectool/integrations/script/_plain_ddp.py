@@ -32,7 +32,7 @@ _HOST_NAME = 256
 """Largest length of a host name [byte]."""
 
 
-class Reduced(NamedTuple):
+class ReducedParameters(NamedTuple):
     """What a wrapper averages, among how many ranks, and the bytes that each sends for it."""
 
     parameters: list[torch.nn.Parameter]
@@ -40,7 +40,7 @@ class Reduced(NamedTuple):
     nbytes: int
 
 
-_wrappers = weakref.WeakKeyDictionary[torch.nn.Module, Reduced]()
+_wrappers = weakref.WeakKeyDictionary[torch.nn.Module, ReducedParameters]()
 
 
 def install() -> None:
@@ -55,7 +55,9 @@ def install() -> None:
         ignored = _torch_compat.ignored_by_ddp(wrapper.module)
         trained = [p for name, p in named_parameters if p.requires_grad and name not in ignored]
         n = wrapper.process_group.size()
-        _wrappers[wrapper] = Reduced(trained, n, 2 * (n - 1) * sum(p.nbytes for p in trained) // n)
+        _wrappers[wrapper] = ReducedParameters(
+            trained, n, 2 * (n - 1) * sum(p.nbytes for p in trained) // n
+        )
 
     PLAIN_DDP.set(kind, "register_comm_hook", lambda _, state, hook: warn_of_hook(hook))
     PLAIN_DDP.set(kind, "_register_builtin_comm_hook", lambda _, hook: warn_of_hook(hook))
@@ -65,6 +67,7 @@ def install() -> None:
 
 
 def _follow_pass(backward: BackwardPass) -> AbstractContextManager[None] | None:
+    """Return the block that counts a backward pass's averages, if the script has a wrapper."""
     rank = _state.rank
     root = backward.roots[0] if backward.roots else None
     node = root.grad_fn if isinstance(root, torch.Tensor) else root and root.node
@@ -72,7 +75,7 @@ def _follow_pass(backward: BackwardPass) -> AbstractContextManager[None] | None:
 
 
 @contextmanager
-def _count_reduction(rank: _state.Rank, root: Any) -> Iterator[None]:
+def _count_reduction(rank: _state.RankContext, root: Any) -> Iterator[None]:
     """Count the bytes of the averages in a backward pass, and the time that its end waits."""
     computed: list[float] = []
 
@@ -80,11 +83,13 @@ def _count_reduction(rank: _state.Rank, root: Any) -> Iterator[None]:
         # The reducer waits in a callback that it queues later.
         _torch_compat.at_end_of_backward(lambda: computed.append(time.perf_counter()))
 
-    before = {one: _torch_compat.read_reducer_times(one) for one in _wrappers}
+    before = {module: _torch_compat.read_reducer_times(module) for module in _wrappers}
     with root.register_prehook(queue_first_callback):
         yield
     end = time.perf_counter()
-    reduced = [one for one in before if _torch_compat.read_reducer_times(one) != before[one]]
+    reduced = [
+        module for module in before if _torch_compat.read_reducer_times(module) != before[module]
+    ]
     for wrapper in reduced:
         rank.plain_ddp = _wrappers[wrapper]
         cast("MPIOperations", rank.comm._operations).engine.bytes += rank.plain_ddp.nbytes
@@ -93,7 +98,7 @@ def _count_reduction(rank: _state.Rank, root: Any) -> Iterator[None]:
         rank.waited[site] = rank.waited.get(site, 0.0) + end - computed[0]
 
 
-def measure_consensus(comm: Communicator, reduced: Reduced) -> float | None:
+def measure_consensus(comm: Communicator, reduced: ReducedParameters) -> float | None:
     """Return the root mean square distance of all ranks' models from their mean; collective."""
     if reduced.ranks != comm.size:
         return None
@@ -111,8 +116,8 @@ def select_gloo_interface(comm: Communicator) -> None:
     Gloo's own choice is the address of the host name, which may be a loopback address between
     hosts, and a public one on a single host.
     """
-    own = socket.gethostname()
-    rows = comm.allgather(np.frombuffer(own.encode().ljust(_HOST_NAME), np.uint8))
+    own_host = socket.gethostname()
+    rows = comm.allgather(np.frombuffer(own_host.encode().ljust(_HOST_NAME), np.uint8))
     hosts = [row.tobytes().decode().strip() for row in rows]
-    if name := find_interface(next((host for host in hosts if host != own), own)):
+    if name := find_interface(next((host for host in hosts if host != own_host), own_host)):
         os.environ.setdefault("GLOO_SOCKET_IFNAME", name)

@@ -28,7 +28,7 @@ from dectool.integrations.script import _children, _clock, _file_calls, _mpi4py,
 from dectool.integrations.script._findings import Observed, Replicas
 from dectool.integrations.script._lines import explain, locate_warnings
 from dectool.integrations.script._report import CallSite, RankReport
-from dectool.integrations.script._state import Options, Rank
+from dectool.integrations.script._state import Options, RankContext
 
 if TYPE_CHECKING:
     from dectool.sim.processes._clock import RemoteClock
@@ -85,6 +85,7 @@ class PreparingProgram:
 
 
 def _describe_child(options: Options, own_group: bool) -> _children.CallOnLoad:
+    """Return the call that prepares a new interpreter like this process."""
     now = _clock.active.peek() if _clock.active else None
     plain = options._replace(strategy=None, counted=None)
     return _children.CallOnLoad(_prepare_child, plain, own_group, _patched, now)
@@ -105,6 +106,7 @@ def _prepare_child(options: Options, own_group: bool, with_torch: bool, now: flo
 
 
 def _patch_torch(options: Options, own_group: bool) -> None:
+    """Apply the patches of PyTorch that the options call for."""
     global _patched
     from dectool.integrations import _resuming
     from dectool.integrations.script import _loaders, _spawn, _training, _writers, distributed, gpu
@@ -152,7 +154,8 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     Raises:
         ContractError: A strategy was given, and the script never used it.
     """
-    rank = _state.rank = Rank(comm, options, options.nodes or Nodes.of(comm), directory)
+    rank = RankContext(comm, options, options.nodes or Nodes.of(comm), directory)
+    _state.rank = rank
     _ambient.script = _ambient.ScriptRank(comm, rank.optimizers, options.strategy)
     # A process group of NCCL could neither lose a rank nor take one back.
     if not options.simulated and comm.backend != "elastic":
@@ -197,11 +200,11 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     return _with_log(observed) if options.curve else observed
 
 
-def _explain_difference(error: Exception, rank: Rank) -> None:
+def _explain_difference(error: Exception, rank: RankContext) -> None:
     """Add a note to an error that may come from a check that all ranks have the same model."""
     is_check = isinstance(error, AssertionError) or re.search(_REPLICAS_DIFFER, str(error))
     if is_check and not isinstance(error, DectoolError):
-        for stepper in (one._stepper for one in rank.optimizers[-1:]):
+        for stepper in (optimizer._stepper for optimizer in rank.optimizers[-1:]):
             if stepper.differs_between_ranks and stepper.r.k:
                 error.add_note(
                     f"under {stepper.strategy.name}, the ranks' weights and optimizer states "
@@ -211,7 +214,7 @@ def _explain_difference(error: Exception, rank: Rank) -> None:
                 )
 
 
-def _start_recording(rank: Rank, stack: ExitStack) -> None:
+def _start_recording(rank: RankContext, stack: ExitStack) -> None:
     """Log the rank's training; in a study, also its output and its files."""
     from dectool.integrations.script import _curve, _workspace
 
@@ -238,6 +241,7 @@ def _with_log(observed: Observed) -> Observed:
 
 
 def _run(options: Options) -> None:
+    """Run the script; an exit with a status other than 0 becomes a ``BackendError``."""
     try:
         if options.module:
             runpy.run_module(options.target, run_name="__main__", alter_sys=True)
@@ -264,7 +268,8 @@ def _has_gpus(comm: Communicator) -> bool:
     return bool(comm.allreduce(float(has_device()), "max"))
 
 
-def _observe(rank: Rank) -> Observed:
+def _observe(rank: RankContext) -> Observed:
+    """Return this rank's report after the script has ended; collective if it has trained."""
     calls: Counter[str] = Counter()
     for (operation, _), count in rank.calls.items():
         calls[operation] += count
@@ -285,7 +290,7 @@ def _observe(rank: Rank) -> Observed:
 
     _training.check_strategy(rank, "ended without")
     _saving.note_replica(rank)
-    waits = all(averages_gradients(one._strategy) for one in rank.optimizers)
+    waits = all(averages_gradients(optimizer._strategy) for optimizer in rank.optimizers)
     observed = Observed(_training.with_steps(report, rank), _saving.replicas, waits)
     observed = observed._replace(sync_batch_norm=_training.has_sync_batch_norm(rank))
     observed = observed._replace(shard=rank.workers.own.rank if rank.workers else None)

@@ -97,7 +97,7 @@ class ScriptReport:
         """With ``curve=True``, the "loss" of each step, and "exposed" communication so far [s]."""
         from dectool._experiments.studies._logs import curves_of
 
-        logs = [one.log for one in self._observed if one and one.log]
+        logs = [observed.log for observed in self._observed if observed and observed.log]
         return curves_of(logs, "training") if logs else None
 
     @property
@@ -136,5 +136,5 @@ class ScriptReport:
         return self._mean("consensus_distance")
 
     def _mean(self, name: str) -> float | None:
-        values = [value for one in self.ranks if (value := getattr(one, name)) is not None]
+        values = [value for report in self.ranks if (value := getattr(report, name)) is not None]
         return float(mean(values)) if values else None

@@ -24,7 +24,7 @@ _ELEMENTS = 32
 replicas = Replicas({}, {})
 
 
-def _find_watched(rank: _state.Rank) -> DistributedOptimizer | None:
+def _find_watched(rank: _state.RankContext) -> DistributedOptimizer | None:
     """Return the optimizer under which the ranks' models may differ, if there is one."""
     optimizer = rank.optimizers[-1] if rank.optimizers and rank.comm.size > 1 else None
     if optimizer is None or averages_gradients(optimizer._strategy):
@@ -33,6 +33,7 @@ def _find_watched(rank: _state.Rank) -> DistributedOptimizer | None:
 
 
 def _sample(optimizer: DistributedOptimizer) -> list[torch.Tensor]:
+    """Return a few of the trained parameters, evenly spaced, that have data."""
     plain = [p for p in optimizer._replica.trained if type(p.data) is torch.Tensor]
     if (shards := optimizer._tensors.shards) is not None:  # its copies lag behind
         plain = [p for p in parameters_of(shards.inner) if p.requires_grad]
@@ -43,7 +44,7 @@ def _checksum(optimizer: DistributedOptimizer) -> str:
     return hash_sample(map(local, _sample(optimizer)), _ELEMENTS)
 
 
-def note_replica(rank: _state.Rank) -> None:
+def note_replica(rank: _state.RankContext) -> None:
     """Record this rank's weights after its latest step."""
     # On a real GPU, reading the weights would wait for the device in every step.
     if (optimizer := _find_watched(rank)) is not None and not optimizer._replica.on_device:
@@ -56,7 +57,7 @@ def note_save(value: object) -> None:
     optimizer = _find_watched(_state.rank) if _state.rank else None
     if optimizer is not None and (sample := _sample(optimizer)):
         leaves = [*find_leaves(value, depth=6)]  # a container may contain itself
-        modules = [one for one in leaves if isinstance(one, torch.nn.Module)]
+        modules = [leaf for leaf in leaves if isinstance(leaf, torch.nn.Module)]
         leaves += [p for module in modules for p in module.parameters()]
         shapes = {x.shape for x in leaves if isinstance(x, torch.Tensor)}
         if 2 * sum(p.shape in shapes for p in sample) >= len(sample):

@@ -53,15 +53,18 @@ class _Sharding:
     def _count_workers(self, ranks: list[int]) -> int:
         """Return the number of workers among some data-parallel ranks without replicas."""
         rank = _state.current()
-        each = rank.options.ranks_per_worker
-        owners = [one // each if each else rank.nodes.index(one) for one in ranks]
+        ranks_per_worker = rank.options.ranks_per_worker
+        owners = [
+            member // ranks_per_worker if ranks_per_worker else rank.nodes.index(member)
+            for member in ranks
+        ]
         count = len(set(owners))
-        if owners != [one for one in dict.fromkeys(owners) for _ in range(len(ranks) // count)]:
+        if owners != [owner for owner in dict.fromkeys(owners) for _ in range(len(ranks) // count)]:
             raise ArgumentError(
                 f"FSDP's ranks {ranks} would belong to the workers {owners}, which are not "
                 "consecutive and of one size; pass a --ranks-per-worker that divides them evenly"
             )
-        if count == 1 < rank.comm.size and not each and rank.comm.rank == 0:
+        if count == 1 < rank.comm.size and not ranks_per_worker and rank.comm.rank == 0:
             warnings.warn(
                 f"--strategy acts between workers, but all {len(ranks)} ranks of FSDP are on one "
                 "node and form one; divide them with --ranks-per-node or --ranks-per-worker",
@@ -71,6 +74,7 @@ class _Sharding:
         return count
 
     def _set_peers(self, peers: list[int]) -> None:
+        """Start training with the ranks that hold this rank's shard; later meshes must agree."""
         if self._training is None:
             rank = _state.current()
             self._peers = peers
@@ -86,14 +90,16 @@ class _Sharding:
         """Return this worker's part of a data-parallel mesh; collective for a new one."""
         if mesh not in self._meshes:
             grid = mesh
-            each = _state.current().options.ranks_per_worker
-            if mesh.ndim == 1 or mesh.size(0) == 1 or each:
+            ranks_per_worker = _state.current().options.ranks_per_worker
+            if mesh.ndim == 1 or mesh.size(0) == 1 or ranks_per_worker:
                 count = self._count_workers(mesh.mesh.flatten().tolist())
                 if mesh.ndim == 1 or mesh.size(0) != count:
                     grid = _torch_compat.divide_mesh(mesh, count)
             across, within = grid.mesh_dim_names or ()
             self._set_peers(grid[across].mesh.tolist())
-            self._meshes[mesh] = self._meshes[grid[within]] = grid[within]
+            worker_mesh = grid[within]
+            self._meshes[mesh] = worker_mesh
+            self._meshes[worker_mesh] = worker_mesh  # it is not divided again
         return self._meshes[mesh]
 
     def select_group(
@@ -112,9 +118,9 @@ class _Sharding:
                 "with --strategy, FullyShardedDataParallel needs all ranks; omit process_group"
             )
         if not self._groups:
-            each = size // self._count_workers([*range(size)])
-            self._groups.append(dist.new_subgroups(each)[0])  # type: ignore[no-untyped-call]
-            self._set_peers([*range(dist.get_rank() % each, size, each)])
+            ranks_per_worker = size // self._count_workers([*range(size)])
+            self._groups.append(dist.new_subgroups(ranks_per_worker)[0])  # type: ignore[no-untyped-call]
+            self._set_peers([*range(dist.get_rank() % ranks_per_worker, size, ranks_per_worker)])
         return self._groups[0]
 
     def patch_fsdp2(self, fsdp: ModuleType) -> None:
@@ -138,16 +144,18 @@ class _Sharding:
                     "--strategy cannot divide a mesh with dp_mesh_dims into workers; give "
                     "fully_shard only the data-parallel dimensions, or omit --strategy"
                 )
-            own = self.select_mesh(_torch_compat.create_default_mesh() if mesh is None else mesh)
+            worker_mesh = self.select_mesh(
+                _torch_compat.create_default_mesh() if mesh is None else mesh
+            )
             kept = named.get("reshard_after_forward")
             # FSDP2 needs a number of ranks that divides the mesh, which is smaller now.
-            if type(kept) is int and (kept >= own.size() or own.size() % kept):
+            if type(kept) is int and (kept >= worker_mesh.size() or worker_mesh.size() % kept):
                 named["reshard_after_forward"] = True
-            result = shard(module, mesh=own, **named)
-            for one in module if isinstance(module, list) else [module]:
-                self.training.watch(one)
-                if own.size() == 1:
-                    self._unsharded.add(one)
+            result = shard(module, mesh=worker_mesh, **named)
+            for sharded in module if isinstance(module, list) else [module]:
+                self.training.watch(sharded)
+                if worker_mesh.size() == 1:
+                    self._unsharded.add(sharded)
             return result
 
         @FSDP_DIVIDE_FACTOR.replace(kind, setter)
@@ -171,25 +179,25 @@ class _Sharding:
 
         @FSDP.replace(fsdp.FullyShardedDataParallel, "__init__")
         def create(wrapper: torch.nn.Module, /, *args: object, **named: object) -> None:
-            given = signature.bind(wrapper, *args, **named).arguments
-            if given.get("device_mesh") is not None:
-                given["device_mesh"] = self.select_mesh(given["device_mesh"])
+            arguments = signature.bind(wrapper, *args, **named).arguments
+            if arguments.get("device_mesh") is not None:
+                arguments["device_mesh"] = self.select_mesh(arguments["device_mesh"])
             else:
-                given["process_group"] = self.select_group(given.get("process_group"))
-            if (name := getattr(given.get("sharding_strategy"), "name", "")) in _WITHIN:
-                given["sharding_strategy"] = fsdp.ShardingStrategy[_WITHIN[name]]
-            construct(given.pop("self"), **given)
+                arguments["process_group"] = self.select_group(arguments.get("process_group"))
+            if (name := getattr(arguments.get("sharding_strategy"), "name", "")) in _WITHIN:
+                arguments["sharding_strategy"] = fsdp.ShardingStrategy[_WITHIN[name]]
+            construct(arguments.pop("self"), **arguments)
             self.training.watch(wrapper)
 
 
-def _find_topology(rank: _state.Rank, count: int) -> Topology | Schedule | None:
+def _find_topology(rank: _state.RankContext, count: int) -> Topology | Schedule | None:
     """Return the topology of the workers, or ``None`` for a ring."""
-    given = rank.options.worker_topology
-    if given is not None and not isinstance(given, (Topology, Schedule)):
-        return given(count)
-    if given is None and count == rank.comm.size:
+    topology = rank.options.worker_topology
+    if topology is not None and not isinstance(topology, (Topology, Schedule)):
+        return topology(count)
+    if topology is None and count == rank.comm.size:
         return rank.comm._schedule or rank.comm.topology
-    return given
+    return topology
 
 
 def _refuse_pipeline(stage: torch.nn.Module) -> None:

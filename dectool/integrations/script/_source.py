@@ -88,7 +88,7 @@ def is_script(tree: ast.Module) -> bool:
         return False
     functions = [node for node in tree.body if isinstance(node, ast.FunctionDef)]
     if "program" in _find_bindings(tree) or any(
-        argument.arg == "comm" for one in functions for argument in one.args.args[:1]
+        argument.arg == "comm" for function in functions for argument in function.args.args[:1]
     ):
         return False
     body = tree.body[1:] if ast.get_docstring(tree) else tree.body
@@ -104,16 +104,24 @@ def is_safe_to_import(file: Path) -> bool:
     except (OSError, SyntaxError):  # it has been edited or removed since it started
         return False
     guards = [
-        one for one in body if isinstance(one, ast.If) and "__name__" in ast.unparse(one.test)
+        statement
+        for statement in body
+        if isinstance(statement, ast.If) and "__name__" in ast.unparse(statement.test)
     ]
-    others = [one for one in body if not isinstance(one, (ast.FunctionDef, ast.ClassDef))]
-    nodes = [node for one in others if one not in guards for node in ast.walk(one)]
+    others = [
+        statement
+        for statement in body
+        if not isinstance(statement, (ast.FunctionDef, ast.ClassDef))
+    ]
+    nodes = [
+        node for statement in others if statement not in guards for node in ast.walk(statement)
+    ]
     return bool(guards) and not _joins_job(nodes)
 
 
 def _joins_job(nodes: Sequence[ast.AST]) -> bool:
     calls = {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)}
-    return any(one in ("init", "dectool.init") or "init_process_group" in one for one in calls)
+    return any(call in ("init", "dectool.init") or "init_process_group" in call for call in calls)
 
 
 def _find_bindings(node: ast.AST) -> set[str]:
@@ -133,7 +141,7 @@ def _imports(tree: ast.AST) -> set[str]:
     for node in ast.walk(tree):
         if isinstance(node, (ast.Import, ast.ImportFrom)):
             module = getattr(node, "module", None)
-            names |= {f"{module}.{one.name}" if module else one.name for one in node.names}
+            names |= {f"{module}.{alias.name}" if module else alias.name for alias in node.names}
     return names
 
 
@@ -146,18 +154,19 @@ def _imports_torch(tree: ast.Module) -> bool:
     return any(name.partition(".")[0] in _TRAINING for name in _imports(tree))
 
 
-def library(tree: ast.Module, given: str | None) -> str | None:
+def library(tree: ast.Module, requested: str | None) -> str | None:
     """Return the library of ``dectool.compat`` that ``--compat`` names or that a script imports."""
-    if given not in (None, *LIBRARIES):
-        raise ArgumentError(f"--compat {given} is unknown; choose {' or '.join(LIBRARIES)}")
+    if requested not in (None, *LIBRARIES):
+        raise ArgumentError(f"--compat {requested} is unknown; choose {' or '.join(LIBRARIES)}")
     imports = [f"{name}." for name in _imports(tree)]
-    for name in () if given or "program" in _find_bindings(tree) else LIBRARIES:
-        if any(one.startswith(f"dectool.compat.{name}.") for one in imports):
+    for name in () if requested or "program" in _find_bindings(tree) else LIBRARIES:
+        if any(imported.startswith(f"dectool.compat.{name}.") for imported in imports):
             return name
-    return given
+    return requested
 
 
 def _sets_environment(node: ast.AST) -> bool:
+    """Return whether a statement sets an environment variable when its module is imported."""
     if isinstance(node, (ast.FunctionDef, ast.ClassDef)):
         return False
     if isinstance(node, ast.Subscript) and not isinstance(node.ctx, ast.Load):
@@ -178,11 +187,11 @@ def _find_imports(file: Path, root: str, seen: set[Path]) -> Iterator[str | None
         if _sets_environment(statement):
             yield None
         for name in sorted(_imports(statement)):
-            own = _files(name, [root]) or _files(name, [str(file.parent)])
-            for _, other in own:
+            own_files = _files(name, [root]) or _files(name, [str(file.parent)])
+            for _, other in own_files:
                 if other not in seen:
                     yield from _find_imports(other, root, seen)
-            if not own:
+            if not own_files:
                 yield name
         for node in ast.walk(statement):  # its attributes are imported on first use
             if isinstance(node, ast.Attribute) and getattr(node.value, "id", "") == "transformers":
@@ -217,10 +226,10 @@ def preload(file: Path, root: str, compat: str | None) -> None:
             continue
         # The script's own import raises again, where it may catch the error.
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
-            found = importlib.import_module(first)
+            imported = importlib.import_module(first)
             for part in rest:
-                inner = getattr(found, part, None)
-                found = inner or importlib.import_module(f"{found.__name__}.{part}")
+                inner = getattr(imported, part, None)
+                imported = inner or importlib.import_module(f"{imported.__name__}.{part}")
     gc.freeze()  # later collections, such as those at exit, skip these objects
     gc.enable()
 

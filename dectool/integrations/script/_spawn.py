@@ -19,7 +19,7 @@ from multiprocessing.context import set_spawning_popen
 from multiprocessing.reduction import ForkingPickler
 from multiprocessing.resource_sharer import DupFd
 from multiprocessing.synchronize import SemLock
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 import torch.multiprocessing
@@ -36,6 +36,13 @@ _workers: Sequence[int] = ()
 """The ranks that wait for this one's next ``spawn``."""
 
 
+class _SpawnJob(NamedTuple):
+    """What the parent sends to each of its workers."""
+
+    authkey: bytes
+    call: bytes  # a result of _pickle, which can be read only once the key is set
+
+
 def _spawn(
     fn: Callable[..., object],
     args: Sequence[object] = (),
@@ -44,6 +51,7 @@ def _spawn(
     *_: object,
     **__: object,
 ) -> types.SimpleNamespace | None:
+    """Run ``fn`` on the existing ranks; only the first of them returns, as the parent."""
     global _workers
     rank = _state.current()
     comm = rank.comm
@@ -60,16 +68,16 @@ def _spawn(
         _clock.wait_until(functools.partial(store.check, [key]), math.inf)
         if not (job := store.get(key)):
             raise _state.Dismissed
-        key_of_parent, call = unpickle(job, "script store")
+        received: _SpawnJob = unpickle(job, "script store")
         # As in a child process: it opens the parent's shared tensors and managers.
-        multiprocessing.current_process().authkey = key_of_parent
-        _run_worker(index, *(unpickle(call, "script store") or (fn, args)))
+        multiprocessing.current_process().authkey = received.authkey
+        _run_worker(index, *(unpickle(received.call, "script store") or (fn, args)))
         store.set(f"{key}/done", "")
     _workers = members[1:]
     number = next(_numbers)
     for worker in _workers:
         call = _pickle(fn, args, worker == _workers[0])
-        job = pickle.dumps((bytes(multiprocessing.current_process().authkey), call))
+        job = pickle.dumps(_SpawnJob(bytes(multiprocessing.current_process().authkey), call))
         store.set(f"spawn/{number}/{worker}", job)
     _run_worker(0, fn, args)
     done = [f"spawn/{number}/{worker}/done" for worker in _workers]
@@ -108,6 +116,7 @@ def _pickle(fn: Callable[..., object], args: Sequence[object], warn: bool) -> by
 
 
 def _run_worker(index: int, fn: Callable[..., object], args: Sequence[object]) -> None:
+    """Call the function of ``spawn``, and clean up as the end of its process would."""
     try:
         fn(index, *args)
     except SystemExit as error:

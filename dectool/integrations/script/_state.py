@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from dectool.backends.elastic._operations import ElasticOperations
     from dectool.backends.elastic._worker import Worker
     from dectool.communicator.operations._group import GroupMember
-    from dectool.integrations.script._plain_ddp import Reduced
+    from dectool.integrations.script._plain_ddp import ReducedParameters
     from dectool.optim import DistributedOptimizer
-    from dectool.optim._engine._workers import Workers
+    from dectool.optim._engine._workers import WorkerGroups
     from dectool.sim import GPU, ComputeModel
     from dectool.topology import Schedule, Topology
 
@@ -100,7 +100,7 @@ class Options(NamedTuple):
 
 
 @dataclass
-class Rank:
+class RankContext:
     """One rank of a script's job.
 
     Attributes:
@@ -127,7 +127,7 @@ class Rank:
     waited: dict[tuple[str, str], float] = field(default_factory=dict)
     steps: dict[tuple[str, str], tuple[int, int]] = field(default_factory=dict)
     sent_in_pass: Callable[[int], None] | None = None
-    plain_ddp: Reduced | None = None
+    plain_ddp: ReducedParameters | None = None
     pid: int = field(default_factory=os.getpid)
 
     def count_call(self, site: tuple[str, str], group: Communicator) -> None:
@@ -136,12 +136,12 @@ class Rank:
         step = self.optimizers[-1]._replica.timing.steps if self.optimizers else -1
         count, last = self.steps.get(site, (0, -1))
         if self.workers is None or not _list_ranks(group) <= _list_ranks(self.workers.own):
-            count = count + (step != last)
+            count += step != last
             last = step
         self.steps[site] = count, last
 
     @property
-    def workers(self) -> Workers | None:
+    def workers(self) -> WorkerGroups | None:
         """The workers, if a strategy runs between those of a sharded model."""
         shards = self.optimizers[-1]._tensors.shards if self.optimizers else None
         return None if shards is None else shards.workers
@@ -166,11 +166,11 @@ def _list_ranks(group: Communicator) -> set[int]:
     return {*map(cast("GroupMember", group._operations).world, range(group.size))}
 
 
-rank: Rank | None = None
+rank: RankContext | None = None
 """Set when the script starts."""
 
 
-def current() -> Rank:
+def current() -> RankContext:
     """Return the rank, in order to communicate.
 
     Raises:

@@ -129,6 +129,7 @@ class ScriptRunner(Trainable):
     def _options(
         self, strategy: Any, values: Mapping[str, Any], seed: int, run: Path, work: Path
     ) -> Options:
+        """Return the options of one run, with the placeholders in its arguments filled in."""
         args = []
         roots = [str(self.origin), os.path.dirname(self.options.target)]
         for text in self.options.args:
@@ -146,6 +147,7 @@ class ScriptRunner(Trainable):
 
 
 def _prepare(options: Options) -> None:
+    """Patch this process and import the script's frameworks, once."""
     from dectool.integrations.script._rank import prepare_simulated
 
     global _prepared
@@ -164,11 +166,15 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
     n = settings.pop("n")
     backend = settings.pop("backend")
     with record_runtime_warnings() as texts:
-        ranks = [one for one in launch(options, n, backend, settings, last=True)._observed if one]
+        ranks = [
+            observed
+            for observed in launch(options, n, backend, settings, last=True)._observed
+            if observed
+        ]
     warned = [" ".join(text.split()) for text in texts]
-    if not (ranks := [one for one in ranks if one.log is not None]):
+    if not (ranks := [observed for observed in ranks if observed.log is not None]):
         raise ContractError("the script took no optimizer step after a backward pass")
-    if written := sorted({path for one in ranks for path in one.written}):
+    if written := sorted({path for observed in ranks for path in observed.written}):
         warned.append(
             f"the script wrote outside of the run's own directory, so the runs share "
             f"{listing(written, most=2)} and may resume from each other; use a relative path or "
@@ -176,21 +182,22 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
         )
     printed = "".join(ranks[0].output.values())  # the warnings of a rank are in its output
     warned += re.findall(r"RuntimeWarning: (.*)", printed)[:_WARNINGS]
-    read = {path for one in ranks for path in one.read} - {*written}
+    read = {path for observed in ranks for path in observed.read} - {*written}
     # A file that was edited during the run may not be the one that it has read.
     inputs = {path: digest(path) if _is_older(path, start) else "edited" for path in sorted(read)}
     logs = {
         str(rank): {
-            "marks": one.log.marks.ravel(),
-            "loss": np.array([*one.log.values.get("loss", {}).items()]).ravel(),
-            "output": {str(step): text for step, text in one.output.items()},
+            "marks": observed.log.marks.ravel(),
+            "loss": np.array([*observed.log.values.get("loss", {}).items()]).ravel(),
+            "output": {str(step): text for step, text in observed.output.items()},
         }
-        for rank, one in enumerate(ranks)
+        for rank, observed in enumerate(ranks)
     }
     return {"logs": logs, "inputs": inputs, "warnings": "\n".join(warned)}
 
 
 def _is_older(path: str, moment: float) -> bool:
+    """Return whether a file has not been modified since a time; a missing one has not."""
     return not os.path.exists(path) or not moment < os.path.getmtime(path) <= time.time()
 
 
@@ -247,8 +254,8 @@ class Metrics:
             for step, text in log["output"].items():
                 plain = _COLORS.sub("", text).replace("\r", "\n")
                 for name, (pattern, group) in self._groups.items():
-                    for found in pattern.finditer(plain):
-                        if number := _NUMBER.search(found[group] or ""):
+                    for match in pattern.finditer(plain):
+                        if number := _NUMBER.search(match[group] or ""):
                             values.setdefault(name, {})[int(step)] = float(
                                 number[0].replace(",", "")
                             )

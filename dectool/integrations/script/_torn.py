@@ -28,6 +28,7 @@ def is_torn(path: str) -> bool:
 
 
 def _is_short(file: BinaryIO, path: str, size: int) -> bool:
+    """Return whether a safetensors, zip or pickle file ends before its format says it should."""
     start = file.read(16)
     if not start:
         return True
@@ -39,7 +40,7 @@ def _is_short(file: BinaryIO, path: str, size: int) -> bool:
             tensors = [*json.loads(file.read(header - 8)).values()]
         except (ValueError, AttributeError):
             return False
-        ends = [one["data_offsets"][1] for one in tensors if "data_offsets" in one]
+        ends = [tensor["data_offsets"][1] for tensor in tensors if "data_offsets" in tensor]
         return bool(header + max(ends, default=0) > size)
     if start.startswith(b"PK\x03\x04"):  # a zip file, whose directory comes last
         return not zipfile.is_zipfile(file)

@@ -58,12 +58,12 @@ def replace_ddp() -> None:
         def __init__(
             self, module: torch.nn.Module, device_ids: object = None, *a: object, **k: object
         ) -> None:
-            given = signature.bind(self, module, device_ids, *a, **k).arguments
-            del given["self"], given["module"]
+            arguments = signature.bind(self, module, device_ids, *a, **k).arguments
+            del arguments["self"], arguments["module"]
             options = _state.current().options
             if options.cuda_is_cpu:
-                given["device_ids"] = None
-            super().__init__(module, options.strategy, **given)
+                arguments["device_ids"] = None
+            super().__init__(module, options.strategy, **arguments)
 
         def register_comm_hook(self, state: object, hook: object) -> None:
             warn_of_hook(hook)
@@ -106,7 +106,7 @@ def _keep_token_counts_local(module: ModuleType) -> None:
 
 
 @final
-class _Progress:
+class _StepTracker:
     """The backward passes and optimizer steps of this rank.
 
     Attributes:
@@ -148,7 +148,7 @@ class _Progress:
         clock.stopwatch.end_pass()
 
     @contextmanager
-    def _model_pass(self, rank: _state.Rank, clock: _clock.ScriptClock) -> Iterator[None]:
+    def _model_pass(self, rank: _state.RankContext, clock: _clock.ScriptClock) -> Iterator[None]:
         """Let a pass elapse in proportion to the gradients that PyTorch's DDP has sent."""
         seconds = clock.clock.modeled()
         share = 0.0
@@ -194,7 +194,7 @@ class _Progress:
                 check_strategy(rank, f"took {_TRIAL_STEPS} optimizer steps without")
 
 
-_progress = _Progress()
+_progress = _StepTracker()
 
 
 def install() -> None:
@@ -203,7 +203,7 @@ def install() -> None:
     subscribe_to_steps(after=_progress.after_step)
 
 
-def _check_framework(rank: _state.Rank) -> None:
+def _check_framework(rank: _state.RankContext) -> None:
     """Raise a ``ContractError`` if a framework takes a step as the only process."""
     # Accelerate may have initialized a process group that it then does not use.
     state = getattr(sys.modules.get("accelerate.state"), "PartialState", None)
@@ -224,7 +224,7 @@ def _check_framework(rank: _state.Rank) -> None:
             )
 
 
-def check_strategy(rank: _state.Rank, what: str) -> None:
+def check_strategy(rank: _state.RankContext, what: str) -> None:
     """Raise a ``ContractError`` if a strategy was given, and no optimizer follows it."""
     chosen = rank.options.strategy
     if chosen is None or rank.plain_ddp is not None:
@@ -253,14 +253,14 @@ def check_strategy(rank: _state.Rank, what: str) -> None:
     )
 
 
-def has_sync_batch_norm(rank: _state.Rank) -> bool:
+def has_sync_batch_norm(rank: _state.RankContext) -> bool:
     """Return whether a model that a strategy trains has a ``SyncBatchNorm`` layer."""
-    models = [one._stepper.model.module for one in rank.optimizers]
+    models = [optimizer._stepper.model.module for optimizer in rank.optimizers]
     layers = (layer for model in models if model is not None for layer in model.modules())
     return any(isinstance(layer, torch.nn.SyncBatchNorm) for layer in layers)
 
 
-def with_consensus(report: RankReport, rank: _state.Rank) -> RankReport:
+def with_consensus(report: RankReport, rank: _state.RankContext) -> RankReport:
     """Return a report with the distance between the ranks' models; collective."""
     if not rank.optimizers:
         return report
@@ -273,7 +273,7 @@ def with_consensus(report: RankReport, rank: _state.Rank) -> RankReport:
     return report._replace(consensus_distance=rank.optimizers[-1].consensus_distance())
 
 
-def with_steps(report: RankReport, rank: _state.Rank) -> RankReport:
+def with_steps(report: RankReport, rank: _state.RankContext) -> RankReport:
     """Return a report with this rank's figures of the training."""
     if rank.optimizers:
         optimizer = rank.optimizers[-1]

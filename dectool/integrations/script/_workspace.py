@@ -50,28 +50,29 @@ def mirror_directory(origin: Path, tree: Path) -> Iterator[Path]:
 
 def _list_entries(folder: Path, most: float = _ENTRIES) -> list[os.DirEntry[str]] | None:
     """Return the entries of a directory; ``None`` if it has too many, or cannot be read."""
-    found: list[os.DirEntry[str]] = []
+    listed: list[os.DirEntry[str]] = []
     with suppress(OSError), os.scandir(folder) as entries:
         for entry in entries:
-            found.append(entry)
-            if len(found) > most:
+            listed.append(entry)
+            if len(listed) > most:
                 return None
-        return found
+        return listed
     return None
 
 
 def _mirror(origin: Path, work: Path) -> None:
+    """Recreate the directories of ``origin`` in ``work``, breadth first, and link the rest."""
     pending = deque([(work, _list_entries(origin, float("inf")) or [])])
     budget = _BUDGET
     while pending:
         target, entries = pending.popleft()
         for entry in entries:
             inner = _list_entries(Path(entry.path)) if entry.is_dir() and budget > 0 else None
-            names = {one.name for one in inner or ()}
+            names = {child.name for child in inner or ()}
             if entry.name == "__pycache__" or MARKER in names:
                 continue
             # Hidden trees are repositories and caches; a flat one, such as .hydra, is output.
-            is_hidden = entry.name.startswith(".") and any(one.is_dir() for one in inner or ())
+            is_hidden = entry.name.startswith(".") and any(child.is_dir() for child in inner or ())
             if inner is None or is_hidden or "pyvenv.cfg" in names:
                 (target / entry.name).symlink_to(entry.path)
             else:
@@ -97,6 +98,7 @@ class FileWatch:
         sys.addaudithook(self._audit)
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
+        """Note the files that are read, and protect the user's from writes; an audit hook."""
         if event == "open" and args[2] & _WRITES:
             self.before_write(args[0], keep=not args[2] & os.O_TRUNC)
         elif event == "open" and len(self._read) < _INPUTS and (path := _to_absolute(args[0])):
@@ -139,10 +141,13 @@ class FileWatch:
         modules = [module for name, module in [*sys.modules.items()] if _is_users(name, module)]
         code = {os.path.realpath(module.__file__ or "") for module in modules}
         read = {path for path in self._read | code if os.path.isfile(path)}
-        return {one for one in read - self._written if not one.startswith(self._run)}, self._written
+        return {
+            path for path in read - self._written if not path.startswith(self._run)
+        }, self._written
 
 
 def _is_users(name: str, module: object) -> bool:
+    """Return whether a module was loaded from a file of the user's own code."""
     file = type(module) is type(sys) and vars(module).get("__file__")
     if not isinstance(file, str) or file.startswith(LIBRARIES):  # quickly, for thousands
         return False

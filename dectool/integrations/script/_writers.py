@@ -34,6 +34,7 @@ def _watch_planner(planners: ModuleType) -> None:
 
 
 def _watch(module: ModuleType, name: str) -> None:
+    """Wrap a function that takes a value to save and then its file."""
     save = getattr(module, name)
 
     @MODEL_WRITERS.replace(module, name)

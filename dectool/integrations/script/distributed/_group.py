@@ -23,11 +23,11 @@ from dectool.communicator.operations._survivors import Fallible
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.integrations.script import _clock, _state
 from dectool.integrations.script._lines import calling_line
-from dectool.integrations.script.distributed._messages import AnySource, Receives
-from dectool.integrations.script.distributed._replay import Record
+from dectool.integrations.script.distributed._messages import AnySource, PostedReceives
+from dectool.integrations.script.distributed._replay import CollectiveRecord
 from dectool.integrations.script.distributed._work import (
+    AsyncOperation,
     ScriptWork,
-    Started,
     count_time,
     finish_collectives,
     in_flight,
@@ -43,6 +43,7 @@ _BITWISE = {"BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bi
 
 
 def _check_all_ranks_stay(comm: Communicator) -> None:
+    """Raise if ranks may be lost, which PyTorch's own gradient all-reduce cannot survive."""
     ops = comm._operations
     if isinstance(ops, Fallible) and ops.survives and ops.can_shrink:
         raise UnsupportedOperation(
@@ -53,7 +54,7 @@ def _check_all_ranks_stay(comm: Communicator) -> None:
 
 
 def _operation(
-    method: Callable[..., Started], *, collective: bool = True
+    method: Callable[..., AsyncOperation], *, collective: bool = True
 ) -> Callable[..., ScriptWork]:
     """Make a counted operation of a method that starts one.
 
@@ -132,7 +133,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         # Names start over when the script initializes torch.distributed again.
         number = ops.count(f"torch {self._name}")
         self.comm = world._group(ops.subgroup(members, (*ops.context, "torch", self._name, number)))
-        self._receives = Receives(self.comm)
+        self._receives = PostedReceives(self.comm)
         self._coalesced_from: list[ScriptWork] = []
 
     @property
@@ -200,7 +201,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
 
     def _reduce(
         self, outputs: _Tensors, inputs: _Tensors, opts: object, *, scatter: bool = False
-    ) -> Started:
+    ) -> AsyncOperation:
+        """Start to reduce each input with the operator in ``opts``, as PyTorch defines it."""
         op, factor = _parse_reduction(opts)
         comm = self.comm
         requests = []
@@ -209,8 +211,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
         def divide(total: Tensor) -> Tensor:
             return torch.div(total, len(comm.members), rounding_mode="trunc")
 
-        for given in inputs:
-            x = given.detach().to_dense() if given.is_sparse else given.detach()
+        for tensor in inputs:
+            x = tensor.detach().to_dense() if tensor.is_sparse else tensor.detach()
             x = x if factor is None else x * factor
             x = x.reshape(comm.size, -1) if scatter else x
             if op in _BITWISE:
@@ -225,44 +227,46 @@ class ScriptProcessGroup(dist.ProcessGroup):
                 truncates = False
             requests.append(self._start_reduction(x, name, scatter=scatter))
             finishes.append(divide if truncates else lambda y: y)
-        return Started(
+        return AsyncOperation(
             outputs,
             requests,
             lambda results: [f(y) for f, y in zip(finishes, results, strict=True)][: len(outputs)],
         )
 
     @_operation
-    def allreduce(self, tensors: Tensor | _Tensors, opts: object = None) -> Started:
+    def allreduce(self, tensors: Tensor | _Tensors, opts: object = None) -> AsyncOperation:
         """Reduce each tensor over all ranks."""
         tensors = find_tensors(tensors)
         return self._reduce(tensors, tensors, opts)
 
     @_operation
-    def allreduce_coalesced(self, tensors: _Tensors, opts: object = None) -> Started:
+    def allreduce_coalesced(self, tensors: _Tensors, opts: object = None) -> AsyncOperation:
         """Reduce several tensors in one message."""
         if len({x.dtype for x in tensors}) != 1:
             return self._reduce(tensors, tensors, opts)
         flat = torch.cat([x.flatten() for x in tensors])
         sizes = [x.numel() for x in tensors]
         _, requests, finish = self._reduce([flat], [flat], opts)
-        return Started(tensors, requests, lambda results: torch.split(finish(results)[0], sizes))
+        return AsyncOperation(
+            tensors, requests, lambda results: torch.split(finish(results)[0], sizes)
+        )
 
     @_operation
-    def reduce(self, tensors: _Tensors, opts: dist.ReduceOptions) -> Started:
+    def reduce(self, tensors: _Tensors, opts: dist.ReduceOptions) -> AsyncOperation:
         """Reduce each tensor to the root."""
         return self._reduce(tensors if self.comm.rank == opts.rootRank else [], tensors, opts)
 
     @_operation
-    def broadcast(self, tensors: Tensor | _Tensors, opts: Any) -> Started:
+    def broadcast(self, tensors: Tensor | _Tensors, opts: Any) -> AsyncOperation:
         """Copy the root's tensors, or those of the lowest survivor if the root is lost."""
         comm = self.comm
         tensors = find_tensors(tensors)
         root = getattr(opts, "rootRank", opts)
         if not comm._operations.survives:
-            return Started(tensors, [comm.ibroadcast(x.detach(), root) for x in tensors])
-        record = Record(comm, self._name, root)
+            return AsyncOperation(tensors, [comm.ibroadcast(x.detach(), root) for x in tensors])
+        record = CollectiveRecord(comm, self._name, root)
         if (recorded := record.read_like(tensors)) is not None:
-            return Started(tensors, [], lambda _: recorded)
+            return AsyncOperation(tensors, [], lambda _: recorded)
         if comm.rank == root:  # a rank that joins late may come here before the others are done
             record.write(tensors)
 
@@ -273,7 +277,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
             record.write(results[0])
             return results[0]
 
-        return Started(tensors, [self._start(work, *tensors)], finish)
+        return AsyncOperation(tensors, [self._start(work, *tensors)], finish)
 
     def _gather(self, x: Tensor) -> Request[Tensor]:
         """Start an all-gather, in which the first survivor's row stands in for a lost rank's."""
@@ -290,55 +294,61 @@ class ScriptProcessGroup(dist.ProcessGroup):
         return self._start(gather, x)
 
     @_operation
-    def allgather(self, outputs: _Lists | _Tensors, inputs: object, opts: object = None) -> Started:
+    def allgather(
+        self, outputs: _Lists | _Tensors, inputs: object, opts: object = None
+    ) -> AsyncOperation:
         """Gather a tensor into a list; as with NCCL, the sizes may differ."""
         outputs = find_tensors(outputs)
         x = find_tensors(inputs)[0]
         self._check_list("all_gather", outputs)
         if len({y.numel() for y in outputs}) > 1:
             return self._exchange(outputs, dict.fromkeys(range(self.comm.size), x))
-        return Started(outputs, [self._gather(x.detach().flatten())], lambda ys: ys[0])
+        return AsyncOperation(outputs, [self._gather(x.detach().flatten())], lambda ys: ys[0])
 
     @_operation
     def allgather_coalesced(
         self, outputs: _Lists, inputs: _Tensors, opts: object = None
-    ) -> Started:
+    ) -> AsyncOperation:
         """Gather several tensors into a list for each rank."""
         requests = [self._gather(x.detach()) for x in inputs]
         ranks = range(self.comm.size)
-        return Started(
+        return AsyncOperation(
             find_tensors(outputs), requests, lambda ys: [y[k] for k in ranks for y in ys]
         )
 
     @_operation
-    def all_gather_single(self, output: Tensor, x: Tensor, opts: object = None) -> Started:
+    def all_gather_single(self, output: Tensor, x: Tensor, opts: object = None) -> AsyncOperation:
         """Gather a tensor into a larger one."""
-        return Started([output], [self._gather(x.detach())])
+        return AsyncOperation([output], [self._gather(x.detach())])
 
     @_operation
     def all_gather_single_coalesced(
         self, outputs: _Tensors, inputs: _Tensors, opts: object = None
-    ) -> Started:
+    ) -> AsyncOperation:
         """Gather several tensors, each into a larger one."""
-        return Started(outputs, [self._gather(x.detach()) for x in inputs])
+        return AsyncOperation(outputs, [self._gather(x.detach()) for x in inputs])
 
     @_operation
-    def reduce_scatter(self, outputs: _Tensors, inputs: _Lists, opts: object = None) -> Started:
+    def reduce_scatter(
+        self, outputs: _Tensors, inputs: _Lists, opts: object = None
+    ) -> AsyncOperation:
         """Reduce the k-th tensor of a list to rank k; as with NCCL, the sizes may differ."""
         self._check_list("reduce_scatter", inputs[0])
         rows = torch.nn.utils.rnn.pad_sequence([x.flatten() for x in inputs[0]], batch_first=True)
         _, requests, finish = self._reduce(outputs, [rows], opts, scatter=True)
-        return Started(outputs, requests, lambda ys: [finish(ys)[0][: outputs[0].numel()]])
+        return AsyncOperation(outputs, requests, lambda ys: [finish(ys)[0][: outputs[0].numel()]])
 
     @_operation
-    def reduce_scatter_single(self, output: Tensor, x: Tensor, opts: object = None) -> Started:
+    def reduce_scatter_single(
+        self, output: Tensor, x: Tensor, opts: object = None
+    ) -> AsyncOperation:
         """Reduce the k-th part of a tensor to rank k."""
         return self._reduce([output], [x], opts, scatter=True)
 
     @_operation
     def reduce_scatter_single_coalesced(
         self, outputs: _Tensors, inputs: _Tensors, opts: object = None
-    ) -> Started:
+    ) -> AsyncOperation:
         """Reduce the k-th part of several tensors to rank k."""
         return self._reduce(outputs, inputs, opts, scatter=True)
 
@@ -356,7 +366,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         sources: Sequence[int] | None = None,
         *,
         substitute: bool = False,
-    ) -> Started:
+    ) -> AsyncOperation:
         """Send tensors of any sizes to some ranks, and receive those of others.
 
         Args:
@@ -373,33 +383,37 @@ class ScriptProcessGroup(dist.ProcessGroup):
         def work(members: Communicator, ranks: Sequence[int], *values: Tensor) -> dict[int, Tensor]:
             places = {rank: k for k, rank in enumerate(ranks) if rank != me}
             live = {places[k]: x for k, x in zip(others, values, strict=True) if k in places}
-            got = members.exchange(live, [places[k] for k in senders if k in places])
-            return {ranks[k]: x for k, x in got.items()}
+            received = members.exchange(live, [places[k] for k in senders if k in places])
+            return {ranks[k]: x for k, x in received.items()}
 
         def finish(results: list[dict[int, Tensor]]) -> list[Tensor]:
-            got = own | results[0]
+            received = own | results[0]
             return [
-                got[k] if k in got else got[min(got)] if substitute else torch.zeros_like(output)
+                received[k]
+                if k in received
+                else received[min(received)]
+                if substitute
+                else torch.zeros_like(output)
                 for k, output in zip(senders, outputs, strict=True)
             ]
 
         if self.comm._operations.survives:
-            return Started(outputs, [self._start(work, *others.values())], finish)
+            return AsyncOperation(outputs, [self._start(work, *others.values())], finish)
         request = self._direct.iexchange(others, [source for source in senders if source != me])
-        return Started(outputs, [request], finish)
+        return AsyncOperation(outputs, [request], finish)
 
     @functools.cached_property
     def _direct(self) -> Communicator:
         return self.comm._dup("direct")
 
     @_operation
-    def gather(self, outputs: _Lists, inputs: _Tensors, opts: dist.GatherOptions) -> Started:
+    def gather(self, outputs: _Lists, inputs: _Tensors, opts: dist.GatherOptions) -> AsyncOperation:
         """Gather a tensor into a list of the root."""
         into = outputs[0] if self.comm.rank == opts.rootRank else []
         return self._exchange(into, {opts.rootRank: inputs[0]}, range(len(into)), substitute=True)
 
     @_operation
-    def gather_single(self, output: Tensor, x: Tensor, opts: dist.GatherOptions) -> Started:
+    def gather_single(self, output: Tensor, x: Tensor, opts: dist.GatherOptions) -> AsyncOperation:
         """Gather a tensor into a larger one of the root."""
         if self.comm.rank != opts.rootRank:
             return self._exchange([], {opts.rootRank: x}, [])
@@ -411,22 +425,26 @@ class ScriptProcessGroup(dist.ProcessGroup):
         _, requests, finish = self._exchange(
             [x] * self.comm.size, {opts.rootRank: x}, substitute=True
         )
-        return Started([output], requests, lambda ys: [torch.cat([*map(torch.ravel, finish(ys))])])
+        return AsyncOperation(
+            [output], requests, lambda ys: [torch.cat([*map(torch.ravel, finish(ys))])]
+        )
 
     @_operation
-    def scatter(self, outputs: _Tensors, inputs: _Lists, opts: dist.ScatterOptions) -> Started:
+    def scatter(
+        self, outputs: _Tensors, inputs: _Lists, opts: dist.ScatterOptions
+    ) -> AsyncOperation:
         """Send the k-th tensor of the root's list to rank k; a lost root gives zeros."""
         comm = self.comm
-        record = Record(self.comm, self._name, opts.rootRank)
+        record = CollectiveRecord(self.comm, self._name, opts.rootRank)
         sends = dict(enumerate(inputs[0])) if comm.rank == opts.rootRank else {}
         if (recorded := record.read_like(outputs, comm.rank)) is not None:
-            return Started(outputs, [], lambda _: recorded)
+            return AsyncOperation(outputs, [], lambda _: recorded)
         for dest, x in sends.items():
             record.write([x], dest)
         return self._exchange(outputs, sends, [opts.rootRank])
 
     @_operation
-    def alltoall(self, outputs: _Tensors, inputs: _Tensors, opts: object = None) -> Started:
+    def alltoall(self, outputs: _Tensors, inputs: _Tensors, opts: object = None) -> AsyncOperation:
         """Send the k-th tensor to rank k."""
         self._check_list("all_to_all", inputs)
         return self._exchange(outputs, dict(enumerate(inputs)))
@@ -439,20 +457,20 @@ class ScriptProcessGroup(dist.ProcessGroup):
         output_sizes: list[int],
         sizes: list[int],
         opts: object = None,
-    ) -> Started:
+    ) -> AsyncOperation:
         """Send the k-th part of a tensor to rank k."""
         parts = torch.split(x, sizes or [len(x) // self.comm.size] * self.comm.size)
         size = self.comm.size
         into = torch.split(output, output_sizes or [len(output) // size] * size)
         _, requests, finish = self._exchange(into, dict(enumerate(parts)))
-        return Started(
+        return AsyncOperation(
             [output], requests, lambda results: [torch.cat([*map(torch.ravel, finish(results))])]
         )
 
     @_operation
-    def barrier(self, opts: object = None) -> Started:
+    def barrier(self, opts: object = None) -> AsyncOperation:
         """Wait for all ranks."""
-        return Started([], [self.comm.ibarrier()], lambda results: [])
+        return AsyncOperation([], [self.comm.ibarrier()], lambda results: [])
 
     def monitored_barrier(
         self, timeout: timedelta | None = None, wait_all_ranks: bool = False
@@ -461,19 +479,21 @@ class ScriptProcessGroup(dist.ProcessGroup):
         self.barrier().wait()
 
     @_message
-    def send(self, tensors: _Tensors, dest: int, tag: int = 0) -> Started:
+    def send(self, tensors: _Tensors, dest: int, tag: int = 0) -> AsyncOperation:
         """Send a tensor, without waiting for the receiver."""
-        return Started([], [self.comm.isend(tensors[0].detach(), dest, tag)], lambda results: [])
+        return AsyncOperation(
+            [], [self.comm.isend(tensors[0].detach(), dest, tag)], lambda results: []
+        )
 
     @_message
-    def recv(self, tensors: _Tensors, source: int, tag: int = 0) -> Started:
+    def recv(self, tensors: _Tensors, source: int, tag: int = 0) -> AsyncOperation:
         """Start to receive a tensor, so that two ranks can both receive before they send."""
-        return Started(tensors, [self._receives.claim(source, tag)])
+        return AsyncOperation(tensors, [self._receives.claim(source, tag)])
 
     @_message
-    def recv_anysource(self, tensors: _Tensors, tag: int = 0) -> Started:
+    def recv_anysource(self, tensors: _Tensors, tag: int = 0) -> AsyncOperation:
         """Start to receive a tensor from the rank whose message arrives first."""
-        return Started(tensors, [AnySource(self._receives, tag)])
+        return AsyncOperation(tensors, [AnySource(self._receives, tag)])
 
     def _start_coalescing(self, device: torch.device) -> None:
         self._coalesced_from = list(in_flight)
@@ -481,7 +501,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
     def _end_coalescing(self, device: torch.device) -> ScriptWork:
         works = [work for work in in_flight if work not in self._coalesced_from]
         self._coalesced_from = []
-        return ScriptWork(Started([], works, lambda results: []), None, self)
+        return ScriptWork(AsyncOperation([], works, lambda results: []), None, self)
 
     # PyTorch's other names for these, some of which only older versions use.
     gather_into_tensor = gather_single

@@ -20,7 +20,7 @@ _Receive = Request[Tensor]
 
 
 @final
-class Receives:
+class PostedReceives:
     """The receives of a group that are posted, and that no call of the script has claimed."""
 
     def __init__(self, comm: Communicator) -> None:
@@ -43,7 +43,7 @@ class AnySource:
 
     _request: _Receive
 
-    def __init__(self, receives: Receives, tag: int) -> None:
+    def __init__(self, receives: PostedReceives, tag: int) -> None:
         self._receives = receives
         self._tag = tag
         self.source: int | None = None

@@ -19,9 +19,9 @@ from dectool._utils._unpickling import unpickle
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.integrations.script.distributed._group import ScriptProcessGroup
-from dectool.integrations.script.distributed._replay import Record, from_bytes, to_bytes
+from dectool.integrations.script.distributed._replay import CollectiveRecord, from_bytes, to_bytes
 
-Given = Mapping[str, Any]
+Arguments = Mapping[str, Any]
 """The arguments of PyTorch's function, by name."""
 
 
@@ -33,23 +33,25 @@ def _decode(x: Tensor) -> Any:
     return unpickle(to_bytes(x), "communicator")
 
 
-def _find_root(group: ScriptProcessGroup, given: Given, name: str) -> int:
-    if (root := given.get(f"group_{name}")) is not None:
+def _find_root(group: ScriptProcessGroup, arguments: Arguments, name: str) -> int:
+    """Return the root's rank in the group, from the argument ``name`` or ``group_<name>``."""
+    if (root := arguments.get(f"group_{name}")) is not None:
         return int(root)
-    return dist.get_group_rank(group, given.get(name) or 0)
+    return dist.get_group_rank(group, arguments.get(name) or 0)
 
 
-def _check_list(given: Given, name: str, size: int) -> list[object]:
-    values = given.get(name)
+def _check_list(arguments: Arguments, name: str, size: int) -> list[object]:
+    values = arguments.get(name)
     if not isinstance(values, list) or len(values) < size:
         raise ArgumentError(f"{name} is {values!r}; pass a list of length {size}")
     return values
 
 
-def _broadcast(group: ScriptProcessGroup, given: Given) -> None:
-    objects = given["object_list"]
-    root = _find_root(group, given, "src")
-    record = Record(group.comm, group.group_name, root)
+def _broadcast(group: ScriptProcessGroup, arguments: Arguments) -> None:
+    """Do ``broadcast_object_list``; the lowest survivor stands in for a lost root."""
+    objects = arguments["object_list"]
+    root = _find_root(group, arguments, "src")
+    record = CollectiveRecord(group.comm, group.group_name, root)
     me = group.comm.rank
     encode = functools.cache(lambda: _encode(list(objects)))
 
@@ -74,14 +76,15 @@ def _broadcast(group: ScriptProcessGroup, given: Given) -> None:
         objects[index] = value
 
 
-def _scatter(group: ScriptProcessGroup, given: Given) -> None:
+def _scatter(group: ScriptProcessGroup, arguments: Arguments) -> None:
+    """Do ``scatter_object_list``; the lowest survivor stands in for a lost root."""
     comm = group.comm
-    root = _find_root(group, given, "src")
-    output = _check_list(given, "scatter_object_output_list", 1)
+    root = _find_root(group, arguments, "src")
+    output = _check_list(arguments, "scatter_object_output_list", 1)
     if comm.rank == root:
-        _check_list(given, "scatter_object_input_list", comm.size)
-    inputs = given.get("scatter_object_input_list") or [None] * comm.size
-    record = Record(comm, group.group_name, root)
+        _check_list(arguments, "scatter_object_input_list", comm.size)
+    inputs = arguments.get("scatter_object_input_list") or [None] * comm.size
+    record = CollectiveRecord(comm, group.group_name, root)
     encode = functools.cache(lambda: [*map(_encode, inputs)])
 
     def work(members: Communicator, ranks: Sequence[int]) -> tuple[Tensor, bool]:
@@ -106,32 +109,32 @@ def _collect(
     group: ScriptProcessGroup, value: object, into: list[object], root: int | None
 ) -> None:
     """Gather at a root or at all ranks; the first survivor's object stands in for a lost rank's."""
-    mine = _encode(value)
+    encoded = _encode(value)
     me = group.comm.rank
 
     def work(members: Communicator, ranks: Sequence[int]) -> dict[int, Tensor]:
         others = [k for k in range(members.size) if k != members.rank]
-        sends = {k: mine for k in others if root in (None, ranks[k])}
+        sends = {k: encoded for k in others if root in (None, ranks[k])}
         got = members.exchange(sends, others if root in (None, me) else [])
-        return {ranks[k]: x for k, x in got.items()} | {me: mine}
+        return {ranks[k]: x for k, x in got.items()} | {me: encoded}
 
-    found = group.run_among_survivors("allgather" if root is None else "gather", work)
+    gathered = group.run_among_survivors("allgather" if root is None else "gather", work)
     for rank in range(group.comm.size if root in (None, me) else 0):
-        into[rank] = _decode(found.get(rank, found[min(found)]))
+        into[rank] = _decode(gathered.get(rank, gathered[min(gathered)]))
 
 
-def _gather(group: ScriptProcessGroup, given: Given) -> None:
-    root = _find_root(group, given, "dst")
+def _gather(group: ScriptProcessGroup, arguments: Arguments) -> None:
+    root = _find_root(group, arguments, "dst")
     is_root = root == group.comm.rank
-    into = _check_list(given, "object_gather_list", group.comm.size) if is_root else []
-    _collect(group, given["obj"], into, root)
+    into = _check_list(arguments, "object_gather_list", group.comm.size) if is_root else []
+    _collect(group, arguments["obj"], into, root)
 
 
-def _all_gather(group: ScriptProcessGroup, given: Given) -> None:
-    _collect(group, given["obj"], _check_list(given, "object_list", group.comm.size), None)
+def _all_gather(group: ScriptProcessGroup, arguments: Arguments) -> None:
+    _collect(group, arguments["obj"], _check_list(arguments, "object_list", group.comm.size), None)
 
 
-COLLECTIVES: dict[str, Callable[[ScriptProcessGroup, Given], None]] = {
+COLLECTIVES: dict[str, Callable[[ScriptProcessGroup, Arguments], None]] = {
     "broadcast_object_list": _broadcast,
     "scatter_object_list": _scatter,
     "gather_object": _gather,

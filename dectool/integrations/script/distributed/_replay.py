@@ -44,7 +44,7 @@ def from_bytes(data: bytes) -> torch.Tensor:
 
 
 @final
-class Record:
+class CollectiveRecord:
     """What one call of a collective with a root delivers; every rank creates one for each call.
 
     Args:
@@ -57,13 +57,15 @@ class Record:
         ops = cast(Fallible, comm._operations)
         self._comm = comm
         self._root = root
-        self._notes: Notes | _Files | None = None
+        self._notes: Notes | _RecordFiles | None = None
         if ops.survives and not ops.hazards.isdisjoint(RETURNS):
             self._line = calling_line()
             _counts[site := (group, ops.world(root), innermost_line())] += 1
             self._key = hashlib.sha256(repr((site, _counts[site])).encode()).hexdigest()
             rank = _state.current()
-            self._notes = _Files(rank.directory) if rank.directory else rank.elastic_worker.notes
+            self._notes = (
+                _RecordFiles(rank.directory) if rank.directory else rank.elastic_worker.notes
+            )
 
     def write(self, values: Sequence[torch.Tensor], part: int = 0) -> None:
         """Keep small values; the parts of a scatter are numbered by their receivers."""
@@ -94,10 +96,10 @@ class Record:
             return None
         parts = zip(like, torch.split(from_bytes(data), sizes), strict=True)
         # A view as a wider dtype needs an aligned offset, which the copy has.
-        return [one.clone().view(x.dtype).view(x.shape) for x, one in parts]
+        return [chunk.clone().view(x.dtype).view(x.shape) for x, chunk in parts]
 
 
-class _Files(NamedTuple):
+class _RecordFiles(NamedTuple):
     """Records in the directory that all simulated ranks share."""
 
     directory: str

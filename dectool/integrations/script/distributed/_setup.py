@@ -44,10 +44,10 @@ def _replace(
     return decorate
 
 
-def _check_ranks(given: dict[str, object]) -> None:
+def _check_ranks(arguments: dict[str, object]) -> None:
     comm = _state.current().comm
-    size = given.get("world_size")
-    rank = given.get("rank")
+    size = arguments.get("world_size")
+    rank = arguments.get("rank")
     if size not in (None, -1, comm.size) or rank not in (None, -1, comm.rank):
         raise ArgumentError(
             f"init_process_group got rank={rank} and world_size={size} on rank {comm.rank} of "
@@ -72,26 +72,28 @@ def install(options: _state.Options) -> None:
     @_replace(init)
     def _(*args: object, **named: object) -> None:
         nonlocal generation
-        given = inspect.signature(init).bind(*args, **named).arguments
-        _check_ranks(given)
+        arguments = inspect.signature(init).bind(*args, **named).arguments
+        _check_ranks(arguments)
         comm = _state.current().comm
-        generation = generation + 1
+        generation += 1
         # A script that initializes again must not find the keys of its earlier group.
-        store = _store.ScriptStore(f"world {generation}", given.get("timeout"))
+        store = _store.ScriptStore(f"world {generation}", arguments.get("timeout"))
         if options.keeps_ddp:
             _plain_ddp.select_gloo_interface(comm)
-        timeout = given.get("timeout")
+        timeout = arguments.get("timeout")
         init(backend, store=store, rank=comm.rank, world_size=comm.size, timeout=timeout)
         default = "nccl" if options.cuda_is_cpu else "gloo"
-        requested[cast(Any, dist.group.WORLD)] = given.get("backend") or default
+        requested[cast(Any, dist.group.WORLD)] = arguments.get("backend") or default
 
     @_replace(new_group)
     def _(*args: object, **named: object) -> object:
-        given = inspect.signature(new_group).bind(*args, **named).arguments
+        arguments = inspect.signature(new_group).bind(*args, **named).arguments
         world: Any = dist.group.WORLD
-        name = given.get("backend") or (backend if world is None else requested.get(world, backend))
-        given.pop("device_id", None)
-        group = new_group(**{**given, "backend": backend, "pg_options": None})
+        name = arguments.get("backend") or (
+            backend if world is None else requested.get(world, backend)
+        )
+        arguments.pop("device_id", None)
+        group = new_group(**{**arguments, "backend": backend, "pg_options": None})
         if isinstance(group, dist.ProcessGroup):
             requested[group] = name
         return group
@@ -123,19 +125,22 @@ def install(options: _state.Options) -> None:
 
 
 def _replace_among_survivors(function: _Function, collective: Callable[..., None]) -> None:
+    """Make a collective of objects call ``collective`` in runs that can lose ranks."""
     signature = inspect.signature(function)
 
     @_replace(function, OBJECT_COLLECTIVES)
     def _(*args: object, **named: object) -> object:
-        given = signature.bind(*args, **named).arguments
-        group = given.get("group") or dist.group.WORLD
+        arguments = signature.bind(*args, **named).arguments
+        group = arguments.get("group") or dist.group.WORLD
         if isinstance(group, ScriptProcessGroup) and group.comm._operations.survives:
-            collective(group, given)
+            collective(group, arguments)
             return None
         return function(*args, **named)
 
 
 def _after_collectives(function: _Function) -> _Function:
+    """Wrap a function that waits for futures, which no thread would complete meanwhile."""
+
     @functools.wraps(function)
     def call(futures: object) -> object:
         finish_collectives()

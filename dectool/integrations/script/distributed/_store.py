@@ -96,7 +96,9 @@ class ScriptStore(_dist.Store):  # type: ignore[misc]
         """Return the number of keys."""
         return len(self.list_keys())
 
-    deleteKey, getNumKeys = delete_key, num_keys  # the names that C++ calls
+    # The names that C++ calls.
+    deleteKey = delete_key
+    getNumKeys = num_keys
 
     def clone(self) -> ScriptStore:
         """Return this store, which any thread may use."""
@@ -119,10 +121,10 @@ def replace_stores() -> None:
     class TCPStore(ScriptStore):
         def __init__(self, *args: Any, **named: Any) -> None:
             names = ("host_name", "port", "world_size", "is_master", "timeout")
-            given = dict(zip(names, args, strict=False)) | named
-            super().__init__(f"port {given['port']}", given.get("timeout"))
-            self.host = given["host_name"]
-            self.port = given["port"]
+            arguments = dict(zip(names, args, strict=False)) | named
+            super().__init__(f"port {arguments['port']}", arguments.get("timeout"))
+            self.host = arguments["host_name"]
+            self.port = arguments["port"]
 
     class FileStore(ScriptStore):
         def __init__(self, file_name: str, world_size: int = -1) -> None:

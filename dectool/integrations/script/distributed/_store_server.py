@@ -29,7 +29,7 @@ _METHODS = ("set", "get", "add", "compare_set", "delete_key", "check", "list_key
 _LARGEST = (1 << 32) - 1
 """The longest request or answer [byte], which is all that its length prefix can describe."""
 
-_PATIENCE = 60.0
+_TIMEOUT = 60.0
 """Time for a connection, and for data that the other host does not acknowledge [s]."""
 
 
@@ -37,8 +37,8 @@ def open_store(comm: Communicator) -> Any:
     """Return an object with the methods of a store that a script needs; collective."""
     host, secret = broadcast_object(comm, (socket.gethostname(), os.urandom(32)), 0)
     credentials = Credentials(secret, encrypts=False)
-    found_at = find_host(host)
-    rows = comm.allgather(np.frombuffer(socket.inet_aton(found_at or LOOPBACK), np.uint8))
+    host_address = find_host(host)
+    rows = comm.allgather(np.frombuffer(socket.inet_aton(host_address or LOOPBACK), np.uint8))
     if comm.rank == 0:
         interface = choose_interface(socket.inet_ntoa(row.tobytes()) for row in rows)
         store = dist.HashStore()  # type: ignore[attr-defined]
@@ -46,7 +46,7 @@ def open_store(comm: Communicator) -> Any:
         broadcast_object(comm, address, 0)
         return store
     address = broadcast_object(comm, None, 0)
-    route = choose_route(address.host, host, found_at)
+    route = choose_route(address.host, host, host_address)
     return StoreClient(address._replace(host=route), credentials)
 
 
@@ -55,14 +55,16 @@ def serve_store(store: Any, credentials: Credentials, interface: str) -> tuple[L
 
     def serve(connection: Connection, hello: dict[str, Any]) -> None:
         while True:
-            method, *arguments = connection.read_json(_LARGEST)
+            request = connection.read_json(_LARGEST)
+            method = request["method"]
+            arguments = request["arguments"]
             try:
                 answer = {"value": _encode(getattr(store, method)(*map(_decode, arguments)))}
             except Exception as error:
                 answer = {"error": str(error)}
             connection.write_json(answer)
 
-    listener = Listener(credentials, _PATIENCE)
+    listener = Listener(credentials, _TIMEOUT)
     listener.services["store"] = serve
     return listener, Address(interface, listener.listen(interface, 0), listener.name)
 
@@ -91,7 +93,7 @@ class StoreClient:
     def _call(self, method: str, *arguments: object) -> Any:
         with self._lock:
             connection = self._connections.pop(os.getpid(), None) or self._connect()
-            connection.write_json([method, *map(_encode, arguments)])
+            connection.write_json({"method": method, "arguments": [*map(_encode, arguments)]})
             answer = connection.read_json(_LARGEST)
             # Only now: after an interrupted call, the next would read its answer.
             self._connections[os.getpid()] = connection
@@ -101,7 +103,7 @@ class StoreClient:
 
     def _connect(self) -> Connection:
         try:
-            connection = dial(self._address, _PATIENCE, _PATIENCE)
+            connection = dial(self._address, _TIMEOUT, _TIMEOUT)
             try:
                 connection.greet(self._credentials, self._address.name, {"service": "store"})
             except BaseException:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from dectool.integrations.script.distributed._messages import AnySource
 
 
-class Pending(Protocol):
+class PendingRequest(Protocol):
     """What an operation waits for, such as a communicator's request."""
 
     def test(self) -> bool:
@@ -33,7 +33,7 @@ class Pending(Protocol):
         """Return its result."""
 
 
-class Started(NamedTuple):
+class AsyncOperation(NamedTuple):
     """An operation in flight.
 
     Attributes:
@@ -43,7 +43,7 @@ class Started(NamedTuple):
     """
 
     outputs: Sequence[Tensor]
-    requests: Sequence[Pending]
+    requests: Sequence[PendingRequest]
     finish: Callable[[list[Any]], Sequence[Tensor]] = lambda results: results
 
 
@@ -69,6 +69,7 @@ def finish_collectives(chosen: Callable[[ScriptWork], bool] = lambda work: True)
 
 
 def _span(x: Tensor) -> range:
+    """Return the addresses from a tensor's first byte to its last."""
     if x.layout != torch.strided or not x.numel():
         return range(0)
     last = sum((size - 1) * stride for size, stride in zip(x.shape, x.stride(), strict=True))
@@ -86,7 +87,7 @@ class ScriptWork(dist.Work):
     """
 
     def __init__(
-        self, started: Started, site: tuple[str, str] | None, group: dist.ProcessGroup
+        self, started: AsyncOperation, site: tuple[str, str] | None, group: dist.ProcessGroup
     ) -> None:
         super().__init__()
         self.group = group
@@ -131,7 +132,9 @@ class ScriptWork(dist.Work):
 
     def is_completed(self) -> bool:
         """Return whether the outputs are written, without blocking."""
-        return self._done or (all(one.test() for one in self._started.requests) and self.wait())
+        return self._done or (
+            all(request.test() for request in self._started.requests) and self.wait()
+        )
 
     test = is_completed
 

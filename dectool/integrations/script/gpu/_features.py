@@ -46,6 +46,7 @@ def _refuse_graph(original: object) -> Callable[..., object]:
 
 
 def _patch_extensions(module: ModuleType) -> None:
+    """Make the compilation of an extension raise if it has CUDA sources."""
     load = module.load
     load_inline = module.load_inline
 
@@ -69,6 +70,7 @@ def _patch_extensions(module: ModuleType) -> None:
 
 
 def _patch_mixed_precision() -> None:
+    """Make autocast and ``GradScaler`` for CUDA act on the CPU."""
     enabled = torch.is_autocast_enabled
     default_dtype = torch.get_autocast_dtype
     # A script that passes tensor.device.type means the GPU too, whose default is float16.
@@ -114,6 +116,7 @@ def _patch_optimizers_and_loaders() -> None:
 
 
 def _patch_parallelism() -> None:
+    """Let DDP, ``SyncBatchNorm``, device meshes and FSDP1 run on the CPU."""
     ddp = torch.nn.parallel.DistributedDataParallel
     construct: Callable[..., None] = ddp.__init__
 
@@ -143,9 +146,9 @@ def _patch_fsdp1(fsdp: ModuleType) -> None:
     signature = inspect.signature(kind.__init__)
 
     def on_cpu(*args: object, **named: object) -> None:
-        given = signature.bind(*args, **named).arguments
+        arguments = signature.bind(*args, **named).arguments
         # Without a device_id, FSDP1 looks for an accelerator to compute on.
-        construct(given.pop("self"), **{**given, "device_id": torch.device("cpu")})
+        construct(arguments.pop("self"), **{**arguments, "device_id": torch.device("cpu")})
 
     replace(GPU_PARALLEL, kind, "__init__", on_cpu)
     keep_flat_parameters_in_place()

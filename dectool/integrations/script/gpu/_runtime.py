@@ -34,7 +34,7 @@ _NOTHING_TO_DO = (
     *("manual_seed", "manual_seed_all", "seed", "seed_all"),
 )
 
-_DTYPES = frozenset(one for one in vars(torch).values() if isinstance(one, torch.dtype))
+_DTYPES = frozenset(value for value in vars(torch).values() if isinstance(value, torch.dtype))
 """The dtypes of tensors on the virtual GPU, which are those of the CPU."""
 
 
@@ -95,7 +95,8 @@ class _DeviceGuard:
     current = 0
 
     def __init__(self, device: object) -> None:
-        self.idx = self._previous = _index(getattr(device, "device", device))
+        self.idx = _index(getattr(device, "device", device))
+        self._previous = self.idx
 
     def __enter__(self) -> None:
         self._previous = _DeviceGuard.current
@@ -287,7 +288,9 @@ def install() -> None:
     os.register_at_fork(after_in_child=memory.rebase)
     functions = _functions()
     parts = [
-        getattr(one, name, None) for one in (cuda, accelerator) for name in ("memory", "random")
+        getattr(package, name, None)
+        for package in (cuda, accelerator)
+        for name in ("memory", "random")
     ]
     for module in (cuda, accelerator, *parts):
         for name, function in functions.items():

@@ -43,6 +43,7 @@ def install() -> None:
 
 
 def _patch_moves() -> None:
+    """Make the methods that move a tensor to a GPU, or pin it, leave it on the CPU."""
     to = torch.Tensor.to
     cpu = torch.Tensor.cpu
     cast = torch.Tensor.type
@@ -55,8 +56,8 @@ def _patch_moves() -> None:
         if "device" in named:
             named["device"] = on_host(named["device"])
         y: Tensor = to(x, *args, **named)
-        leaves = y is x and type(device) is str and device == "cpu"
-        return x.clone() if leaves and is_outside(sys._getframe(1)) else y
+        leaves_gpu = y is x and type(device) is str and device == "cpu"
+        return x.clone() if leaves_gpu and is_outside(sys._getframe(1)) else y
 
     def to_host(x: Tensor, *args: Any, **named: Any) -> Tensor:
         y = cpu(x, *args, **named)
@@ -89,6 +90,8 @@ def _patch_moves() -> None:
 
 
 def _patch_loading() -> None:
+    """Make files that were saved on a GPU, or are loaded to one, load to the CPU."""
+
     def restore(storage: Any, location: str) -> Any:
         return storage if location.startswith("cuda") else None
 
@@ -117,6 +120,7 @@ def _patch_safetensors(module: ModuleType) -> None:
 
 @functools.cache
 def _calls(name: str, file: str, line: int) -> bool:
+    """Return whether a line of source calls an attribute of this name."""
     return f".{name}(" in linecache.getline(file, line)
 
 
