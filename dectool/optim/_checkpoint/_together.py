@@ -22,7 +22,7 @@ class _Failure(NamedTuple):
     text: str
 
 
-class _Outcome(NamedTuple):
+class _ActionReport(NamedTuple):
     """What a rank reports of its action; JSON turns it, and its failure, into lists."""
 
     result: Any = None
@@ -71,9 +71,13 @@ class LiveRanks(NamedTuple):
             result = action()
         except Exception as error:
             kind = "OSError" if isinstance(error, OSError) else type(error).__name__
-            self.gather(_Outcome(failure=_Failure(kind, getattr(error, "errno", None), str(error))))
+            self.gather(
+                _ActionReport(failure=_Failure(kind, getattr(error, "errno", None), str(error)))
+            )
             raise
-        outcomes = {rank: _Outcome(*row) for rank, row in self.gather(_Outcome(result)).items()}
+        outcomes = {
+            rank: _ActionReport(*row) for rank, row in self.gather(_ActionReport(result)).items()
+        }
         for rank, outcome in outcomes.items():
             if outcome.failure is not None:
                 kind, code, text = outcome.failure
