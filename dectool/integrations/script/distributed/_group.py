@@ -24,6 +24,7 @@ from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.integrations.script import _clock, _state
 from dectool.integrations.script._lines import calling_line
 from dectool.integrations.script.distributed._messages import AnySource, PostedReceives
+from dectool.integrations.script.distributed._reductions import BITWISE, parse_reduction
 from dectool.integrations.script.distributed._replay import CollectiveRecord
 from dectool.integrations.script.distributed._work import (
     AsyncOperation,
@@ -35,11 +36,9 @@ from dectool.integrations.script.distributed._work import (
 
 NAME = "dectool"
 
-_OPERATORS = {"SUM": "sum", "AVG": "mean", "MAX": "max", "MIN": "min", "PRODUCT": "prod"}
 _T = TypeVar("_T")
 _Tensors = Sequence[Tensor]
 _Lists = Sequence[_Tensors]
-_BITWISE = {"BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bitwise_xor}
 
 
 def _check_all_ranks_stay(comm: Communicator) -> None:
@@ -94,18 +93,6 @@ def _operation(
 
 
 _message = functools.partial(_operation, collective=False)
-
-
-def _parse_reduction(opts: object) -> tuple[str, float | Tensor | None]:
-    """Return the name of a reduction, and the factor on its inputs."""
-    # ProcessGroup.allreduce also accepts a bare ReduceOp in place of the options.
-    op: Any = getattr(opts, "reduceOp", dist.ReduceOp.SUM if opts is None else opts)
-    for name in (*_OPERATORS, *_BITWISE):
-        if op == getattr(dist.ReduceOp, name):
-            return _OPERATORS.get(name, name), None
-    if op == dist.ReduceOp.RedOpType.PREMUL_SUM:  # type: ignore[attr-defined]
-        return "sum", op.__getstate__()[1]
-    raise UnsupportedOperation(f"the reduction {op} is not supported; scale first, and use SUM")
 
 
 @final
@@ -183,7 +170,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
     def _start_reduction(self, x: Tensor, op: str, *, scatter: bool) -> Request[Tensor]:
         """Start to reduce the survivors' tensors; for a bitwise operator, only to collect them."""
         comm = self.comm
-        is_bitwise = op in _BITWISE
+        is_bitwise = op in BITWISE
         if not (scatter or is_bitwise):
             return comm.iallreduce(x, op)
         if not comm._operations.survives:
@@ -203,7 +190,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         self, outputs: _Tensors, inputs: _Tensors, opts: object, *, scatter: bool = False
     ) -> AsyncOperation:
         """Start to reduce each input with the operator in ``opts``, as PyTorch defines it."""
-        op, factor = _parse_reduction(opts)
+        op, factor = parse_reduction(opts)
         comm = self.comm
         requests = []
         finishes = list[Callable[[Any], Tensor]]()
@@ -215,9 +202,9 @@ class ScriptProcessGroup(dist.ProcessGroup):
             x = tensor.detach().to_dense() if tensor.is_sparse else tensor.detach()
             x = x if factor is None else x * factor
             x = x.reshape(comm.size, -1) if scatter else x
-            if op in _BITWISE:
+            if op in BITWISE:
                 requests.append(self._start_reduction(x, op, scatter=scatter))
-                finishes.append(functools.partial(functools.reduce, _BITWISE[op]))
+                finishes.append(functools.partial(functools.reduce, BITWISE[op]))
                 continue
             # As in NCCL, the mean of integers is truncated.
             truncates = op == "mean" and not (x.is_floating_point() or x.is_complex())
