@@ -27,7 +27,8 @@ class _InterfaceEntry(ctypes.Structure):
 
 def list_interfaces() -> list[tuple[str, ipaddress.IPv4Interface]]:
     """Return each interface's name and address with its subnet; Python has no call for it."""
-    library, first = ctypes.CDLL(None), ctypes.c_void_p()
+    library = ctypes.CDLL(None)
+    first = ctypes.c_void_p()
     found: list[tuple[str, ipaddress.IPv4Interface]] = []
     if library.getifaddrs(ctypes.byref(first)):
         return found

@@ -56,7 +56,8 @@ class _Sender:
     def dump(self, value: Any) -> bytes:
         import cloudpickle
 
-        module, start = sys.modules[value.__module__], self._file.tell()
+        module = sys.modules[value.__module__]
+        start = self._file.tell()
         cloudpickle.register_pickle_by_value(module)
         try:
             dump_with_names(self._pickler, value)

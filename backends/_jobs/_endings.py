@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from dectool.errors import DeadlockError
 
-RETURNED, FAILED, STOPPED = 0, 1, 2
+RETURNED = 0
+FAILED = 1
+STOPPED = 2
 """How a rank ended: its program returned, it failed, or it stopped because another rank failed."""
 
 GRACE = 2.0

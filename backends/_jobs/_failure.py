@@ -53,7 +53,8 @@ def failure_of(error: BaseException) -> Failure:
     if isinstance(error, (Ended, StalledError)):
         return Failure("stopped" if isinstance(error, Ended) else "stalled", None, str(error))
     text = "".join(traceback.format_exception(type(error), error, _of_program(error)))
-    lines, message = lines_of(error), "".join(traceback.format_exception_only(error))
+    lines = lines_of(error)
+    message = "".join(traceback.format_exception_only(error))
     try:
         copy = unpickle(dumps(error), "this process")
     except Exception:

@@ -75,7 +75,8 @@ class ForkServer:
         self._connection = Connection(os.dup(self._socket.fileno()))
         self._exits: dict[int, Callable[[int], None]] = {}
         self._pids: dict[int, int] = {}
-        self._count, self._sending = 0, threading.Lock()  # runs in several threads may share it
+        self._count = 0
+        self._sending = threading.Lock()  # runs in several threads may share it
         with theirs:
             # In a session of its own, so that Ctrl-C reaches only the caller.
             self._process = subprocess.Popen(

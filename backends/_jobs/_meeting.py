@@ -30,7 +30,8 @@ def meet_workers(store: Any, rank: int, size: int) -> tuple[str, list[int]]:
             found = [store.get(f"dectool/worker/{k}").decode() for k in range(size)]
             store.set("dectool/workers", json.dumps(found))
         proposal = store.get("dectool/workers")
-        job, workers = hashlib.sha256(proposal).hexdigest()[:16], json.loads(proposal)
+        job = hashlib.sha256(proposal).hexdigest()[:16]
+        workers = json.loads(proposal)
         if workers[rank : rank + 1] == [me]:
             store.set(f"dectool/{job}/confirmed/{rank}", "")
             if store.check([f"dectool/{job}/confirmed/{k}" for k in range(size)]):

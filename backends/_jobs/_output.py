@@ -20,7 +20,8 @@ _GRACE = 5.0
 @contextmanager
 def forward_output() -> Iterator[list[int]]:
     """Yield descriptors for the standard output and the standard error of children."""
-    is_over, pipes = threading.Event(), [os.pipe(), os.pipe()]
+    is_over = threading.Event()
+    pipes = [os.pipe(), os.pipe()]
     threads = [
         threading.Thread(target=_copy, args=(source, stream, is_over), daemon=True)
         for (source, _), stream in zip(pipes, (sys.stdout, sys.stderr), strict=True)
@@ -37,7 +38,8 @@ def forward_output() -> Iterator[list[int]]:
 
 
 def _copy(source: int, stream: TextIO, is_over: threading.Event) -> None:
-    decoder, poll = codecs.getincrementaldecoder("utf-8")("replace"), select.poll()
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")
+    poll = select.poll()
     poll.register(source, select.POLLIN)
     while True:
         # Read first, or output between the timeout and the end of the context would be lost.

@@ -149,7 +149,8 @@ def dump_with_names(pickler: Any, value: Any) -> None:
     """
     pickler.by_value = {}
     pickler.dump(value)
-    named, pickler.by_value = pickler.by_value, None
+    named = pickler.by_value
+    pickler.by_value = None
     pickler.dump(named)
 
 
@@ -177,7 +178,8 @@ def pickler_class() -> Any:
             if isinstance(value, _lru_cache_wrapper) and _goes_by_value(value):
                 return _wrap_in_cache, (value.__wrapped__, value.cache_parameters())
             if self.by_value is not None and isinstance(value, (type, FunctionType)):
-                module, name = value.__module__, value.__qualname__
+                module = value.__module__
+                name = value.__qualname__
                 here = vars(sys.modules.get(module, sys)).get(name)
                 if here is value and _goes_by_value(value):
                     self.by_value[module, name] = value

@@ -124,7 +124,8 @@ def merged_trace(recorders: Sequence[TraceRecorder]) -> Trace:
 
 def _spans(recorder: TraceRecorder) -> list[tuple[str, float, float, str]]:
     """Return the spans of a program: nested waits as one, and "compute" between the waits."""
-    spans, now = [], recorder.start
+    spans = []
+    now = recorder.start
     for kind, start, end, label in sorted(recorder.spans, key=lambda span: span[1]):
         if kind != "wait":
             spans.append((kind, start, end, label))

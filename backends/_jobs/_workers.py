@@ -75,7 +75,9 @@ class Workers:
     def __init__(
         self, owner: str, preload: Preload | None = None, *, is_single_use: bool = False
     ) -> None:
-        self._owner, self._preload, self.is_single_use = owner, preload, is_single_use
+        self._owner = owner
+        self._preload = preload
+        self.is_single_use = is_single_use
         self._server: ForkServer | None = None
 
     def close(self) -> None:
@@ -96,8 +98,10 @@ class Workers:
             count: Most jobs at a time, which share the cores of simulations.
             pack: Pickles the list of jobs.
         """
-        packed, waiting = pack(list(jobs)), deque(range(len(jobs)))
-        idle, running = list[_Worker](), dict[_Worker, int]()
+        packed = pack(list(jobs))
+        waiting = deque(range(len(jobs)))
+        idle = list[_Worker]()
+        running = dict[_Worker, int]()
         reserve = _RESERVE * available_bytes()
 
         def postpone(worker: _Worker) -> None:
@@ -163,7 +167,9 @@ class _Worker:
     def __init__(
         self, server: ForkServer, preload: Preload | None, jobs: bytes, output: Sequence[int]
     ) -> None:
-        self._server, self._is_busy, self._code = server, False, 0
+        self._server = server
+        self._is_busy = False
+        self._code = 0
         self.has_ended = threading.Event()
         self._socket, theirs = socket.socketpair()
         self.connection = Connection(os.dup(self._socket.fileno()))
@@ -182,7 +188,9 @@ class _Worker:
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def submit(self, number: int, cores: int) -> None:
-        self._is_busy, setup, self._setup = True, self._setup, None
+        self._is_busy = True
+        setup = self._setup
+        self._setup = None
         with suppress(OSError):  # receive() reports its death
             self.connection.send((number, cores, setup))
 
@@ -220,7 +228,9 @@ class _Worker:
 @contextmanager
 def record_runtime_warnings() -> Iterator[list[str]]:
     """Yield a list that gets these warnings instead of standard error; forks still show theirs."""
-    texts, pid, show = list[str](), os.getpid(), warnings.showwarning
+    texts = list[str]()
+    pid = os.getpid()
+    show = warnings.showwarning
 
     def record(message: Warning | str, category: type[Warning], *where: Any, **more: Any) -> None:
         if os.getpid() == pid and category is RuntimeWarning:
@@ -237,7 +247,8 @@ def record_runtime_warnings() -> Iterator[list[str]]:
 
 def _serve(caller: Connection) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
-    packed, jobs = b"", list[Job]()
+    packed = b""
+    jobs = list[Job]()
     with exit_like_an_interpreter(), suppress(EOFError, OSError, KeyboardInterrupt):
         while True:
             number, cores, setup = unpickle(caller.recv_bytes(), "parent or child")

@@ -54,7 +54,8 @@ class _Values:
 
     def read(self, span: _Span) -> Joined:
         """Return the present values of a segment, without a copy."""
-        (at, stop), pieces = span, list[_Array]()
+        (at, stop) = span
+        pieces = list[_Array]()
         for first, last in self._unwritten:
             if _overlap((first, last), span):
                 pieces.append(self.result[at : max(first, at)])
@@ -94,9 +95,12 @@ class Collective:
         layout: Layout | None,
         in_place: bool,
     ) -> None:
-        self._ops, self._values = ops, _Values(x, in_place=in_place)
-        self._dtype, self._op = dtype, op
-        self._operation, self._layout = operation, layout
+        self._ops = ops
+        self._values = _Values(x, in_place=in_place)
+        self._dtype = dtype
+        self._op = op
+        self._operation = operation
+        self._layout = layout
         self._channel: Channel = (*ops.context, operation, ops.count(operation))
         self._error: Exception | None = None
         self._lent: list[tuple[Round, Departure]] = []
@@ -106,7 +110,9 @@ class Collective:
 
         The result of the last round that reduces is divided by ``divisor``.
         """
-        ops, ahead, steps = self._ops, None, [*map(_make_plain, steps)]
+        ops = self._ops
+        ahead = None
+        steps = [*map(_make_plain, steps)]
         last = max((k for k, step in enumerate(steps) if step.reduces), default=-1)
         try:
             for k, step in enumerate(steps):
@@ -164,7 +170,8 @@ class Collective:
         self, message: Message, step: Round, following: Round | None, divisor: int
     ) -> list[Departure] | None:
         """Store or reduce the segment of a round; return the next round's send if it has begun."""
-        ops, values = self._ops, self._values
+        ops = self._ops
+        values = self._values
         who = f"rank {ops.rank} and rank {step.source} in {self._operation}"
         if self._layout is not None and message.layout is not self._layout:
             same_layout(self._layout, message.layout, who)
@@ -209,28 +216,38 @@ class _Segment:
     def __init__(
         self, target: _Array, own: Joined | None, op: str, dtype: str, is_left: bool, divisor: int
     ) -> None:
-        self._target, self._own, self._op, self._dtype = target, own, op, dtype
-        self._is_left, self._divisor, self._errors = is_left, divisor, np.geterr()
-        self._lock, self._taken, self._prefix = threading.Lock(), set[int](), 0
+        self._target = target
+        self._own = own
+        self._op = op
+        self._dtype = dtype
+        self._is_left = is_left
+        self._divisor = divisor
+        self._errors = np.geterr()
+        self._lock = threading.Lock()
+        self._taken = set[int]()
+        self._prefix = 0
         self._ahead: Sequence[Departure] = ()
         self._offset = 0
 
     def forward(self, ahead: Sequence[Departure], offset: int) -> None:
         """Release the frames of transfers in which this segment starts at byte ``offset``."""
-        self._ahead, self._offset = ahead, offset
+        self._ahead = ahead
+        self._offset = offset
 
     def find_room(self, start: int, stop: int) -> Bytes | None:
         return self._target.view(np.uint8)[start:stop] if self._own is None else None
 
     def take(self, start: int, stop: int, data: Bytes | None) -> None:
-        target, at = self._target, start // self._target.itemsize
+        target = self._target
+        at = start // self._target.itemsize
         if data is not None and self._own is None:
             target.view(np.uint8)[start:stop] = data
         elif data is not None and self._own is not None:
             got = data.view(target.dtype)
             with np.errstate(**self._errors):  # those of the program, in any thread
                 for own in self._own.slice(at, stop // target.itemsize):
-                    theirs, got = got[: len(own)], got[len(own) :]
+                    theirs = got[: len(own)]
+                    got = got[len(own) :]
                     left, right = (theirs, own) if self._is_left else (own, theirs)
                     combine(self._op, left, right, self._dtype, target[at : at + len(own)])
                     at += len(own)

@@ -27,7 +27,8 @@ from typing import Any, NamedTuple, final
 
 from dectool.backends.bulk._credentials import Credentials
 
-_NONCE, _LARGEST_JSON = 32, 1 << 12
+_NONCE = 32
+_LARGEST_JSON = 1 << 12
 _LENGTH = struct.Struct("<I")
 
 _RECORD = (1 << 14) + 256
@@ -77,9 +78,12 @@ class Connection:
     """
 
     def __init__(self, raw: socket.socket, patience: float) -> None:
-        self._socket, self._is_tcp = raw, raw.family != socket.AF_UNIX
-        self.deadline, self.round_trip = math.inf, 0.0
-        self._lock, self._least = threading.Lock(), 1
+        self._socket = raw
+        self._is_tcp = raw.family != socket.AF_UNIX
+        self.deadline = math.inf
+        self.round_trip = 0.0
+        self._lock = threading.Lock()
+        self._least = 1
         inherited.add(raw)
         raw.setblocking(False)
         if self._is_tcp:
@@ -105,7 +109,9 @@ class Connection:
         Raises:
             OSError: The connection has ended.
         """
-        source, done, size = self._socket, 0, len(view)
+        source = self._socket
+        done = 0
+        size = len(view)
         with suppress(BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             if isinstance(source, ssl.SSLSocket):
                 read: Any = source.read  # which returns one record of 16 KiB
@@ -123,7 +129,8 @@ class Connection:
         TLS may have encrypted more, so the next call must continue with the same bytes, in a first
         view that is no shorter.
         """
-        target, done = self._socket, 0
+        target = self._socket
+        done = 0
         if not isinstance(target, ssl.SSLSocket):
             with suppress(BlockingIOError):
                 return target.sendmsg(views[:_MOST_VIEWS])
@@ -133,7 +140,8 @@ class Connection:
             for view in views:
                 while view:
                     count = target.write(view)
-                    done, view = done + count, view[count:]
+                    done = done + count
+                    view = view[count:]
         self._cork(False)
         return done
 
@@ -221,7 +229,8 @@ class Connection:
         """
         try:
             self._encrypt(credentials, is_server=False)
-            own, text = os.urandom(_NONCE), json.dumps({**hello, "to": name}).encode()
+            own = os.urandom(_NONCE)
+            text = json.dumps({**hello, "to": name}).encode()
             theirs = bytes(self.read(_NONCE))
             self.write(own + credentials.sign(b"caller", theirs, own, text) + _prefix_length(text))
             self._verify(self.read(32), credentials.sign(b"callee", theirs, own, text))
@@ -232,7 +241,9 @@ class Connection:
         """Do the part of the listener of a name, and return the hello; raises like ``greet``."""
         self._encrypt(credentials, is_server=True)
         self.write(own := os.urandom(_NONCE))
-        theirs, proof, text = self.read(_NONCE), self.read(32), self._read_sized(_LARGEST_JSON)
+        theirs = self.read(_NONCE)
+        proof = self.read(32)
+        text = self._read_sized(_LARGEST_JSON)
         self._verify(proof, credentials.sign(b"caller", own, bytes(theirs), text))
         hello = _parse(text)
         if not isinstance(hello, dict) or hello.get("to") != name:

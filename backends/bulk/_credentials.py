@@ -22,7 +22,8 @@ class Credentials:
     """
 
     def __init__(self, secret: bytes, *, encrypts: bool) -> None:
-        self._secret, self.encrypts = secret, encrypts
+        self._secret = secret
+        self.encrypts = encrypts
         if encrypts:  # in the caller's thread, which can report a missing library
             self.client, self.server = self._create_contexts()
 
@@ -59,7 +60,8 @@ class Credentials:
             file.write(private + public)
             for context in (client, server):
                 context.minimum_version = ssl.TLSVersion.TLSv1_3
-                context.check_hostname, context.verify_mode = False, ssl.CERT_REQUIRED
+                context.check_hostname = False
+                context.verify_mode = ssl.CERT_REQUIRED
                 context.load_cert_chain(file.name, password=password)
                 context.load_verify_locations(cadata=public.decode())
         server.num_tickets = 0

@@ -13,7 +13,8 @@ from typing import NamedTuple
 FRAME = 1 << 20
 """Size of a frame [byte]: a multiple of any item size, and small enough to stay in the cache."""
 
-HEADER, COUNT = struct.Struct("<QQQ"), struct.Struct("<Q")
+HEADER = struct.Struct("<QQQ")
+COUNT = struct.Struct("<Q")
 
 MOST_STREAMS = 64
 

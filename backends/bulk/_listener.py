@@ -39,9 +39,12 @@ class Listener:
     """
 
     def __init__(self, credentials: Credentials, patience: float) -> None:
-        self.credentials, self.patience, self.name = credentials, patience, os.urandom(8).hex()
+        self.credentials = credentials
+        self.patience = patience
+        self.name = os.urandom(8).hex()
         self.services: dict[str, Service] = {}
-        self._lock, self._is_closed = threading.Lock(), False
+        self._lock = threading.Lock()
+        self._is_closed = False
         self._connections: set[Connection] = set()
         self._strangers: dict[Connection, None] = {}
         self._threads: list[threading.Thread] = []

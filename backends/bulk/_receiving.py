@@ -54,7 +54,8 @@ class Arrival(Transfer):
 
     def __init__(self, inbox: Inbox, size: int) -> None:
         super().__init__()
-        self.size, self._inbox = size, inbox
+        self.size = size
+        self._inbox = inbox
         self.error: Exception | None = None
         self.is_claimed = self.is_awaited = self.is_abandoned = False
         self.received: set[int] = set()
@@ -73,7 +74,9 @@ class Arrival(Transfer):
     def attach(self, sink: Sink) -> None:
         """Pass the stored frames to a sink now, and the others as they arrive."""
         with self._inbox.changed:
-            self._sink, early, stored = sink, sorted(self.received), self._stored
+            self._sink = sink
+            early = sorted(self.received)
+            stored = self._stored
             self._stored = None
             self._busy += 1
             self.is_awaited = True
@@ -84,7 +87,9 @@ class Arrival(Transfer):
 
     def drop(self) -> None:
         """Free the stored frames, and drop those that follow; takes no lock."""
-        self.is_abandoned, self._stored, self._sink = True, None, None
+        self.is_abandoned = True
+        self._stored = None
+        self._sink = None
 
     def abandon(self) -> None:
         """Do :meth:`drop`, and wait until no thread writes to the sink."""
@@ -105,7 +110,8 @@ class Arrival(Transfer):
         """Note a complete frame; :meth:`_leave` follows."""
         with self._inbox.changed:
             self.received.add(start)
-            sink, self._busy = self._sink, self._busy + 1
+            sink = self._sink
+            self._busy = self._busy + 1
         if sink is not None:
             self._pass(sink, start, data, is_in_room=is_in_room)
 
@@ -137,7 +143,8 @@ class _Stream:
     def __init__(self) -> None:
         self.count = 0
         self.connection: Connection | None = None
-        self.serving, self.writing = threading.Lock(), threading.Lock()
+        self.serving = threading.Lock()
+        self.writing = threading.Lock()
 
 
 @final
@@ -152,7 +159,8 @@ class Inbox:
         self.changed = threading.Condition()
         self.streams: dict[int, _Stream] = {}
         self._arrivals: dict[int, Arrival] = {}
-        self._room, self._is_closed = limit, False
+        self._room = limit
+        self._is_closed = False
 
     def claim(self, number: int, size: int) -> Arrival:
         """Return the transfer that a header announces.
@@ -220,7 +228,8 @@ class Inbox:
     ) -> None:
         arrival = self._await_arrival(stream, connection, header)
         data, is_in_room = arrival._find_room(header, spare)
-        done, size = 0, len(data)
+        done = 0
+        size = len(data)
         while done < size:
             connection.await_bytes(size - done)
             with stream.writing:

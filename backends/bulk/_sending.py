@@ -30,7 +30,8 @@ from dectool.kernels._room import empty_message
 _DISTANT = 2e-3
 """Round trip [s] from which one stream cannot fill a fast link with default kernel settings."""
 
-_SLOW, _STEADY = 0.03, 4
+_SLOW = 0.03
+_STEADY = 4
 """Time per frame [s] from which losses or a limit per flow may be what holds a stream, and the
 frames for which that must last; more streams only cost time if the peer is busy."""
 
@@ -65,8 +66,10 @@ class _Frame:
     __slots__ = ("departure", "has_left", "lock", "views")
 
     def __init__(self, departure: Departure, views: list[memoryview]) -> None:
-        self.departure, self.views = departure, views
-        self.lock, self.has_left = threading.Lock(), False
+        self.departure = departure
+        self.views = views
+        self.lock = threading.Lock()
+        self.has_left = False
 
 
 @final
@@ -83,9 +86,12 @@ class Departure(Transfer):
 
     def __init__(self, sender: Sender, number: int, source: Joined) -> None:
         super().__init__()
-        self.number, self._sender = number, sender
+        self.number = number
+        self._sender = sender
         self._source: Joined | None = source
-        self.size, self._released, self._left = source.nbytes, 0, count_frames(source.nbytes)
+        self.size = source.nbytes
+        self._released = 0
+        self._left = count_frames(source.nbytes)
         self._frames: dict[_Frame, None] = {}
 
     @property
@@ -100,7 +106,8 @@ class Departure(Transfer):
 
     def release(self, stop: int | None = None) -> None:
         """Send the frames that end before byte ``stop``; default: all."""
-        size, stop = self.size, self.size if stop is None else stop
+        size = self.size
+        stop = self.size if stop is None else stop
         with self._sender.lock:
             while self._source is not None and min(self._released + FRAME, size) <= stop:
                 header = FrameHeader(self.number, size, self._released)
@@ -117,7 +124,8 @@ class Departure(Transfer):
         if self.is_done:
             return
         with self._sender.lock:
-            self._source, queue = None, self._sender.queue
+            self._source = None
+            queue = self._sender.queue
             for frame in [one for one in queue if one.departure is self]:
                 queue.remove(frame)
                 del self._frames[frame]
@@ -138,7 +146,8 @@ class Departure(Transfer):
         """Note that the kernel has a frame, or that the peer has counted it."""
         with self._sender.lock:
             self._left -= not frame.has_left
-            is_last, frame.has_left = not (self._left or frame.has_left), True
+            is_last = not (self._left or frame.has_left)
+            frame.has_left = True
             if is_counted:
                 del self._frames[frame]
         if is_counted:
@@ -167,9 +176,13 @@ class Sender:
         streams: int | None,
         on_failure: Callable[[OSError], None] = lambda error: None,
     ) -> None:
-        self.own, self.address, self.on_failure = own, address, on_failure
-        self._fixed, self._wanted = streams, streams or 1
-        self.lock, self.queue = threading.Lock(), deque[_Frame]()
+        self.own = own
+        self.address = address
+        self.on_failure = on_failure
+        self._fixed = streams
+        self._wanted = streams or 1
+        self.lock = threading.Lock()
+        self.queue = deque[_Frame]()
         self.is_closed = self.is_distant = False
         self._numbers = itertools.count()
         self._streams: list[_Stream] = []
@@ -229,10 +242,14 @@ class _Stream:
     """
 
     def __init__(self, sender: Sender, index: int) -> None:
-        self._sender, self._index = sender, index
-        self.unconfirmed, self.is_asleep = deque[_Frame](), False
+        self._sender = sender
+        self._index = index
+        self.unconfirmed = deque[_Frame]()
+        self.is_asleep = False
         self._connection: Connection | None = None
-        self.counted, self._counts, self._slow = 0, bytearray(), 0.0
+        self.counted = 0
+        self._counts = bytearray()
+        self._slow = 0.0
         self._room = memoryview(bytearray(64 * COUNT.size))
         self._wake_read, self._wake_write = socket.socketpair()
         inherited.update((self._wake_read, self._wake_write))
@@ -251,15 +268,20 @@ class _Stream:
             self._connection.interrupt()
 
     def _run(self) -> None:
-        sender, failed_at, pause = self._sender, None, 0.0
+        sender = self._sender
+        failed_at = None
+        pause = 0.0
         while not sender.is_closed:
             if not self.unconfirmed and self._take() is None:
                 self._wake_read.recv(1)
                 continue
-            began, is_connected = time.monotonic(), False
+            began = time.monotonic()
+            is_connected = False
             try:
                 connection = self._connect()
-                failed_at, pause, is_connected = None, 0.0, True
+                failed_at = None
+                pause = 0.0
+                is_connected = True
                 self._serve(connection)
             except OSError as error:
                 if not is_connected:
@@ -267,7 +289,8 @@ class _Stream:
                     if time.monotonic() - failed_at >= sender.own.patience:
                         sender.on_failure(error)
             with sender.lock:
-                ended, self._connection = self._connection, None
+                ended = self._connection
+                self._connection = None
                 if self.is_asleep:
                     self.wake()
             if ended is not None:
@@ -280,7 +303,8 @@ class _Stream:
             self._wake_write.close()
 
     def _connect(self) -> Connection:
-        sender, own = self._sender, self._sender.own
+        sender = self._sender
+        own = self._sender.own
         connection = dial(sender.address, min(own.patience, 3.0), own.patience)
         with sender.lock:
             self._connection = connection
@@ -325,7 +349,8 @@ class _Stream:
                 del self._counts[:whole]
 
     def _write(self, connection: Connection, frame: _Frame) -> None:
-        began, done = time.monotonic(), 0
+        began = time.monotonic()
+        done = 0
         while True:
             with frame.lock:
                 done += connection.write_some(_skip(frame.views, done))

@@ -56,7 +56,8 @@ class Lent(Message):
         self, buffers: Sequence[Any], layout: Layout | None, sequence: int = 0, *, is_streamed: bool
     ) -> None:
         super().__init__(buffers, layout, sequence)
-        self.is_streamed, self.departures = is_streamed, list[Departure]()
+        self.is_streamed = is_streamed
+        self.departures = list[Departure]()
 
 
 @final
@@ -107,7 +108,8 @@ def claim(
         raise ValueError(f"the transfers {shipment.numbers} for arrays of {sizes} bytes")
     arrivals = [*map(inbox.claim, shipment.numbers, filter(None, sizes))]
     if shipment.is_streamed:
-        (((shape, kind),), (arrival,)) = kinds, arrivals
+        ((shape, kind),) = kinds
+        (arrival,) = arrivals
         streamed = Streamed((Phantom(shape, kind.itemsize),), layout, sequence)
         streamed.arrival = arrival
         return streamed, []
@@ -132,7 +134,8 @@ class Streams:
     """
 
     def __init__(self, credentials: Credentials, patience: float, limit: int) -> None:
-        self.listener, self._limit = Listener(credentials, patience), limit
+        self.listener = Listener(credentials, patience)
+        self._limit = limit
         self.listener.services["stream"] = self._serve
         self._inboxes: dict[str, Inbox] = {}
         self._lock = threading.Lock()

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 _Array = np.ndarray[Any, Any]
 
-SLOTS, SLOT = 4, 2 << 20
+SLOTS = 4
+SLOT = 2 << 20
 """The ring of pinned memory through which larger arrays are copied; a slot's size is in bytes.
 
 Pools never return pinned memory, so a copy of a whole model would lock that much for good.
@@ -94,7 +95,9 @@ class Arrays(DeviceArrays):
     def _copy_by_ring(self, x: OnDevice, values: _Array, uploads: bool) -> None:
         """Copy to or from contiguous values, and block; the host copies while the device does."""
         self.streams.refuse_capture(x.package)
-        device, flat, host = self.device, x.reshape(x.size), values.reshape(-1).view(np.uint8)
+        device = self.device
+        flat = x.reshape(x.size)
+        host = values.reshape(-1).view(np.uint8)
         ring = [device.pinned(SLOT) for _ in range(SLOTS)]
         running: deque[tuple[Any, _Array, _Array]] = deque()
 
@@ -108,7 +111,8 @@ class Arrays(DeviceArrays):
             if len(running) == SLOTS:
                 complete_oldest()
             part = host[start : start + SLOT]
-            slot, stream = ring[k % SLOTS][: len(part)], self._stream(x)
+            slot = ring[k % SLOTS][: len(part)]
+            stream = self._stream(x)
             there = self.memory(flat[start // x.itemsize : (start + SLOT) // x.itemsize])
             if uploads:
                 slot[:] = part
@@ -135,7 +139,8 @@ class Arrays(DeviceArrays):
 
     def copy(self, into: OnDevice, values: OnDevice | _Array) -> None:
         if isinstance(values, OnDevice):
-            to, source = self.memory(into), self.memory(values)
+            to = self.memory(into)
+            source = self.memory(values)
             if to.address != source.address:
                 self.device.copy(to, source, self._stream(into, values))
             return
@@ -174,7 +179,8 @@ class Arrays(DeviceArrays):
             return out
         while len(terms) > MOST_TERMS:
             first = self.sum(out.empty(), weights[:MOST_TERMS], terms[:MOST_TERMS], zero)
-            weights, terms = [1.0, *weights[MOST_TERMS:]], [first, *terms[MOST_TERMS:]]
+            weights = [1.0, *weights[MOST_TERMS:]]
+            terms = [first, *terms[MOST_TERMS:]]
         self._launch(Sum(weights, out.dtype, zero, divisor), out, *terms)
         return out
 

@@ -28,7 +28,8 @@ from dectool.communicator.arrays._layout import itemsize
 from dectool.errors import ArgumentError, BackendError
 
 # Values of cudaError_t.
-_NO_MEMORY, _NOT_READY = 2, 600
+_NO_MEMORY = 2
+_NOT_READY = 600
 
 
 class _Foreign(NamedTuple):

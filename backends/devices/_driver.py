@@ -24,7 +24,8 @@ def _load() -> Any:
 
 def device_count() -> int | None:
     """Return the number of visible GPUs; ``None`` if CUDA is not initialized."""
-    driver, count = _load(), ctypes.c_int()
+    driver = _load()
+    count = ctypes.c_int()
     if driver is None or driver.cuDeviceGetCount(ctypes.byref(count)):
         return None
     return count.value

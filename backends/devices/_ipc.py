@@ -123,13 +123,16 @@ class IpcMailbox:
     """
 
     def __init__(self, arrays: Arrays, sharing: Sharing, ranks: Ranks) -> None:
-        self._arrays, self._sharing, self._ranks = arrays, sharing, ranks
+        self._arrays = arrays
+        self._sharing = sharing
+        self._ranks = ranks
         self._slots: list[_Slot] = []
         self._read: deque[tuple[int, bytes, Any]] = deque()
 
     def write(self, buffers: Sequence[OnDevice], readers: Sequence[int]) -> bytes:
         """Copy buffers to shared memory; return the handle that readers pass to :meth:`read`."""
-        streams, library = self._arrays.streams, buffers[0].package
+        streams = self._arrays.streams
+        library = buffers[0].package
         streams.refuse_capture(library)
         slot = self._free(room_for(buffers))
         slot.readers = [self._ranks.listen(rank, slot.handle) for rank in readers]
@@ -145,7 +148,8 @@ class IpcMailbox:
         """Return views of another rank's buffers, which it does not reuse while they exist."""
         self._arrays.streams.refuse_capture(like[0].package)
         self._give_back()
-        loan, stream = _Loan(), self._arrays.streams.current(like[0].package)
+        loan = _Loan()
+        stream = self._arrays.streams.current(like[0].package)
         weakref.finalize(loan, self._read.append, (source, handle, stream))
         return self._sharing.buffers(handle, like, owner=loan)
 

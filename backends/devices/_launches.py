@@ -25,12 +25,17 @@ from dectool.kernels import TILE
 from dectool.kernels._casts import is_half
 from dectool.kernels._extension import KINDS
 
-THREADS, MOST_BLOCKS = 256, 4096
+THREADS = 256
+MOST_BLOCKS = 4096
 
 # These must match the C headers.
-_PACK, _WARP, _LANES = 4, 32, 64
-_CODED, _SELECTED = 16384, 4096
-_STATE, _COUNTS = 8 * 4, 8 * 2048
+_PACK = 4
+_WARP = 32
+_LANES = 64
+_CODED = 16384
+_SELECTED = 4096
+_STATE = 8 * 4
+_COUNTS = 8 * 2048
 _DIGITS = {"float32": (20, 10, 0), "float64": (52, 42, 32, 21, 10, 0)}
 
 
@@ -152,7 +157,8 @@ def _sum(kernel: Sum, out: Memory, terms: Sequence[Memory]) -> Steps:
     table = np.zeros(1, _terms("f8" if real == "float64" else "f4"))
     table["address"][0, : len(terms)] = [term.address for term in terms]
     table["weight"][0, : len(terms)] = kernel.weights
-    table["zero"], table["divisor"] = kernel.zero, kernel.divisor
+    table["zero"] = kernel.zero
+    table["divisor"] = kernel.divisor
     yield _launch(f"cuda_sum_{real}", _grid(size), table, len(terms), out, size)
 
 
@@ -170,7 +176,8 @@ def _tiles(size: int, block: int) -> tuple[int, int]:
 def _encode_minmax(
     size: int, block: int, dtype: str, out: Memory, x: Memory, room: Memory
 ) -> Steps:
-    grid, real = _tiles(size, block), _real(dtype)
+    grid = _tiles(size, block)
+    real = _real(dtype)
     if block > _CODED:
         yield room
         yield _launch(f"cuda_minmax_range_{real}", grid, x, room, size, block)
@@ -180,7 +187,8 @@ def _encode_minmax(
 def _decode_minmax(
     size: int, block: int, dtype: str, weight: float | None, out: Memory, codes: Memory
 ) -> Steps:
-    grid, real = _tiles(size, block), _real(dtype)
+    grid = _tiles(size, block)
+    real = _real(dtype)
     added = weight is not None, np.dtype(real).type(1 if weight is None else weight)
     yield _launch(f"cuda_minmax_decode_{real}", grid, codes, out, size, block, KINDS[dtype], *added)
 
@@ -192,9 +200,12 @@ def _encode_signs(size: int, out: Memory, x: Memory, room: Memory) -> Steps:
 
 
 def _encode_largest(size: int, k: int, dtype: str, out: Memory, x: Memory, room: Memory) -> Steps:
-    many, width = _many(size, _SELECTED), place_size(size)
-    kind, dtype = KINDS[dtype], _real(dtype)
-    state, counts = room.part(0, _STATE), room.part(_STATE, _COUNTS)
+    many = _many(size, _SELECTED)
+    width = place_size(size)
+    kind = KINDS[dtype]
+    dtype = _real(dtype)
+    state = room.part(0, _STATE)
+    counts = room.part(_STATE, _COUNTS)
     tiles = room.part(_STATE + _COUNTS, 16 * many)
     yield room
     for shift in _DIGITS[dtype]:
@@ -206,8 +217,10 @@ def _encode_largest(size: int, k: int, dtype: str, out: Memory, x: Memory, room:
 
 
 def _encode_levels(C: QSGD, size: int, random: Any, out: Memory, x: Memory, room: Memory) -> Steps:
-    block, squares = min(C.block or size, size), C.norm == "l2"
-    blocks, tiles = _many(size, block), _many(block, TILE)
+    block = min(C.block or size, size)
+    squares = C.norm == "l2"
+    blocks = _many(size, block)
+    tiles = _many(block, TILE)
     if tiles > 1:
         grid = blocks * tiles, _LANES
         yield _launch("cuda_norm_lanes", grid, x, room, size, block, TILE, tiles, squares)

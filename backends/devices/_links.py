@@ -15,7 +15,9 @@ from dectool.backends.devices._streams import Branch
 from dectool.communicator.arrays._devices import OnDevice
 from dectool.errors import BackendError
 
-NCCL, IPC, STAGED = "nccl", "ipc", "staged"
+NCCL = "nccl"
+IPC = "ipc"
+STAGED = "staged"
 
 Ends = Sequence[tuple[int, Sequence[OnDevice]]]
 """Peer ranks, each with the buffers to send to it or receive from it."""
@@ -109,10 +111,12 @@ class Links:
         others = [rank for rank in range(ranks.size) if rank != ranks.rank]
         self.transports = dict.fromkeys(others, STAGED)
         self.direct = self.by_themselves = not others
-        self.by_torch, self.stream = False, None
+        self.by_torch = False
+        self.stream = None
         if session.direct and others:
             mine = ranks.node, device.identity()
-            self.by_torch, self.stream = mine[1].by_torch, session.new_stream(mine[1].nccl)
+            self.by_torch = mine[1].by_torch
+            self.stream = session.new_stream(mine[1].nccl)
             for rank in others:
                 ranks.tell(mine, rank, _FIRST)
             everyone = ranks.hear([ranks.listen(rank, _FIRST) for rank in others])
@@ -169,7 +173,8 @@ class Links:
 
     @contextmanager
     def _calling(self, what: str, used: Sequence[OnDevice]) -> Iterator[tuple[Connection, Branch]]:
-        session, library = self._session, used[0].package
+        session = self._session
+        library = used[0].package
         streams = session.arrays.streams
         assert self._connection is not None
         # A step of a background operation stays on the stream of that operation.

@@ -89,7 +89,8 @@ class NcclConnection(Connection):
 
     def collective(self, call: Collective, out: Memory, x: Memory, stream: Any) -> None:
         """Enqueue a collective; the element count is that of the smaller buffer."""
-        nccl, communicator = self._nccl, self._communicator
+        nccl = self._nccl
+        communicator = self._communicator
         dtype = _PARTS.get(call.dtype, call.dtype)
         count = min(x.nbytes, out.nbytes) // itemsize(dtype)
         data = x.address, out.address, count, getattr(nccl, f"NCCL_{dtype.upper()}")

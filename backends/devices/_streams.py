@@ -32,7 +32,8 @@ class Branch:
     """
 
     def __init__(self, device: Device, library: str, stream: Any) -> None:
-        self._device, self.library = device, library
+        self._device = device
+        self.library = library
         self._program = device.program(library)
         self.is_captured = device.is_capturing(self._program)
         self.stream = stream

@@ -53,7 +53,8 @@ class GroupConnection(Connection):
         self._stream: Any = None
         try:
             store = _meet(ranks, members)
-            place, size = self._places[ranks.rank], len(members)
+            place = self._places[ranks.rank]
+            size = len(members)
             self._group = _torch_compat.new_group(store, place, size, device.place, NO_TIMEOUT)
             # PyTorch creates the communicator in the first call, which all ranks must make. NCCL
             # connects each algorithm at its first use; a broadcast always uses the ring.
@@ -72,7 +73,8 @@ class GroupConnection(Connection):
         """Batch sends and receives, and enqueue them on their stream on exit."""
         self._transfers = []
         yield
-        transfers, self._transfers = self._transfers, []
+        transfers = self._transfers
+        self._transfers = []
         if transfers:
             self._submit(self._stream, partial(self._transfer, transfers))
 

@@ -93,7 +93,8 @@ class TorchDevice(Device):
 
     def tensor(self, memory: Memory) -> Any:
         """Return a flat uint8 tensor over ``memory``, valid as long as ``memory`` is alive."""
-        torch, storage = self.torch, memory.allocation
+        torch = self.torch
+        storage = memory.allocation
         if not memory.nbytes:
             return torch.empty(0, dtype=torch.uint8, device=self.place)
         if isinstance(storage, np.ndarray):  # may be read-only, which tensors do not support

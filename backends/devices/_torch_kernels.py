@@ -101,7 +101,8 @@ class _Scale(NamedTuple):
 def _scale(low: Tensor, high: Tensor) -> _Scale:
     exponent = 126 if low.dtype == torch.float32 else 1022
     finite = low.isfinite() & high.isfinite()
-    low, high = low.where(finite, 0.0), high.where(finite, 0.0)
+    low = low.where(finite, 0.0)
+    high = high.where(finite, 0.0)
     constant = low == high
     huge = torch.maximum(low.abs(), high.abs()) >= 2.0**exponent
     tiny = ~constant & (high - low < 2.0 ** (26 - exponent))
@@ -117,7 +118,8 @@ def _scale(low: Tensor, high: Tensor) -> _Scale:
 def _encode_minmax(x: Tensor, sent: Tensor) -> None:
     wide = _widen(x)
     # Adding 0.0 turns -0.0 into 0.0; amin and amax may return either zero.
-    low, high = wide.amin(1, keepdim=True) + 0.0, wide.amax(1, keepdim=True) + 0.0
+    low = wide.amin(1, keepdim=True) + 0.0
+    high = wide.amax(1, keepdim=True) + 0.0
     by = _scale(low, high)
     codes = (wide * by.shift).mul_(by.scale).round_().sub_(by.lower).clamp_(0, LEVELS)
     sent[:, HEADER : HEADER + x.shape[1]] = codes.masked_fill_(~by.valid, 0)

@@ -25,7 +25,8 @@ def run(kernel: Kernel, out: Bytes, *inputs: Bytes) -> None:
         case Convert(source, target):
             result = narrow(widen(inputs[0].view(stored_as(source)), source), target)
         case Encode(compressor, size, dtype, random):
-            row, rng = inputs[0].view(stored_as(dtype))[None], np.random.default_rng(0)
+            row = inputs[0].view(stored_as(dtype))[None]
+            rng = np.random.default_rng(0)
             rng.bit_generator.state = random or rng.bit_generator.state
             result = compressor.compress_buffer(row, Leaf("numpy", dtype, (size,)), (), rng).data
         case Decode(compressor, size, dtype, weight):

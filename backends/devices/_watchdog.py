@@ -46,7 +46,8 @@ class Watchdog:
     """
 
     def __init__(self, device: Device, timeout: float) -> None:
-        self._device, self._timeout = device, timeout
+        self._device = device
+        self._timeout = timeout
         self._connections: list[Connection] = []
         self._lock = threading.Lock()  # an abort frees what other calls use
         self._call: _Open | None = None
@@ -117,7 +118,8 @@ class Watchdog:
         os._exit(1)
 
     def _fault(self) -> tuple[type[Exception], str] | None:
-        now, oldest = time.monotonic(), self._call
+        now = time.monotonic()
+        oldest = self._call
         # Without the lock: a call may block because the GPU has failed, which only a query shows.
         while self._transfers and not self._device.is_waiting(self._transfers[0].event):
             self._transfers.popleft()

@@ -76,7 +76,8 @@ class Admission:
     dismiss: Callable[[], NoReturn]
 
     def __init__(self, mailbox: WorkerMailbox) -> None:
-        self._mailbox, self._me = mailbox, mailbox.me
+        self._mailbox = mailbox
+        self._me = mailbox.me
         self.step = self.trained = self.highest = -1
         self.cleared = -2
         self.tickets: defaultdict[int, deque[tuple[int, Ticket]]]
@@ -89,7 +90,8 @@ class Admission:
         self.allowed: set[int] | None = None
         self._arriving: tuple[Ticket, Assembly] | None = None
         self._samples: list[_Sample] = []
-        self._seen_version, self._paused_at = -1, 0.0
+        self._seen_version = -1
+        self._paused_at = 0.0
         self._has_warned = False
         mailbox.observers.append(self._observe)
         mailbox.handlers.update(
@@ -110,7 +112,8 @@ class Admission:
 
     def _observe(self, peer: Peer) -> None:
         """Enroll a peer that says it was admitted, and leave if this worker cannot go on."""
-        mailbox, me = self._mailbox, self._me
+        mailbox = self._mailbox
+        me = self._me
         if peer.ticket is None and (admitted := peer.status.get("admitted")) is not None:
             self._enroll(peer, *admitted)
         if not mailbox.bases or me.has_finished:
@@ -139,7 +142,8 @@ class Admission:
     def _enroll(self, peer: Peer, floor: int, described: EncodedTicket) -> None:
         """Count on a worker from a neighbor operation and the collectives of a ticket on."""
         if peer.ticket is None:  # the donor and the joiner both announce it
-            peer.floor, peer.ticket = floor, _decode_ticket(described)
+            peer.floor = floor
+            peer.ticket = _decode_ticket(described)
             self.tickets[peer.rank].append((peer.start, peer.ticket))
             kept = peer.abandoned.items()  # gossip from before its floor will never come
             peer.abandoned = {key: one for key, one in kept if (one[0].number or 0) >= floor}
@@ -202,7 +206,8 @@ class Admission:
 
     def is_behind(self, position: int) -> bool:
         """Return whether members would wait too long if they admitted this worker now."""
-        now, samples = time.monotonic(), self._samples
+        now = time.monotonic()
+        samples = self._samples
         if samples and position < samples[-1].theirs - 1 and now < samples[-1].time + 1.0:
             return True
         known = [one.position for one in self._collect_positions().values()]
@@ -247,7 +252,8 @@ class Admission:
         mailbox.block(lambda: self._has_state() or self._has_lost_donor(), timeout=math.inf)
         if self._arriving is None or not self._has_state():
             self.leave("has lost the rank that was to send its state")
-        (ticket, assembly), self._arriving = self._arriving, None
+        (ticket, assembly) = self._arriving
+        self._arriving = None
         if not joins:
             mailbox.publish(request=None, donor=None)
         return ticket, assembly.message
@@ -370,7 +376,9 @@ class Admission:
 
         Its buffers may change once this returns. If they cannot be read, the workers start again.
         """
-        mailbox, described, receivers = self._mailbox, _encode_ticket(ticket), []
+        mailbox = self._mailbox
+        described = _encode_ticket(ticket)
+        receivers = []
         with mailbox.lock:
             for peer, (number, joins, _) in self._list_accepted():
                 if joins != self.needs_state:
@@ -404,7 +412,8 @@ class Admission:
         Raises:
             PeerLostError: No peer has changed within the run's timeout.
         """
-        mailbox, needed = self._mailbox, self._mailbox.settings.min_workers
+        mailbox = self._mailbox
+        needed = self._mailbox.settings.min_workers
         own = self.trained if self.trained >= 0 else self.step
 
         def count() -> int:
@@ -422,7 +431,8 @@ class Admission:
                 self.cleared = own
                 return False
             if self._seen_version != mailbox.version:
-                self._seen_version, self._paused_at = mailbox.version, time.monotonic()
+                self._seen_version = mailbox.version
+                self._paused_at = time.monotonic()
             elif time.monotonic() - self._paused_at > mailbox.settings.timeout:
                 raise PeerLostError(
                     f"min_workers={needed}, but only {present} of {mailbox.settings.size} ranks "
@@ -436,7 +446,8 @@ class Admission:
 
 def _is_about_to_be_admitted(peer: Peer) -> bool:
     """Return whether a shard's own donor is about to admit it, as another has admitted its mate."""
-    request, status = peer.request, peer.status
+    request = peer.request
+    status = peer.status
     return bool(status.get("is_shard") and request and request.joins)
 
 

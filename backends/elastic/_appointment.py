@@ -46,8 +46,11 @@ class Appointment:
     """
 
     def __init__(self, keys: Keys, own: Seat) -> None:
-        self._keys, self._own, self._number = keys, own, -1
-        self.index, self.sites = 0, own.sites
+        self._keys = keys
+        self._own = own
+        self._number = -1
+        self.index = 0
+        self.sites = own.sites
         keys.setdefault(RUN, "doctor")
         self._take_seat()
 
@@ -61,7 +64,8 @@ class Appointment:
                 continue
             for index in itertools.count():
                 seat = _parse(self._keys.setdefault(self._name(f"seat {index}"), self._own))
-                self.index, self.sites = index, self.sites if index else seat.sites
+                self.index = index
+                self.sites = self.sites if index else seat.sites
                 if seat.address == self._own.address:
                     return
                 if index + 1 >= self.sites:
@@ -69,7 +73,8 @@ class Appointment:
 
     def list_seats(self) -> list[Seat] | None:
         """Return all sites, once they have come."""
-        keys, begins = self._keys, self._name("begins")
+        keys = self._keys
+        begins = self._name("begins")
         is_last = self.index + 1 == self.sites
         verdict = keys.setdefault(begins, True) if is_last else keys.get(begins)
         if verdict is False:  # a site gave up before the last had come

@@ -24,12 +24,17 @@ class BrokenLinks:
     """The lists of one generation. Methods raise ``StoreUnreachableError`` after one attempt."""
 
     def __init__(self, mailbox: WorkerMailbox, keys: Keys, generation: int) -> None:
-        self._mailbox, self._keys, self._generation = mailbox, keys, generation
-        self._read, self._listed, self._lock = 0, set[tuple[int, int]](), threading.Lock()
+        self._mailbox = mailbox
+        self._keys = keys
+        self._generation = generation
+        self._read = 0
+        self._listed = set[tuple[int, int]]()
+        self._lock = threading.Lock()
 
     def announce(self, peer: Peer) -> None:
         """List a lost peer unless that has been done, together with the others that are lost."""
-        mailbox, me = self._mailbox, self._mailbox.me
+        mailbox = self._mailbox
+        me = self._mailbox.me
         with self._lock:
             if (peer.rank, peer.start) in self._listed:
                 return
@@ -43,9 +48,11 @@ class BrokenLinks:
 
     def poll(self) -> None:
         """Read the new lists, and give up the silent peers that have listed this worker."""
-        mailbox, me = self._mailbox, self._mailbox.me
+        mailbox = self._mailbox
+        me = self._mailbox.me
         while (entry := self._keys.get(self._name(self._read), 0.0)) is not None:
-            self._read, (rank, start, lost) = self._read + 1, entry
+            self._read = self._read + 1
+            (rank, start, lost) = entry
             peer = mailbox.peers.get(rank)
             if peer is not None and peer.start == start and [me.rank, me.start] in lost:
                 mailbox.mark_silent_lost(peer)

@@ -98,8 +98,10 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
 
     def __init__(self, connection: Connection, assignment: Assignment, progress: int) -> None:
         super().__init__()
-        self._connection, self._observes = connection, assignment.observes
-        self._sending, self._signals = threading.Lock(), SignalLog()
+        self._connection = connection
+        self._observes = assignment.observes
+        self._sending = threading.Lock()
+        self._signals = SignalLog()
         self._progress = mmap.mmap(progress, PROGRESS.size)
 
     def send(self, *fields: object) -> None:
@@ -145,7 +147,8 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
     """
     assignment: Assignment = unpickle(connection.recv_bytes(), "parent or child")
     launcher = _LauncherConnection(connection, assignment, progress)
-    logger.handlers, logger.propagate = [launcher], False
+    logger.handlers = [launcher]
+    logger.propagate = False
     os.environ.clear()
     os.environ.update(assignment.env)
     for name in ("NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME") if has_device() else ():
@@ -183,7 +186,8 @@ def run_program(
     worker: Worker, program: Callable[..., object], args: Sequence[object]
 ) -> RankResult:
     """Run the program, and end the run together with the other members."""
-    mailbox, began = worker.mailbox, time.perf_counter()
+    mailbox = worker.mailbox
+    began = time.perf_counter()
     try:
         value = _ambient.call(program, worker.comm, args)
     except StopRun:
@@ -206,7 +210,8 @@ def run_program(
         worker.host.end(restarts=False)
     times = worker.comm.now(), time.time()
     if mailbox.recorder is not None:
-        mailbox.recorder.start, mailbox.recorder.end = began, time.perf_counter()
+        mailbox.recorder.start = began
+        mailbox.recorder.end = time.perf_counter()
     packed = pack_value(value, mailbox.me.rank)
     worker.finish()
     unreceived = [] if mailbox.survives else mailbox.list_unreceived()
@@ -219,7 +224,8 @@ def run_program(
 
 def describe_failure(error: BaseException, worker: Worker | None) -> Failure:
     """Return a failure; one that only follows from that of another rank has its line as text."""
-    failure, line = failure_of(error), vars(error).get("line")
+    failure = failure_of(error)
+    line = vars(error).get("line")
     if worker is None or line is None:
         return failure
     if isinstance(error, DeadlockError):

@@ -21,7 +21,8 @@ from dectool.backends.elastic._links import PeerAddress, PeerSocket, Sockets
 from dectool.backends.elastic._options import ElasticOptions
 from dectool.communicator import Message
 
-_PACKETS, _BYTES = 64, 1 << 20
+_PACKETS = 64
+_BYTES = 1 << 20
 """Packets, or their bytes, after which the receiver confirms its count."""
 
 
@@ -50,8 +51,12 @@ class Conversation:
         options: ElasticOptions,
         on_no_stream: Callable[[str], None],
     ) -> None:
-        self._own, self._sockets, self._address, self.link = own, sockets, address, link
-        self._options, self._on_no_stream = options, on_no_stream
+        self._own = own
+        self._sockets = sockets
+        self._address = address
+        self.link = link
+        self._options = options
+        self._on_no_stream = on_no_stream
         self._sender: Sender | None = None
         self._is_up = self._has_ended = False
         self._kept: deque[list[_wire.Frame]] = deque()
@@ -94,7 +99,8 @@ class Conversation:
         """Send a packet; return its transfers, which the caller takes out of ``in_flight``."""
         if self._has_ended:
             return []
-        shipment, departures = None, list[Departure]()
+        shipment = None
+        departures = list[Departure]()
         if message is not None and is_bulk(message):
             _wire.check_layout(message.layout)  # before any frame leaves
             shipment, departures = ship(message, self._sender or self._open_sender())
@@ -125,7 +131,8 @@ class Conversation:
 
     def send_count(self) -> None:
         """Tell the peer how many of its packets have arrived."""
-        self._reported, self._unreported = self._received, 0
+        self._reported = self._received
+        self._unreported = 0
         self._signal("confirm", self._received)
 
     def receive(self, packet: _wire.Packet, nbytes: int) -> list[Arrival]:
@@ -137,7 +144,8 @@ class Conversation:
         # A duplicate, or one behind a gap; the sender repeats both when its link comes up.
         if packet.number != self._received or self._has_ended:
             return []
-        arrivals, about = list[Arrival](), packet.message
+        arrivals = list[Arrival]()
+        about = packet.message
         if packet.shipment is not None and isinstance(about, _wire.Announced):
             inbox = self._sockets.streams.find_inbox(self._address.name)
             message, arrivals = claim(
@@ -145,7 +153,8 @@ class Conversation:
             )
             packet = packet._replace(message=message)
         self._held.append((packet, arrivals))
-        self._received, self._unreported = self._received + 1, self._unreported + nbytes
+        self._received = self._received + 1
+        self._unreported = self._unreported + nbytes
         # A sender whose queue is full waits for this count, so it must leave well before that.
         most = min(_BYTES, self._options.queue_bytes // 4)
         if self._received - self._reported >= _PACKETS or self._unreported > most:

@@ -80,9 +80,14 @@ class Departure:
         count_steps: Callable[[], int],
         report: Callable[[LogEntry], None],
     ) -> None:
-        self._mailbox, self._keys, self._generation = mailbox, keys, generation
-        self._count_steps, self._report = count_steps, report
-        self._unfinished_at, self._last_step, self._first_end = -1, -1, math.inf
+        self._mailbox = mailbox
+        self._keys = keys
+        self._generation = generation
+        self._count_steps = count_steps
+        self._report = report
+        self._unfinished_at = -1
+        self._last_step = -1
+        self._first_end = math.inf
         self.has_left = False
         mailbox.follow_peers(self._observe)
 
@@ -121,7 +126,8 @@ class Departure:
             was_terminated: Whether the process has received SIGTERM.
             highest: Highest number of its gossip; ``None`` if it stays whatever the others do.
         """
-        mailbox, step = self._mailbox, self._count_steps()
+        mailbox = self._mailbox
+        step = self._count_steps()
         if was_terminated and highest is not None:
             self.leave("departed", "has ended its program after SIGTERM", unfinished=True)
             return
@@ -167,8 +173,11 @@ class Departure:
             cause: Its cause.
             unfinished: Whether the run is incomplete even if the others end after the same step.
         """
-        mailbox, me, step = self._mailbox, self._mailbox.me, self._count_steps()
-        self.has_left, theirs = True, list[int]()
+        mailbox = self._mailbox
+        me = self._mailbox.me
+        step = self._count_steps()
+        self.has_left = True
+        theirs = list[int]()
         with mailbox.lock:
             members = [
                 (one.rank, one.start) for one in self._list_members() if not one.has_finished

@@ -34,7 +34,9 @@ class _Ranks:
     node = 0
 
     def __init__(self, ops: ElasticOperations) -> None:
-        self._ops, self.rank, self.size = ops, ops.rank, ops.size
+        self._ops = ops
+        self.rank = ops.rank
+        self.size = ops.size
         self.members = tuple(map(ops.world, range(ops.size)))
         self.is_world = ops.size == ops.mailbox.settings.size
         self.directory = str(Path(ops.mailbox.links.address.path).parent)
@@ -81,13 +83,16 @@ def run_collective(
     Raises:
         ContractError: Ranks have passed different arrays, which NCCL would not notice.
     """
-    session, ranks, n = ops.worker.devices, _Ranks(ops), ops.size
+    session = ops.worker.devices
+    ranks = _Ranks(ops)
+    n = ops.size
     if ranks.members not in session.links:
         session.links[ranks.members] = Links(session, ranks)
     links = session.links[ranks.members]
     if not links.by_themselves:
         return None
-    channel, before = (*ops.context, name), (ops.rank - 1) % n
+    channel = (*ops.context, name)
+    before = (ops.rank - 1) % n
     ops.post(Message((), layout), (ops.rank + 1) % n, channel)
     (other,) = ops.wait([ops.expect(before, channel)])
     same_layout(layout, other.layout, f"rank {ops.rank} and rank {before} in {name}")
@@ -95,7 +100,8 @@ def run_collective(
     inputs = Scratch(x.scaled(1.0, n) for x in buffers) if name.endswith("(mean)") else buffers
     if call.name in ("all_reduce", "broadcast") and inputs is buffers:
         inputs = Scratch(x.copy() for x in buffers)
-    results, reduces = call.allocate(inputs, n), "reduce" in call.name
+    results = call.allocate(inputs, n)
+    reduces = "reduce" in call.name
     calls = [
         (call._replace(dtype=x.dtype) if reduces else call, out, x)
         for out, x in zip(results, inputs, strict=True)

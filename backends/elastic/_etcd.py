@@ -98,9 +98,11 @@ class Etcd:
     def __init__(
         self, location: Location, timeout: float, credentials: Credentials, first: str
     ) -> None:
-        self._members, self._prefix = list(location.servers), f"dectool/{location.name}/"
+        self._members = list(location.servers)
+        self._prefix = f"dectool/{location.name}/"
         self._timeout = 0.9 * timeout  # so that the caller still waits for the reason of a failure
-        self._credentials, self._first = credentials, first
+        self._credentials = credentials
+        self._first = first
         self._context = _create_context(credentials) if location.has_tls else None
         self._tokens: dict[_Member, str] = {}
 
@@ -143,10 +145,12 @@ class Etcd:
             except Exception as error:
                 answers.put((member, error))
 
-        members, problems = self._members, dict[_Member, Exception]()
+        members = self._members
+        problems = dict[_Member, Exception]()
         deadline = time.monotonic() + self._timeout
         head_start = min(_HEAD_START, self._timeout / (2 * len(members)))
-        unasked, refusal = [*dict.fromkeys(members)], None
+        unasked = [*dict.fromkeys(members)]
+        refusal = None
         while len(problems) < len({*members}):
             if unasked:
                 start_thread(ask, unasked.pop(0))
@@ -210,7 +214,8 @@ class Etcd:
             with closing(self._connect(member, self._context)) as connection:
                 connection.request("POST", f"/v3/{path}", json.dumps(request).encode(), headers)
                 with connection.getresponse() as response:
-                    status, body = response.status, response.read(_LARGEST_REPLY)
+                    status = response.status
+                    body = response.read(_LARGEST_REPLY)
                     if response.length:  # `read(size)` does not raise on a short body
                         raise OSError("its reply is incomplete")
         except (OSError, http.client.HTTPException) as error:
@@ -277,7 +282,9 @@ def start_thread(function: Callable[..., None], *args: object) -> None:
 
 
 def _create_context(credentials: Credentials) -> ssl.SSLContext:
-    authority, certificate, key = credentials.authority, credentials.certificate, credentials.key
+    authority = credentials.authority
+    certificate = credentials.certificate
+    key = credentials.key
     try:
         context = ssl.create_default_context(cafile=authority or None)
     except OSError as error:

@@ -78,7 +78,8 @@ class Journal:
         """Return the report of a run that has ended at a wall-clock time [s]."""
         events = sorted(self._events.values(), key=lambda event: event.time)
         origin = min([one.time for one in events if one.kind == "join"] or [events[0].time])
-        outages, away = list[Outage](), dict[int, int]()
+        outages = list[Outage]()
+        away = dict[int, int]()
         for rank, _, kind, time, step, cause in events:
             time = max(0.0, time - origin)
             if kind in (*LOSSES, "absent") and rank not in away:
@@ -88,7 +89,8 @@ class Journal:
                 index = away.pop(rank)
                 outages[index] = outages[index]._replace(stop=time, stop_step=step)
         stalls = [(a - origin, min(b, end) - origin) for a, b in self._stalls if a < end]
-        duration, wasted = end - origin, 0.0
+        duration = end - origin
+        wasted = 0.0
         for rank in range(self._size):
             own = [(one.start, one.stop or duration) for one in outages if one.rank == rank]
             wasted += sum(min(b, duration) - a for a, b in _merge(own + stalls) if a < duration)
@@ -109,7 +111,8 @@ class Journal:
 
 
 def _describe(event: LogEntry) -> str:
-    rank, step = f"rank {event.rank}", f"after step {event.step}"
+    rank = f"rank {event.rank}"
+    step = f"after step {event.step}"
     return {
         "join": f"{rank} has joined: {event.cause}",
         "absent": f"{rank} {event.cause}",

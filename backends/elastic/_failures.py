@@ -66,14 +66,19 @@ class Arbiter:
         report: Callable[[LogEntry], None],
         end: Callable[[], NoReturn],
     ) -> None:
-        self._mailbox, self._keys, self._generation = mailbox, keys, generation
-        self._count_steps, self._report, self._end = count_steps, report, end
+        self._mailbox = mailbox
+        self._keys = keys
+        self._generation = generation
+        self._count_steps = count_steps
+        self._report = report
+        self._end = end
         self._timeout = mailbox.options.collective_timeout
         self._patience = mailbox.options.progress_timeout or mailbox.settings.timeout / 2
         self._broken = BrokenLinks(mailbox, keys, generation)
         self._undecided: set[Peer] = set()
         self._probes: dict[Peer, tuple[WorkerReceipt, float]] = {}
-        self._ticked_at, self._thawed_at = time.monotonic(), -math.inf
+        self._ticked_at = time.monotonic()
+        self._thawed_at = -math.inf
         self.stranded: MembershipError | None = None
         with mailbox.lock:
             if mailbox.generations - {generation}:  # its tickets and messages would be mistaken
@@ -104,7 +109,8 @@ class Arbiter:
 
     def _answer_calls(self) -> None:
         """Keep the workers that cannot reach this member from founding a new generation."""
-        mailbox, calls = self._mailbox, RollCall(self._keys, self._generation, self._timeout)
+        mailbox = self._mailbox
+        calls = RollCall(self._keys, self._generation, self._timeout)
         while not self._is_over:
             members = sum(one.is_member and not one.is_suspect for one in [*mailbox.peers.values()])
             if mailbox.me.has_joined and members < mailbox.settings.size:
@@ -149,7 +155,9 @@ class Arbiter:
 
     def _await_verdict(self, peer: Peer, verdict: LogEntry) -> None:
         """Retry :meth:`_try_verdict` until there is a verdict, or this worker is stranded."""
-        mailbox, began, waited = self._mailbox, time.monotonic(), 0.0
+        mailbox = self._mailbox
+        began = time.monotonic()
+        waited = 0.0
         try:
             while self.stranded is None:
                 asked = time.monotonic()
@@ -173,7 +181,9 @@ class Arbiter:
 
     def _try_verdict(self, peer: Peer, verdict: LogEntry, waited: float) -> bool:
         """Read or write the verdict on a peer, if it is time; return whether there is one."""
-        mailbox, keys, me = self._mailbox, self._keys, self._mailbox.me
+        mailbox = self._mailbox
+        keys = self._keys
+        me = self._mailbox.me
         # Links of one partition break within a heartbeat of each other, a fifth of the timeout.
         # Meanwhile the launcher of a worker that has died writes the true cause.
         is_due = waited > self._timeout * (0.25 + self._compute_head_start())
@@ -228,7 +238,8 @@ class Arbiter:
 
     def _is_admitted(self, peer: Peer) -> bool:
         """Return whether a lost peer is a member, which its link may have broken before it said."""
-        mailbox, name = self._mailbox, (peer.rank, peer.start)
+        mailbox = self._mailbox
+        name = (peer.rank, peer.start)
         if peer.ticket is not None:
             return True
         members = [one for one in mailbox.others if one.ticket is not None]
@@ -288,7 +299,8 @@ class Arbiter:
 
     def _strand(self, error: StoreUnreachableError) -> None:
         """Give up all peers, since this worker cannot agree with them without the store."""
-        mailbox, options = self._mailbox, self._mailbox.options
+        mailbox = self._mailbox
+        options = self._mailbox.options
         with mailbox.lock:
             self.stranded = self.stranded or MembershipError(
                 f"rank {mailbox.me.rank} stops, because the members have changed and it {error} "

@@ -72,8 +72,12 @@ class LaunchedWorker(WorkerProcess):
     def __init__(self, options: ElasticOptions, settings: Settings) -> None:
         if options.slots is not None:
             raise ArgumentError("slots has no effect in init(), where the launcher sets the rank")
-        env, self._options, self._cwd = os.environ, options, os.getcwd()
-        self._env, self._began, self._signals = dict(env), time.monotonic(), SignalLog()
+        env = os.environ
+        self._options = options
+        self._cwd = os.getcwd()
+        self._env = dict(env)
+        self._began = time.monotonic()
+        self._signals = SignalLog()
         self._restart_state = (
             _RestartState(*json.loads(env.pop(_RUN))) if _RUN in env else _RestartState("", "")
         )
@@ -83,7 +87,8 @@ class LaunchedWorker(WorkerProcess):
         check_port_count(options.ports, int(env.get("LOCAL_WORLD_SIZE") or 1))
         self._temporary = create_private_directory()
         self._directory = self._temporary.name
-        self._journal, self._worker = Journal(size), None
+        self._journal = Journal(size)
+        self._worker = None
         try:
             one_host = (
                 env.get("LOCAL_WORLD_SIZE") == str(size) or env.get("GROUP_WORLD_SIZE") == "1"
@@ -104,7 +109,8 @@ class LaunchedWorker(WorkerProcess):
             elif size > 1 and "TORCHELASTIC_RESTART_COUNT" in env:
                 location = self._name_attempt(location, rank, size, settings.timeout)
             self._restart_state = self._restart_state._replace(name=location.name)
-            self._rank, local_rank = rank, int(env["LOCAL_RANK"])
+            self._rank = rank
+            local_rank = int(env["LOCAL_RANK"])
             settings = settings._replace(size=size)
             self._worker = Worker(
                 rank, local_rank, options, settings, location, token, self._directory, self
@@ -184,14 +190,17 @@ class LaunchedWorker(WorkerProcess):
 
     def finish(self, error: BaseException | None) -> None:
         """End this worker's part in the run, after the script's uncaught exception if any."""
-        worker, is_first, end = self._worker, self._is_first(), time.time()
+        worker = self._worker
+        is_first = self._is_first()
+        end = time.time()
         try:
             if worker is not None and worker.mailbox.me.has_joined:
                 if error is not None:
                     self._recover(worker, error)
                     return
                 worker.finish()
-                size, patience = self.comm.size, self._options.collective_timeout
+                size = self.comm.size
+                patience = self._options.collective_timeout
                 if worker.departure.has_left:
                     self._keep_store(worker)
                     return

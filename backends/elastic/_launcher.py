@@ -51,7 +51,8 @@ _OF_EVERY_WORKER = (
     "scipy.sparse.csgraph",
 )
 
-_FIRST_DELAY, _LONGEST_DELAY = 0.25, 30.0
+_FIRST_DELAY = 0.25
+_LONGEST_DELAY = 30.0
 """Back-off before a restart, which doubles until the slot's worker has rejoined [s]."""
 
 _POLL = 0.25
@@ -99,10 +100,15 @@ class Launcher:
         keys: Keys,
         output: Sequence[int],
     ) -> None:
-        self._progress, self._slots = progress, [*progress]
-        self._settings, self._template = settings, template
-        self._server, self._keys, self._output = server, keys, output
-        self._options, self._survives = template.options, settings.missing != "error"
+        self._progress = progress
+        self._slots = [*progress]
+        self._settings = settings
+        self._template = template
+        self._server = server
+        self._keys = keys
+        self._output = output
+        self._options = template.options
+        self._survives = settings.missing != "error"
         self._actions: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._journal = Journal(settings.size)
         self._processes: dict[int, _Process] = {}
@@ -114,9 +120,11 @@ class Launcher:
         self._raised: dict[int, tuple[Failure, RemainingRun]] = {}  # until the slot has rejoined
         self._exceptions = dict.fromkeys(progress, 0)
         self._kill_at: float | None = None
-        self._observed, self._stops = -1, False
+        self._observed = -1
+        self._stops = False
         self._dead: list[_Process] = []
-        self._has_ended, self._is_terminated = threading.Event(), threading.Event()
+        self._has_ended = threading.Event()
+        self._is_terminated = threading.Event()
 
     def run(self, *, hosts: bool) -> Outcome:
         """Run the slots; a site that ``hosts`` the store of others then stays for them."""
@@ -146,7 +154,8 @@ class Launcher:
         return not is_complete and any(one.is_interrupted for one in results)
 
     def _keep_store(self) -> None:
-        size, patience = self._settings.size, self._options.collective_timeout
+        size = self._settings.size
+        patience = self._options.collective_timeout
         if self._failures:
             time.sleep(4 * _POLL if self._raised else 0.0)  # the other sites read why the run ends
         elif any(one.steps is not None for one in self._results.values()):
@@ -226,17 +235,20 @@ class Launcher:
             case "stall", start, end:
                 self._journal.add_stall(start, end)
             case "record", *fields:
-                process.is_observed, process.records[fields[0]] = True, StepRecord(*fields)
+                process.is_observed = True
+                process.records[fields[0]] = StepRecord(*fields)
                 self._forward_observations()
             case ("saving",):
                 process.kill_at = time.monotonic() + self._options.shutdown_timeout
             case ("saved",):
                 process.kill_at = time.monotonic() + GRACE  # threads of its program may not end
             case "failed", failure, remainder:
-                process.ending, process.outcome = "failed", failure
+                process.ending = "failed"
+                process.outcome = failure
                 self._handle_exception(process, failure, remainder)
             case ending, *values:
-                process.ending, process.outcome = ending, values[0] if values else None
+                process.ending = ending
+                process.outcome = values[0] if values else None
 
     def _handle_event(self, event: LogEntry) -> None:
         self._journal.add(event)
@@ -265,7 +277,8 @@ class Launcher:
             return
         if all(failure.text != other.text for other, _ in self._raised.values()):
             logger.error("rank %d has raised an exception:\n%s", process.rank, failure.text.strip())
-        process.remainder, self._raised[process.rank] = rest, (failure, rest)
+        process.remainder = rest
+        self._raised[process.rank] = (failure, rest)
         is_rare = time.monotonic() > process.began + RECOVERED
         self._exceptions[process.rank] = 1 if is_rare else self._exceptions[process.rank] + 1
 
@@ -328,7 +341,8 @@ class Launcher:
         rank = process.rank
         self._dead.append(self._processes.pop(rank))
         process.connection.close()
-        kind, value = process.ending, process.outcome
+        kind = process.ending
+        value = process.outcome
         if event is not None and kind != "dismissed":
             self._journal.add(event)
         failure = value if isinstance(value, Failure) else Failure("ended", None, str(code))
@@ -358,7 +372,8 @@ class Launcher:
 
     def _restart(self, rank: int, kind: Ending | None, code: int, failure: Failure) -> None:
         """Schedule the next worker of a slot, unless that would be of no use."""
-        attempts, most = self._attempts[rank], self._options.max_restarts
+        attempts = self._attempts[rank]
+        most = self._options.max_restarts
         if kind == "failed":
             attempts = max(attempts, self._exceptions[rank] - 1)
         is_hopeless = kind == "late" or (kind == "cut off" and not self._has_members(rank))
@@ -384,7 +399,8 @@ class Launcher:
 
     def _forward_observations(self) -> None:
         """Pass the steps to the observer that all workers which take part have reached."""
-        observer, live = self._settings.observer, [*self._processes.values()]
+        observer = self._settings.observer
+        live = [*self._processes.values()]
         everyone = live + (dead := [one for one in self._dead if one.records])
         while observer and (steps := [min(one.records) for one in everyone if one.records]):
             step = min(steps)
@@ -396,14 +412,16 @@ class Launcher:
                 records = [StepRecord(step, None, 0.0, 0, 0)] * self._settings.size
                 for process, record in found.items():
                     records[process.rank] = record
-                self._observed, self._stops = step, observer.collect(observation(records))
+                self._observed = step
+                self._stops = observer.collect(observation(records))
             for process in found if observer.live else ():
                 with suppress(OSError):
                     process.connection.send(self._stops)
         self._dead = dead
 
     def _build_outcome(self) -> Outcome:
-        settings, results = self._settings, self._results
+        settings = self._settings
+        results = self._results
         last = max((one.steps for one in results.values() if one.steps is not None), default=None)
         # An exception after the last step, as in saving the result, is not made good by the others.
         late = {
@@ -416,7 +434,8 @@ class Launcher:
             errors = (one.error for one in failures.values() if one.error is not None)
             error = error_of(failures, settings.size, {}) or next(errors, None)
             raise error or LeftBehindError("no worker of this site has finished the run")
-        ranks, end = range(settings.size), max(one.seconds for one in results.values())
+        ranks = range(settings.size)
+        end = max(one.seconds for one in results.values())
         ended = max(one.ended for one in results.values())
         messages = sum(one.messages for one in results.values())
         nbytes = sum(one.bytes for one in results.values())

@@ -140,18 +140,23 @@ class _Check:
                 "pass an address that they can reach in --join"
             )
         check_port_count(options.ports, 1)
-        self._options, self._token, self._notify, self._stack = options, token, notify, stack
+        self._options = options
+        self._token = token
+        self._notify = notify
+        self._stack = stack
         self._location = location = place_store(location, options)
         self._hosted = host_store(location) if location.kind == "tcp" else None
         self._open_keys = partial(Keys, token=token, attempt=services.TIMEOUT, patience=0.0)
         self._keys = self._open_keys(location)
-        self._wait, self._deadline = wait, time.monotonic() + wait
+        self._wait = wait
+        self._deadline = time.monotonic() + wait
         self._settings = {"dectool": sys.modules["dectool"].__version__, "encrypt": options.encrypt}
         self.report = LinkReport(str(location))
 
     def run(self, sites: int) -> None:
         """Check against the run's workers or the other doctors, whichever are there first."""
-        report, location = self.report, self._location
+        report = self.report
+        location = self._location
         reader, addresses = self._await_store()
         report.store = "no run" if self._hosted is None else "hosted by this command"
         if not addresses:
@@ -168,7 +173,8 @@ class _Check:
                         self._check_doctors(appointment, seats)
                         return
                     self._pause(appointment.sites, has_notified=has_notified)
-                    has_notified, (reader, addresses) = True, self._find_workers()
+                    has_notified = True
+                    (reader, addresses) = self._find_workers()
         assert reader is not None
         self._check_workers(reader, addresses)
 
@@ -263,7 +269,8 @@ class _Check:
             self._compare(seat.address.host, seat.settings)
         ends = [] if fixes else self._connect([([], [one.address]) for one in others.values()])
         # One site measures at a time, or two transfers would share a link.
-        turn, began = _TURN * len(others), time.monotonic()
+        turn = _TURN * len(others)
+        began = time.monotonic()
         if ends and appointment.index:
             appointment.await_result(appointment.index - 1, began + turn * appointment.index)
         for link, listener in ends:
@@ -279,9 +286,12 @@ class _Check:
 
     def _listen(self, stack: ExitStack, *, encrypts: bool) -> PeerAddress:
         """Listen where the first worker of this site would, until ``stack`` closes."""
-        options, report = self._options, self.report
+        options = self._options
+        report = self.report
         self._bind, self._host = find_own_address(self._location, options)
-        report.bind, report.address, report.encrypt = self._bind, self._host, encrypts
+        report.bind = self._bind
+        report.address = self._host
+        report.encrypt = encrypts
         credentials = Credentials(derive_key(self._token, "streams"), encrypts=encrypts)
         self._streams = stack.enter_context(closing(Streams(credentials, services.STALL, 0)))
         services.offer_link_services(self._streams, options.streams)
@@ -294,9 +304,11 @@ class _Check:
 
     def _listen_on_range(self, stack: ExitStack) -> list[int]:
         """Listen on the other free ports too, and return all."""
-        own, ports = self._streams.listener, [self._port]
+        own = self._streams.listener
+        ports = [self._port]
         spare = stack.enter_context(closing(Listener(own.credentials, services.STALL)))
-        spare.name, spare.services["knock"] = own.name, own.services["knock"]
+        spare.name = own.name
+        spare.services["knock"] = own.services["knock"]
         for port in self._options.ports or (0,):
             try:
                 if len(ports) < services.MOST_PORTS:
@@ -329,10 +341,8 @@ class _Check:
     def _try_ports(
         self, ranks: list[int], addresses: list[PeerAddress]
     ) -> tuple[Link, Address | None]:
-        own, listeners = (
-            self._streams.listener,
-            [one.locate_streams(is_near=False) for one in addresses],
-        )
+        own = self._streams.listener
+        listeners = [one.locate_streams(is_near=False) for one in addresses]
         tries: dict[int, Callable[[], str | None]] = {}
         for address, listener in zip(addresses, listeners, strict=True):
             if address.key is not None and address.tcp is not None:  # a doctor has only one port

@@ -164,13 +164,15 @@ def measure_link(address: Address, own: Streams, back: Address | None, count: in
     credentials = own.listener.credentials
     with call(address, credentials, "measure") as connection:
         connection.deadline += STALL
-        theirs, echoes = connection.read_json(), list[float]()
+        theirs = connection.read_json()
+        echoes = list[float]()
         while len(echoes) < _ECHOES and sum(echoes) < 0.5:
             began = time.perf_counter()
             connection.write_json(None)
             connection.read_json()
             echoes.append(time.perf_counter() - began)
-        count, round_trip = count or theirs, min(echoes)
+        count = count or theirs
+        round_trip = min(echoes)
         connection.write_json([back, count, round_trip])
         sent = _send_load(connection, credentials, address, count, round_trip)
         return Speed(round_trip, sent, None if back is None else _receive_load(connection, own))
@@ -201,7 +203,9 @@ def _send_load(
 ) -> float:
     """Send growing transfers, which open the streams and TCP's windows; return the last's rate."""
     block = np.random.default_rng(0).integers(0, 256, FRAME, np.uint8)  # a VPN may compress
-    duration, size, left = max(_DURATION, 10 * round_trip), SMALLEST, MOST_BYTES
+    duration = max(_DURATION, 10 * round_trip)
+    size = SMALLEST
+    left = MOST_BYTES
     # Under a name of its own, so that the receiver keeps these transfers apart from all others.
     with (
         closing(Listener(credentials, STALL)) as own,
@@ -218,7 +222,8 @@ def _send_load(
             connection.read_json()
             seconds = time.perf_counter() - began
             # The way there and the way of the receipt are latency, in which the link is idle.
-            rate, left = size / max(seconds - round_trip, seconds / 2), left - size
+            rate = size / max(seconds - round_trip, seconds / 2)
+            left = left - size
             is_warm = left + size < MOST_BYTES
             if (is_warm and seconds > 0.6 * duration) or left < size:
                 connection.write_json({"rate": rate})
@@ -239,17 +244,20 @@ class _Drain:
 
 def _receive_load(connection: Connection, streams: Streams) -> float:
     """Do the other part of :func:`_send_load`, and return the same rate."""
-    left, connection.deadline = MOST_BYTES, time.monotonic() + STALL
+    left = MOST_BYTES
+    connection.deadline = time.monotonic() + STALL
     with closing(streams.find_inbox(str(connection.read_json(1 << 12)))) as inbox:
         while "rate" not in (request := connection.read_json(1 << 12)):
             if not (type(size := request["size"]) is int and 0 < size <= left):
                 raise ValueError(f"a transfer of {size!r} bytes, when {left} are left")
-            arrival, arrived = inbox.claim(request["number"], size), threading.Event()
+            arrival = inbox.claim(request["number"], size)
+            arrived = threading.Event()
             arrival.attach(_Drain())
             arrival.call_when_done(arrived.set)
             connection.write_json(None)
             if not arrived.wait(STALL):
                 raise TimeoutError("timed out")
-            left, connection.deadline = left - size, time.monotonic() + STALL
+            left = left - size
+            connection.deadline = time.monotonic() + STALL
             connection.write_json(None)
     return float(request["rate"])

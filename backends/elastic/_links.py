@@ -50,7 +50,8 @@ from dectool.errors import BackendError
 _UP = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 _DOWN = int(zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED | zmq.EVENT_CONNECT_RETRIED)
 _STOPPED = int(zmq.EVENT_MONITOR_STOPPED)
-_LAST, _MORE = int(zmq.DONTWAIT), int(zmq.DONTWAIT) | int(zmq.SNDMORE)
+_LAST = int(zmq.DONTWAIT)
+_MORE = int(zmq.DONTWAIT) | int(zmq.SNDMORE)
 
 _PATH_CHECK_INTERVAL = 0.2
 """Time between checks that the Unix socket still has its name [s]; a restart takes longer."""
@@ -107,7 +108,8 @@ class PeerSocket:
     """A socket to one peer, on which any thread may send."""
 
     def __init__(self, push: zmq.Socket[bytes]) -> None:
-        self._push, self._lock = push, threading.Lock()  # ZeroMQ's sockets are not thread-safe
+        self._push = push
+        self._lock = threading.Lock()  # ZeroMQ's sockets are not thread-safe
 
     def send(self, frames: Sequence[Frame]) -> None:
         """Queue the frames of a message, or drop them if the link is down; never blocks."""
@@ -214,7 +216,8 @@ class Sockets:
     def _listen(self, interface: str, host: str, ports: Sequence[int] | None) -> None:
         # These options apply to later calls of bind, so the Unix socket stays unencrypted.
         public, self._pull.curve_secretkey = zmq.curve_keypair()
-        self._pull.curve_server, self._pull.zap_domain = True, b"dectool"
+        self._pull.curve_server = True
+        self._pull.zap_domain = b"dectool"
 
         def bind(port: int) -> int:
             self._pull.bind(f"tcp://{interface}:{port or '*'}")
@@ -230,7 +233,8 @@ class Sockets:
         created = self._context.socket(kind)
         milliseconds = max(5, int(1000 * timeout))
         # The timer starts at the first ping after the last sign of life.
-        created.heartbeat_ivl, created.heartbeat_timeout = milliseconds // 5, 4 * milliseconds // 5
+        created.heartbeat_ivl = milliseconds // 5
+        created.heartbeat_timeout = 4 * milliseconds // 5
         created.connect_timeout = created.handshake_ivl = milliseconds
         created.sndhwm = created.rcvhwm = 0  # they count messages; the mailbox limits bytes
         return created
@@ -256,12 +260,15 @@ class Sockets:
                 f"{TOKEN} at every site, and pass a join address that all of them can reach"
             )
         push = self._create_socket(zmq.PUSH, timeout)
-        push.reconnect_ivl, push.reconnect_ivl_max = 50, min(1000, max(50, int(500 * timeout)))
-        endpoint, is_near = f"ipc://{address.path}", self.is_near(address)
+        push.reconnect_ivl = 50
+        push.reconnect_ivl_max = min(1000, max(50, int(500 * timeout)))
+        endpoint = f"ipc://{address.path}"
+        is_near = self.is_near(address)
         if not is_near and address.key:
             push.curve_secretkey = self._secret
             push.curve_publickey = zmq.curve_public(self._secret)
-            push.curve_serverkey, endpoint = address.key.encode(), f"tcp://{address.tcp}"
+            push.curve_serverkey = address.key.encode()
+            endpoint = f"tcp://{address.tcp}"
         name = f"inproc://{os.urandom(8).hex()}"
         monitor = self._context.socket(zmq.PAIR)
         push.monitor(name, _UP | _DOWN | _STOPPED)
@@ -274,11 +281,14 @@ class Sockets:
 
     def _receive(self) -> None:
         # ZeroMQ's descriptors only signal that a socket may have changed; then it is drained.
-        poller, watched = select.poll(), dict[int, zmq.Socket[bytes]]()
-        wake, zap = self._wake_read.fileno(), self._zap.fileno()
+        poller = select.poll()
+        watched = dict[int, zmq.Socket[bytes]]()
+        wake = self._wake_read.fileno()
+        zap = self._zap.fileno()
         for descriptor in (wake, zap, self._pull.fileno()):
             poller.register(descriptor, select.POLLIN)
-        ready, inspected = {zap}, time.monotonic()
+        ready = {zap}
+        inspected = time.monotonic()
         while not self._is_closed:
             if time.monotonic() >= inspected + _PATH_CHECK_INTERVAL:
                 inspected = time.monotonic()
@@ -303,7 +313,8 @@ class Sockets:
         paths = self.address.path, self.address.locate_streams(is_near=True).host
         if not all(map(os.path.exists, paths)):
             with suppress(OSError, zmq.ZMQError):
-                self._pull.curve_server, self._pull.zap_domain = False, _LOCAL
+                self._pull.curve_server = False
+                self._pull.zap_domain = _LOCAL
                 self._listen_here()
 
     def _drain(self) -> None:
@@ -344,8 +355,11 @@ class _LinkMonitor:
         timeout: float,
         changed: Callable[[LinkState], None],
     ) -> None:
-        self._probe, self._changed = partial(probe, address, timeout, is_near=is_near), changed
-        self._lock, self._state, self._is_probing = threading.Lock(), LinkState.SILENT, False
+        self._probe = partial(probe, address, timeout, is_near=is_near)
+        self._changed = changed
+        self._lock = threading.Lock()
+        self._state = LinkState.SILENT
+        self._is_probing = False
 
     def report(self, is_up: bool) -> None:
         """Handle an event of the link; each failed attempt to reconnect is one."""

@@ -66,7 +66,8 @@ class WorkerMailbox(Mesh):
 
     def find(self, rank: int, channel: Channel) -> Peer:
         """Return the worker at the other end of a channel; a lost one if there is none."""
-        tag, peer = channel[0], self.peers.get(rank)
+        tag = channel[0]
+        peer = self.peers.get(rank)
         life = tag.lives[rank] if type(tag) is Reliable and tag.lives is not None else None
         if peer is not None and life in (None, peer.life):
             return peer
@@ -76,7 +77,8 @@ class WorkerMailbox(Mesh):
 
     def post(self, message: Message, dest: int, channel: Channel, *, counted: bool = True) -> None:
         """Send a message of the program, unless the peer cannot use it."""
-        peer, label = self.find(dest, channel), Label.of(channel)
+        peer = self.find(dest, channel)
+        label = Label.of(channel)
         is_internal = peer is self.me and label.view is not None
         if counted and not is_internal:
             self.count(1, message.nbytes)
@@ -167,7 +169,8 @@ class WorkerMailbox(Mesh):
     ) -> WorkerReceipt:
         """Send a request; its handler gets a name for :meth:`answer` before the arguments."""
         receipt = WorkerReceipt(peer.rank, channel, Label(str(next(self._calls))))
-        receipt.convert, receipt.is_urgent = convert, is_urgent
+        receipt.convert = convert
+        receipt.is_urgent = is_urgent
         with self.lock:  # first, since the answer may arrive before `send` returns
             self._await(peer, receipt)
         if receipt.content is PENDING:
@@ -219,7 +222,8 @@ class WorkerMailbox(Mesh):
 
     def _explain_absence(self, peer: Peer, receipt: WorkerReceipt) -> str | None:
         """Return why the message of a receipt will not come, or ``None`` while it may."""
-        label, is_answer = receipt.label, receipt.convert is not None
+        label = receipt.label
+        is_answer = receipt.convert is not None
         if label.view in self._revoked:
             return "whose group has lost a member"
         # After its program, a worker still answers calls and takes part in a closing report.
@@ -249,7 +253,8 @@ class WorkerMailbox(Mesh):
         """Block until all receipts are complete; return their contents, or raise one of them."""
         left = [one for one in reversed(receipts) if one.content is PENDING]
         if left:
-            start, waiter = time.time(), threading.Condition(self.lock)
+            start = time.time()
+            waiter = threading.Condition(self.lock)
 
             def done() -> bool:
                 while left and left[-1].content is not PENDING:

@@ -53,7 +53,8 @@ class Mesh:
     links: Sockets
 
     def __init__(self, rank: int, options: ElasticOptions, settings: Settings) -> None:
-        self.options, self.settings = options, settings
+        self.options = options
+        self.settings = settings
         self.survives = settings.missing != "error"
         self.lock = threading.RLock()
         self.me = Peer(rank, -1, None)
@@ -104,7 +105,8 @@ class Mesh:
             link = self.links.connect(
                 address, self._heartbeat_timeout, partial(self._on_link_state, peer)
             )
-            own, on_no_stream = (self.me.rank, self.me.start), partial(self._on_no_stream, peer)
+            own = (self.me.rank, self.me.start)
+            on_no_stream = partial(self._on_no_stream, peer)
             peer.conversation = Conversation(
                 own, self.links, address, link, self.options, on_no_stream
             )
@@ -135,7 +137,8 @@ class Mesh:
         with self.lock:
             if peer.lost is not None or peer is self.me:
                 return
-            peer.lost, peer.changed_at = cause, time.monotonic()
+            peer.lost = cause
+            peer.changed_at = time.monotonic()
             if peer.conversation is not None:
                 peer.conversation.end()
             self.update(peer)
@@ -158,7 +161,8 @@ class Mesh:
             peer.was_reached |= is_up
             peer.was_silent |= not is_up
             if peer.is_suspect == is_up:  # a change; a link also repeats its state
-                peer.is_suspect, peer.changed_at = not is_up, time.monotonic()
+                peer.is_suspect = not is_up
+                peer.changed_at = time.monotonic()
                 peer.needed_at = math.inf
                 if peer.is_suspect and peer.lost is None:
                     watch = partial(self._watch_silence, peer, peer.changed_at)
@@ -225,7 +229,8 @@ class Mesh:
 
     def _on_status(self, peer: Peer, message: None, status: Status) -> None:
         with self.lock:
-            theirs, own = status.get("generation"), self.me.status.get("generation")
+            theirs = status.get("generation")
+            own = self.me.status.get("generation")
             if theirs is not None and own not in (None, theirs):
                 # View names repeat in each generation, so its packets could revoke one of ours.
                 self.mark_lost(peer, "belongs to another generation")
@@ -357,7 +362,8 @@ class Mesh:
         Raises:
             DeadlockError: The time is up.
         """
-        settings, waiter = self.settings, waiter or threading.Condition(self.lock)
+        settings = self.settings
+        waiter = waiter or threading.Condition(self.lock)
         timeout = settings.timeout if timeout is None else timeout
         # Python takes a thread of C++ for a daemon, but autograd's runs the program's backward().
         thread = threading.current_thread()
@@ -365,7 +371,8 @@ class Mesh:
         if self.recorder is not None and is_program:
             check = done
             done = self.recorder.timed_wait(lambda: bool(check()), missing)
-        began, has_reported = time.monotonic(), False
+        began = time.monotonic()
+        has_reported = False
         with self.lock:
             self._waiters[waiter] = None if missing is tuple else missing
             try:

@@ -38,7 +38,10 @@ class Meter:
         """Note the time [s], the run's step and the bytes sent so far."""
         if step == self._step:
             return
-        first, last, rounds, self._step = self._first, self._last, self._rounds, step
+        first = self._first
+        last = self._last
+        rounds = self._rounds
+        self._step = step
         # It counts calls, since the run's step jumps when a checkpoint is loaded.
         self._last = reading = _Reading(now, 0 if last is None else last.steps + 1, nbytes)
         if first is None or last is None:
@@ -55,10 +58,12 @@ class Meter:
 
     def measure_rates(self, now: float) -> tuple[float, float] | tuple[None, None]:
         """Return steps per second and bytes per second, once there has been a step."""
-        rounds, last = [*self._rounds], self._last
+        rounds = [*self._rounds]
+        last = self._last
         if last is None or not last.steps:
             return None, None
-        start, end = rounds[0], rounds[-1]
+        start = rounds[0]
+        end = rounds[-1]
         longest = max((b.time - a.time for a, b in itertools.pairwise(rounds)), default=0.0)
         if now - end.time >= longest:  # the next round is overdue
             start = end if now - end.time > max(_WINDOW, 2 * longest) else start

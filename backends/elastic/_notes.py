@@ -57,13 +57,15 @@ class VersionedStore:
     """The methods of ``torch.distributed.Store`` on write-once keys, one for each version."""
 
     def __init__(self, keys: Keys, generation: int) -> None:
-        self._keys, self._prefix = keys, f"{generation} script"
+        self._keys = keys
+        self._prefix = f"{generation} script"
         self._latest: dict[str, tuple[int, bytes | None]] = {}
 
     def _read(self, key: str) -> tuple[int, bytes | None]:
         version, value = self._latest.get(key, (0, None))
         while (found := self._keys.get(f"{self._prefix} {version + 1} {key}")) is not None:
-            version, value = version + 1, None if found[0] is None else bytes.fromhex(found[0])
+            version = version + 1
+            value = None if found[0] is None else bytes.fromhex(found[0])
         self._latest[key] = version, value
         return version, value
 

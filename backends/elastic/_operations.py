@@ -72,7 +72,8 @@ class ElasticClock(WallClock):
 
     def observe(self, step: int, value: object) -> None:
         """Pass ``value`` to the run's observer; the time this takes is subtracted."""
-        before, mailbox = time.perf_counter(), self._worker.mailbox
+        before = time.perf_counter()
+        mailbox = self._worker.mailbox
         self._worker.host.observe(step, value, self.now(), mailbox.messages, mailbox.bytes)
         self.start += time.perf_counter() - before
 
@@ -84,7 +85,8 @@ class ElasticOperations(StreamingOperations):
     has_windows: ClassVar[bool] = True
 
     def __init__(self, worker: Worker, clock: Clock, *, local_size: int) -> None:
-        self.worker, self.mailbox = worker, worker.mailbox
+        self.worker = worker
+        self.mailbox = worker.mailbox
         size = self.mailbox.settings.size
         super().__init__(self.mailbox.me.rank, size, clock, local_size=local_size)
         self.in_background = False
@@ -108,7 +110,8 @@ class ElasticOperations(StreamingOperations):
 
     def wait(self, pending: Sequence[Pending]) -> list[Any]:
         """Block until all are complete; return the results."""
-        mailbox, receipts = self.mailbox, cast("Sequence[WorkerReceipt]", pending)
+        mailbox = self.mailbox
+        receipts = cast("Sequence[WorkerReceipt]", pending)
         contents = mailbox.wait(receipts)
         # Without a policy, a missing message is a deadlock, or follows from the error of a loss.
         if not self.loses and (absent := [r for r in receipts if type(r.content) is Missing]):
@@ -131,7 +134,9 @@ class ElasticOperations(StreamingOperations):
 
     def background(self, work: Callable[[Self], object]) -> Pending:
         """Run a blocking operation in a thread."""
-        (twin, number), mailbox, running = self.twin(), self.mailbox, self.worker.running
+        (twin, number) = self.twin()
+        mailbox = self.mailbox
+        running = self.worker.running
         twin.in_background = True
         if mailbox.recorder is not None:
             work = mailbox.recorder.timed_work(work, f"operation {number}")
@@ -168,7 +173,8 @@ class ElasticOperations(StreamingOperations):
 
     def await_transfer(self, transfer: Transfer, peer: int, channel: Channel) -> Missing | None:
         """Block until a transfer to or from a rank is done, or return why it never will be."""
-        mailbox, rank = self.mailbox, self.world(peer)
+        mailbox = self.mailbox
+        rank = self.world(peer)
         missing: Missing | None = None
         if not transfer.is_done:
             (missing,) = self.wait([mailbox.expect_transfer(transfer, rank, channel)])
@@ -182,7 +188,8 @@ class ElasticOperations(StreamingOperations):
         self, x: object, dtypes: Collection[str], rows: int = 0
     ) -> tuple[tuple[Buffer, ...], Layout]:
         """Leave arrays on their device, if the group is on one machine and cannot lose a rank."""
-        session, mailbox = self.worker.devices, self.mailbox
+        session = self.worker.devices
+        mailbox = self.mailbox
         if not (session.direct and session.native) or self.size == 1 or self.rejoining:
             return self.pack(x, rows)
         peers = [mailbox.peers.get(self.world(rank)) for rank in range(self.size)]
@@ -204,7 +211,9 @@ class ElasticOperations(StreamingOperations):
         self, buffers: Sequence[Buffer], layout: Layout, op: str, algorithm: str
     ) -> Sequence[Buffer]:
         """Return the reduction over all ranks."""
-        call, name, done = Collective("all_reduce"), f"allreduce({op})", None
+        call = Collective("all_reduce")
+        name = f"allreduce({op})"
+        done = None
         if are_on_device(buffers):
             done = (
                 run_collective(self, call, name, buffers, layout) if algorithm == "auto" else None
@@ -214,7 +223,9 @@ class ElasticOperations(StreamingOperations):
 
     def broadcast(self, buffers: Sequence[Buffer], layout: Layout, root: int) -> Sequence[Buffer]:
         """Return the value of rank ``root``."""
-        call, name, done = Collective("broadcast", root=root), f"broadcast(root={root})", None
+        call = Collective("broadcast", root=root)
+        name = f"broadcast(root={root})"
+        done = None
         if are_on_device(buffers):
             done = run_collective(self, call, name, buffers, layout)
             buffers = done or all_of_host(buffers)
@@ -232,7 +243,9 @@ class ElasticOperations(StreamingOperations):
         self, buffers: Sequence[Buffer], layout: Layout, op: str
     ) -> Sequence[Buffer]:
         """Return the reduction of all ranks' rows for this one."""
-        call, name, done = Collective("reduce_scatter"), f"reduce_scatter({op})", None
+        call = Collective("reduce_scatter")
+        name = f"reduce_scatter({op})"
+        done = None
         if are_on_device(buffers):
             done = run_collective(self, call, name, buffers, layout)
             buffers = done or all_of_host(buffers)
@@ -256,7 +269,8 @@ class FallibleOperations(ElasticOperations, Fallible):
 
     def __init__(self, worker: Worker, clock: Clock, *, local_size: int) -> None:
         super().__init__(worker, clock, local_size=local_size)
-        self._admission, self._arbiter = worker.admission, worker.arbiter
+        self._admission = worker.admission
+        self._arbiter = worker.arbiter
         self.survivors = survivors = Survivors(late=not self.mailbox.me.has_joined)
         self._admission.get_position = lambda: survivors.position
         self._base = 0
@@ -285,7 +299,8 @@ class FallibleOperations(ElasticOperations, Fallible):
     @property
     def site(self) -> Site:
         """The slots of this worker's command; if that has all, those on its machine."""
-        options, own = self.mailbox.options, self.mailbox.links.address.machine
+        options = self.mailbox.options
+        own = self.mailbox.links.address.machine
         peers = [*self.mailbox.peers.values()]
         ranks = options.slots or [
             one.rank for one in peers if one.address and one.address.machine == own
@@ -316,7 +331,8 @@ class FallibleOperations(ElasticOperations, Fallible):
 
     def numbered(self, operation: str, peer: int | None = None) -> tuple[Channel, int]:
         """Return a channel that ends in the number of the call, and that number."""
-        admission, base = self._admission, first_number(self._admission.trained)
+        admission = self._admission
+        base = first_number(self._admission.trained)
         # A non-blocking operation keeps the numbers of the step in which it was started.
         if self._base != base and not (self.rejoining or self.in_background):
             self._base = base
@@ -356,7 +372,8 @@ class FallibleOperations(ElasticOperations, Fallible):
 
     def decide(self, key: Hashable, proposal: Lives | None, minority: bool) -> Lives | None:
         """Write a key unless it has a value, and return its value."""
-        began, attempt = time.time(), cast("tuple[Channel, int, int]", key)[-1]
+        began = time.time()
+        attempt = cast("tuple[Channel, int, int]", key)[-1]
         if attempt > 1 and proposal is not None and not minority:
             # Two others may have lost only each other; a proposal with both cannot succeed.
             time.sleep(self.mailbox.options.collective_timeout / 20 * (attempt - 1))

@@ -176,10 +176,8 @@ def check_addresses(options: ElasticOptions) -> tuple[str | None, str | None]:
         ArgumentError: One does not resolve, ``bind`` is not this machine's, or ``address`` is
             that of a neighbor in the same subnet.
     """
-    address, bind = (
-        _resolve_option("address", options.address),
-        _resolve_option("bind", options.bind),
-    )
+    address = _resolve_option("address", options.address)
+    bind = _resolve_option("bind", options.bind)
     if bind is not None and not is_local(bind):
         own = ", ".join(str(one.ip) for _, one in list_interfaces())
         raise ArgumentError(
@@ -265,7 +263,8 @@ def _resolve_option(name: str, host: str | None) -> str | None:
 
 def _find_route(hosts: list[str]) -> tuple[str, str]:
     """Return the interface that leads to any of the hosts, and this machine's name on it."""
-    inward, problem = list[tuple[str, str]](), ""
+    inward = list[tuple[str, str]]()
+    problem = ""
     for host in hosts:
         try:
             if (address := resolve_interface(host)) == EVERY_INTERFACE:

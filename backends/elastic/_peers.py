@@ -74,7 +74,9 @@ class WorkerReceipt(Pending):
     )
 
     def __init__(self, source: int, channel: Channel, label: Label | None = None) -> None:
-        self.source, self.channel, self.label = source, channel, label or Label("")
+        self.source = source
+        self.channel = channel
+        self.label = label or Label("")
         self.content: Any = PENDING
         self.convert: Convert | None = None
         self.is_urgent = self.label.number is not None

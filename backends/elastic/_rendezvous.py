@@ -114,7 +114,8 @@ def agree_on_topology(keys: Keys, generation: int, graph: Topology | Schedule) -
 
 def _hash_weights(graph: Topology | Schedule) -> str:
     """Return a hash of the mixing matrix, or of the first ones of a schedule."""
-    steps, digest = [graph], hashlib.sha256()
+    steps = [graph]
+    digest = hashlib.sha256()
     if isinstance(graph, Schedule):
         steps = [graph.at(k) for k in range(min(graph.period or 8, 64))]
     for step in cast("list[Topology]", steps):
@@ -138,7 +139,8 @@ def read_latest(keys: Keys, rank: int, known: int = -1) -> tuple[int, PeerAddres
     """Return the number and the address of a slot's latest worker after a known one, if any."""
     address = None
     while (found := keys.get(f"worker {rank} {known + 1}")) is not None:
-        known, address = known + 1, PeerAddress(*found)
+        known = known + 1
+        address = PeerAddress(*found)
     return known, address
 
 
@@ -157,7 +159,8 @@ def serve_remaining(keys: Keys, size: int, patience: float, cancelled: threading
 
     That is until it has finished, or no worker could be reached for ``patience`` seconds.
     """
-    seen_at, has_told = time.monotonic(), False
+    seen_at = time.monotonic()
+    has_told = False
     with suppress(BackendError):
         while time.monotonic() < seen_at + patience and not keys.get("finished"):
             latest = [(rank, *read_latest(keys, rank)) for rank in range(size)]
@@ -170,7 +173,8 @@ def serve_remaining(keys: Keys, size: int, patience: float, cancelled: threading
             if LinkState.UP in states:
                 if not has_told:
                     logger.warning("keeping the store at %s for the other workers", keys.location)
-                seen_at, has_told = time.monotonic(), True
+                seen_at = time.monotonic()
+                has_told = True
             if cancelled.wait(0.5):
                 return
         if keys.get("finished"):
@@ -183,10 +187,12 @@ def register(mailbox: WorkerMailbox, keys: Keys) -> None:
     Raises:
         BackendError: A live worker has it.
     """
-    me, own = mailbox.me, mailbox.links.address
+    me = mailbox.me
+    own = mailbox.links.address
     start, address = read_latest(keys, me.rank)
     if address is None or read_ending(keys, me.rank, start) or not _is_alive(mailbox, address):
-        me.start, me.address = start + 1, own
+        me.start = start + 1
+        me.address = own
         # Two sites may claim the slot at once; the loser reads the address of the winner.
         address = PeerAddress(*keys.setdefault(f"worker {me.rank} {me.start}", own))
     if address != own:
@@ -198,7 +204,8 @@ def register(mailbox: WorkerMailbox, keys: Keys) -> None:
 
 def _is_alive(mailbox: WorkerMailbox, address: PeerAddress) -> bool:
     """Return whether a worker without a recorded ending answers on a new link."""
-    changed, states = threading.Event(), list[LinkState]()
+    changed = threading.Event()
+    states = list[LinkState]()
 
     def note(state: LinkState) -> None:
         states.append(state)
@@ -224,7 +231,8 @@ def _check_reachable(mailbox: WorkerMailbox, keys: Keys, leave: Callable[[str], 
 
     An address that has worked gets a second attempt, since that worker may have been frozen.
     """
-    me, own = mailbox.me, mailbox.links.address
+    me = mailbox.me
+    own = mailbox.links.address
     if own.tcp is None or (found := keys.get(_name_unreachable(me.rank, me.start))) is None:
         return
     peer = mailbox.peers.get(found[0])
@@ -259,14 +267,17 @@ def enter_generation(
         RunFinishedError: The run is over.
         TransientError: Too few workers have come within the timeout.
     """
-    settings, began, has_reported = mailbox.settings, time.monotonic(), False
+    settings = mailbox.settings
+    began = time.monotonic()
+    has_reported = False
     latest: Generation | None = None
     calls: RollCall | None = None
     reported: set[Peer] = set()
     _add_listed_peers(mailbox, keys)
     while True:
         _await_hellos(mailbox, keys, leave)
-        version, waited = mailbox.version, time.monotonic() - began
+        version = mailbox.version
+        waited = time.monotonic() - began
         number = 0 if latest is None else latest.number + 1
         has_met_members = bool(mailbox.generations)  # a peer may found one while the store answers
         if (found := keys.get(f"generation {number}")) is not None:
@@ -372,7 +383,8 @@ def _count_needed(settings: Settings, generation: int) -> int:
 
 
 def _propose(mailbox: WorkerMailbox, number: int, founders: list[int]) -> Generation:
-    bases, machines = [], list[str | int]()
+    bases = []
+    machines = list[str | int]()
     for rank in range(mailbox.settings.size):
         peer = mailbox.peers.get(rank)
         start = 0 if peer is None else peer.start
@@ -390,9 +402,11 @@ def _adopt(mailbox: WorkerMailbox, keys: Keys, generation: Generation) -> None:
             mailbox, keys
         )  # the proposer has heard of a worker whose hello is on its way
     with mailbox.lock:
-        mailbox.bases, mailbox.origin = generation.bases, generation.time
+        mailbox.bases = generation.bases
+        mailbox.origin = generation.time
         for rank, peer in mailbox.peers.items():
             peer.life = peer.start - generation.bases[rank]
             if peer.life == 0 and rank in generation.founders:
-                peer.ticket, peer.floor = Ticket(-1), 0
+                peer.ticket = Ticket(-1)
+                peer.floor = 0
         mailbox.publish(generation=generation.number)

@@ -30,7 +30,9 @@ class RollCall:
     """
 
     def __init__(self, keys: Keys, generation: int, interval: float) -> None:
-        self._keys, self.generation, self._interval = keys, generation, interval
+        self._keys = keys
+        self.generation = generation
+        self._interval = interval
         self._number = 0
         self._called_at: float | None = None
 
@@ -41,7 +43,8 @@ class RollCall:
         """Call the members unless a call is open; return whether that one has been for long."""
         asked_at = time.monotonic()  # before the read, or a slow store would pass for silence
         while self._keys.get(self._name("present")):
-            self._number, self._called_at = self._number + 1, None
+            self._number = self._number + 1
+            self._called_at = None
         if self._called_at is None:
             self._keys.setdefault(self._name("call"), True)
             self._called_at = time.monotonic()

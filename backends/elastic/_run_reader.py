@@ -45,7 +45,9 @@ class RunReader:
     """
 
     def __init__(self, keys: Keys, run: dict[str, Any], token: str | None) -> None:
-        self.keys, self.run, self._machine = keys, run, _identify_machine()
+        self.keys = keys
+        self.run = run
+        self._machine = _identify_machine()
         encrypts = token is not None and run["encrypt"]
         self.credentials = Credentials(derive_key(token, "streams"), encrypts=encrypts)
 

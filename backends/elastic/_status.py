@@ -97,10 +97,12 @@ def serve_status(worker: Worker, connection: Connection, hello: object) -> None:
 
     It takes no lock, so that it neither waits for the program nor makes that wait.
     """
-    now, mailbox = time.monotonic(), worker.mailbox
+    now = time.monotonic()
+    mailbox = worker.mailbox
     connection.deadline = now + mailbox.options.collective_timeout
     peers = [one for one in [*mailbox.peers.values()] if not one.has_finished]
-    state, (steps, nbytes) = _STATES[mailbox.me.phase], worker.meter.measure_rates(now)
+    state = _STATES[mailbox.me.phase]
+    (steps, nbytes) = worker.meter.measure_rates(now)
     about = {
         "state": state,
         "step": worker.admission.count_steps() if mailbox.survives and state != "waiting" else None,
@@ -111,7 +113,8 @@ def serve_status(worker: Worker, connection: Connection, hello: object) -> None:
     silent = [(one.rank, one.start) for one in peers if one.is_suspect or one.lost]
     connection.write_json([about, silent])
     # The rest takes time, or a file system that may hang; a caller can do without it.
-    site, operations = None, worker.comm._operations if hasattr(worker, "comm") else None
+    site = None
+    operations = worker.comm._operations if hasattr(worker, "comm") else None
     if operations is not None and not mailbox.survives:  # such a run counts no steps
         before = mailbox.bytes
         time.sleep(_SAMPLE)
@@ -180,7 +183,8 @@ def _query_slot(
         return SlotStatus(rank, "never came"), [], None
     slot = SlotStatus(rank, "not answering", address.host, address.pid, start)
     if ending is None:
-        listener, checkpoint = reader.locate(address), None
+        listener = reader.locate(address)
+        checkpoint = None
         try:
             with call(listener, reader.credentials, "status", timeout) as connection:
                 about, silent = connection.read_json()

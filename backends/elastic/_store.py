@@ -77,7 +77,8 @@ class _File:
         # Not at exit, since a worker of `dectool.init` writes its last keys in an exit handler.
         weakref.finalize(self, os.close, self._descriptor).atexit = False
         self._values: dict[str, bytes] = {}
-        self._offset, self._lock = 0, threading.Lock()
+        self._offset = 0
+        self._lock = threading.Lock()
 
     def access(self, key: str, value: bytes | None, run: bytes | None) -> bytes | None:
         with self._lock:
@@ -110,7 +111,8 @@ class _TCPStore:
         socket.create_connection((host, port), timeout).close()
         self._store = _import_tcp_store()(host, port, timeout=timedelta(seconds=timeout + _LOOKUP))
         self._store.set_timeout(timedelta(seconds=timeout))
-        self._prefix, self._is_checked = f"dectool/{location.name}/", False
+        self._prefix = f"dectool/{location.name}/"
+        self._is_checked = False
 
     def access(self, key: str, value: bytes | None, run: bytes | None) -> bytes | None:
         if run is not None and not self._is_checked:  # the keys last as long as the connection
@@ -140,9 +142,11 @@ class Keys:
     ) -> None:
         self.location = location
         self._secret = derive_key(token, "store")
-        self._attempt, self._patience = max(attempt, 1.0), patience
+        self._attempt = max(attempt, 1.0)
+        self._patience = patience
         self._client: _Client | None = None
-        self._credentials, self._refusal = read_credentials(), ""
+        self._credentials = read_credentials()
+        self._refusal = ""
         if location.kind == "tcp":
             _import_tcp_store()  # which takes longer than an attempt may
 
@@ -183,7 +187,8 @@ class Keys:
 
     def _access(self, key: str, value: bytes | None, patience: float | None) -> bytes | None:
         patience = self._patience if patience is None else patience
-        deadline, pause = time.monotonic() + patience, 0.02
+        deadline = time.monotonic() + patience
+        pause = 0.02
         while True:
             # A TCPStore ignores its timeout if the server is frozen, so another thread asks it.
             answer: Future[bytes | None] = Future()

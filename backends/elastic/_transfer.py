@@ -57,16 +57,19 @@ def send_pieces(mailbox: WorkerMailbox, receivers: Sequence[Peer], state: Messag
 
 def _cut(buffers: Sequence[Buffer]) -> Iterator[Message]:
     """Yield consecutive slices of the buffers; small ones share a piece."""
-    parts, room = list[Buffer](), PIECE
+    parts = list[Buffer]()
+    room = PIECE
     for buffer in buffers:
         at = 0
         while not isinstance(buffer, Phantom) and at < buffer.shape[0]:
             if room < buffer.dtype.itemsize:
                 yield Message(parts, None)
-                parts, room = [], PIECE
+                parts = []
+                room = PIECE
             part = np.asarray(buffer[at : at + room // buffer.dtype.itemsize])
             parts.append(part)
-            at, room = at + len(part), room - part.nbytes
+            at = at + len(part)
+            room = room - part.nbytes
     if parts:
         yield Message(parts, None)
 

@@ -57,13 +57,15 @@ class WindowServer:
     def _serve(
         self, peer: Peer, message: Message, call: str, key: str, number: int | None, *request: Any
     ) -> None:
-        mailbox, store = self._mailbox, self.open.get(key)
+        mailbox = self._mailbox
+        store = self.open.get(key)
         if store is None or number not in (None, store.number):
             mailbox.answer(peer, call)  # without values: freed while the request was in flight
             return
         match request:
             case ["write", source, remote]:
-                slot, buffers = store.slots[source], store.decode(message)
+                slot = store.slots[source]
+                buffers = store.decode(message)
                 apply(store.own, slot, Remote(*remote), buffers, store.layout.dtypes)
                 mailbox.answer(peer, call, 0.0)
                 mailbox.wake_all()
@@ -102,7 +104,9 @@ class MessageStore(Store):
     """
 
     def __init__(self, ops: ElasticOperations, opening: Opening, service: WindowServer) -> None:
-        self._ops, self._mailbox, self._service = ops, ops.mailbox, service
+        self._ops = ops
+        self._mailbox = ops.mailbox
+        self._service = service
         self._channel: Channel = (*ops.context, "window", opening.name)
         self._key = encode_channel(self._channel)
         self._neighbors = {ops.rank, *opening.sources, *opening.destinations}
@@ -115,7 +119,8 @@ class MessageStore(Store):
             # A fence's message arrives after the sender's earlier writes have been applied, so
             # there is nothing to count; counts would not survive a restart either.
             slot.received = sys.maxsize
-        self.layout, self.decode = opening.layout, opening.decode
+        self.layout = opening.layout
+        self.decode = opening.decode
         service.open[self._key] = self
 
     @property
@@ -140,7 +145,8 @@ class MessageStore(Store):
         return self._mailbox.find(self._ops.world(rank), self._channel)
 
     def _explain_absence(self, rank: int) -> Missing | None:
-        peer, me = self._find(rank), self._mailbox.me
+        peer = self._find(rank)
+        me = self._mailbox.me
         if peer is me or (peer.is_member and peer.has_joined and me.has_joined):
             return None
         reason = f"which {peer.lost or 'does not take part in the same step'}"
@@ -151,7 +157,9 @@ class MessageStore(Store):
     def _request(
         self, rank: int, kind: str, *args: object, message: Message | None = None
     ) -> WorkerReceipt:
-        mailbox, peer, start = self._mailbox, self._find(rank), time.perf_counter()
+        mailbox = self._mailbox
+        peer = self._find(rank)
+        start = time.perf_counter()
         channel = (*self._channel, kind) if kind == "lock" else self._channel
         if (absent := self._explain_absence(rank)) is not None:
             (receipt := WorkerReceipt(peer.rank, channel)).content = absent
@@ -208,7 +216,8 @@ class MessageStore(Store):
             for source, receipt in zip(sources, receipts, strict=True):
                 receipt.content = self._explain_absence(source)
                 if self._find(source).has_finished:
-                    key, now = (receipt.source, self._ops.me, self._channel), self._ops.clock.now()
+                    key = (receipt.source, self._ops.me, self._channel)
+                    now = self._ops.clock.now()
                     receipt.content = Missing(key, "whose program has returned", now, peer=True)
             return done() or any(receipt.content for receipt in receipts)
 
@@ -234,7 +243,9 @@ class MessageStore(Store):
     def record_ages(self, ages: dict[int, float]) -> None:
         """Record the age [s] of each neighbor value used."""
         if (recorder := self._mailbox.recorder) is not None:
-            now, name, world = time.perf_counter(), self._channel[-1], self._ops.world
+            now = time.perf_counter()
+            name = self._channel[-1]
+            world = self._ops.world
             recorder.uses += [
                 (world(j), now, age, name) for j, age in ages.items() if age < math.inf
             ]

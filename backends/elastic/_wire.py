@@ -85,7 +85,8 @@ class Announced(Message):
 
 def encode(packet: Packet) -> list[Frame]:
     """Return the frames of a packet, which may be views of its buffers."""
-    message, arrays = packet.message, []
+    message = packet.message
+    arrays = []
     about = None
     if message is not None:
         if packet.shipment is None:

@@ -106,13 +106,16 @@ class Worker:
         directory: str,
         host: WorkerProcess,
     ) -> None:
-        self.host, self.running, self.is_replaying = host, set[WorkerReceipt](), False
+        self.host = host
+        self.running = set[WorkerReceipt]()
+        self.is_replaying = False
         self.keys = keys = Keys(location, token, options.collective_timeout, options.store_timeout)
         _rendezvous.agree_on_run(keys, settings, encrypt=options.encrypt)
         self.mailbox = mailbox = WorkerMailbox(rank, options, settings)
         mailbox.me.status = {"generation": None}
         self.admission = admission = Admission(mailbox)
-        admission.leave, admission.dismiss = self._leave, lambda: host.end(restarts=False)
+        admission.leave = self._leave
+        admission.dismiss = lambda: host.end(restarts=False)
         self.lacks_output = self._has_returned = False
         self._lost_at: dict[tuple[int, int], float] = {}
         self._origin: float | None = None
@@ -120,7 +123,8 @@ class Worker:
             ping=lambda peer, message, call: mailbox.answer(peer, call, admission.count_steps()),
             age=lambda peer, message, call: mailbox.answer(peer, call, self._measure_age()),
         )
-        self.windows, self.notes = WindowServer(mailbox), Notes(mailbox)
+        self.windows = WindowServer(mailbox)
+        self.notes = Notes(mailbox)
         if settings.trace:
             mailbox.recorder = TraceRecorder()
         tcp = None if token is None else find_own_address(location, options)
@@ -159,7 +163,8 @@ class Worker:
         self.comm = self._create_communicator(settings)
 
     def _create_communicator(self, settings: Settings) -> Communicator:
-        sizes, local_size = self.generation.node_sizes, settings.local_size
+        sizes = self.generation.node_sizes
+        local_size = settings.local_size
         if local_size is None:
             local_size = sizes[0] if len(set(sizes)) == 1 else 1
             settings = settings._replace(node_sizes=tuple(sizes))
@@ -183,19 +188,23 @@ class Worker:
             if not isinstance(answer, Missing) and answer[0] is not None:
                 return time.time() - float(answer[0])
         # Workers that share a clock get the same origin, so their times can be compared.
-        now, founded = time.time(), self.generation.time
+        now = time.time()
+        founded = self.generation.time
         return founded if 0.0 <= now - founded < _FOUNDING else now
 
     def _report_loss(self, event: LogEntry) -> None:
         """Report a verdict at the time at which this worker saw the loss, if it did."""
-        now, own = time.time(), self.mailbox.me
+        now = time.time()
+        own = self.mailbox.me
         guess = now if (event.rank, event.start) == (own.rank, own.start) else event.time
         seen = self._lost_at.get((event.rank, event.start), guess)
         self.host.report(event._replace(time=min(max(seen, self.mailbox.origin), now)))
 
     def _follow_peers(self) -> None:
         """Report the founders, and from now on the restarts and rejoins at all sites."""
-        mailbox, generation, seen = self.mailbox, self.generation, dict[int, tuple[int, bool]]()
+        mailbox = self.mailbox
+        generation = self.generation
+        seen = dict[int, tuple[int, bool]]()
         for rank in range(mailbox.settings.size) if mailbox.me.life == 0 else ():
             if rank not in generation.founders:
                 cause = "was absent when the run began"
@@ -210,11 +219,13 @@ class Worker:
                 self._lost_at.setdefault((peer.rank, peer.start), time.time())
             if peer.lost or peer.address is None or seen.get(peer.rank) == state:
                 return
-            is_news, seen[peer.rank] = peer.rank in seen or not peer.has_joined, state
+            is_news = peer.rank in seen or not peer.has_joined
+            seen[peer.rank] = state
             cause = f"process {peer.address.pid} on {peer.address.host}"
             event = LogEntry(peer.rank, peer.start, "join", mailbox.origin, 0, cause + again)
             if peer.life != 0:
-                kind, steps = "rejoin" if peer.has_joined else "restart", peer.status.get("steps")
+                kind = "rejoin" if peer.has_joined else "restart"
+                steps = peer.status.get("steps")
                 event = LogEntry(peer.rank, peer.start, kind, time.time(), steps or 0, cause)
             if peer.life == 0 or is_news:
                 self.host.report(event)
@@ -231,7 +242,8 @@ class Worker:
 
     def note_progress(self) -> None:
         """Note the end of a step."""
-        mailbox, steps = self.mailbox, self.admission.count_steps()
+        mailbox = self.mailbox
+        steps = self.admission.count_steps()
         mailbox.active_at = now = time.monotonic()
         self.host.record_progress(mailbox.me.start, steps)
         if mailbox.me.has_joined:
@@ -276,5 +288,6 @@ class Worker:
         """Let the others go on without a worker that has raised; ``None`` if they cannot."""
         if not self.mailbox.survives or self.arbiter.stranded or self.departure.has_left:
             return None
-        cause, is_member = f"has raised {error!r}"[:200], self.mailbox.me.has_joined
+        cause = f"has raised {error!r}"[:200]
+        is_member = self.mailbox.me.has_joined
         return self.departure.leave("raised", cause, unfinished=is_member)

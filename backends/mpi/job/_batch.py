@@ -97,7 +97,9 @@ def _slurm(variables: Mapping[str, str], number: str) -> Allocation:
     step = int(variables.get("SLURM_STEP_ID", variables.get("SLURM_STEPID", _NO_NUMBERED_STEP)))
     if step < _NO_NUMBERED_STEP and variables.get("SLURM_STEP_NUM_NODES") == "1":
         # In a shell that srun started, a further step would wait for the end of this one.
-        names, count, tasks = socket.gethostname(), 1, ""
+        names = socket.gethostname()
+        count = 1
+        tasks = ""
     slots = [
         int(found[1])
         for found in re.finditer(r"(\d+)(?:\(x(\d+)\))?", tasks)

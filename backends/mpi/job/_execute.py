@@ -202,7 +202,8 @@ def _run(
     engine.devices.finish()
     spent = comm.now()
     if engine.recorder is not None:
-        engine.recorder.start, engine.recorder.end = began, time.perf_counter()
+        engine.recorder.start = began
+        engine.recorder.end = time.perf_counter()
     engine.complete_background()
     if engine.windows is not None:
         engine.windows.drain()
@@ -217,7 +218,8 @@ def _common_start(engine: MPIEngine, node: Sequence[int]) -> float:
     Without a common origin, a message could appear to arrive before it was sent. MPI identifies the
     nodes, because different hosts, whose clocks are unrelated, may have the same name.
     """
-    rank, others = engine.comm.rank, range(1, engine.comm.size)
+    rank = engine.comm.rank
+    others = range(1, engine.comm.size)
     mine = time.perf_counter()
     if rank:
         post_object(engine, mine, 0, _START)

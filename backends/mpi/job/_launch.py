@@ -42,7 +42,8 @@ def run_mpi(
         BackendError: A process died, or ``mpiexec`` could not start.
         Exception: The program's exception on the lowest rank that failed.
     """
-    hosts, launcher = hosts or settings.hosts, launcher or settings.launcher
+    hosts = hosts or settings.hosts
+    launcher = launcher or settings.launcher
     require("mpi4py", extra="mpi", purpose="backend 'mpi'")
     require("cloudpickle", extra="mpi", purpose="backend 'mpi'")
     check_outermost()

@@ -24,7 +24,8 @@ from dectool.backends._cache import cache_folder
 from dectool.backends.devices._choice import has_device
 from dectool.errors import BackendError
 
-NAME, PRIVATE_NAME = "libfabric.so.1", "libfabriq.so.1"
+NAME = "libfabric.so.1"
+PRIVATE_NAME = "libfabriq.so.1"
 """The names have equal length, so that one can replace the other in an ELF string table."""
 
 USE_SITE_MPI = (

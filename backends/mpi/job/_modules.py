@@ -128,7 +128,8 @@ def fingerprints(names: Collection[str], modules: Container[str]) -> dict[Place,
 
 def warn_of_differences(theirs: Mapping[Place, str], sent: Container[Place]) -> None:
     """Warn of computed settings that have other values on rank 0, given its fingerprints."""
-    modules, differing = dict(_own_modules()), []
+    modules = dict(_own_modules())
+    differing = []
     for place, mine in fingerprints({p[0] for p in theirs} & modules.keys(), modules).items():
         other = theirs.get(place, mine)
         if mine and other and other != mine and place not in sent:
@@ -173,7 +174,8 @@ def _put(owner: Any, name: str, value: Any, scope: dict[str, Any]) -> None:
     if isinstance(value, _Function):
         code = unmarshal_code(value.code, "parent or child")
         made = FunctionType(code, scope, value.name, value.defaults)
-        made.__kwdefaults__, made.__module__ = value.keywords, scope["__name__"]
+        made.__kwdefaults__ = value.keywords
+        made.__module__ = scope["__name__"]
         setattr(owner, name, made)
     elif type(before) is type(value) is list:
         before[:] = value

@@ -165,7 +165,8 @@ class Processes:
                 break
         self._streams.flush()
         if run.outcome is not None and len(run.settled) == run.size:
-            content, run.outcome = run.outcome, None
+            content = run.outcome
+            run.outcome = None
             outcome: Outcome = unpickle_result(content, "parent or child")
             return outcome
         if len(run.settled) < run.size:
@@ -186,7 +187,8 @@ class Processes:
         for kind, rank, content in messages:
             if kind == "here":
                 about = json.loads(content)
-                self._pids[rank], self._places[rank] = about["pid"], about["host"]
+                self._pids[rank] = about["pid"]
+                self._places[rank] = about["host"]
                 if rank == 0:
                     self._streams.allow(min(about["room"], self._under_way))
             elif kind == "ready":

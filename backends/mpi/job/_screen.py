@@ -90,7 +90,8 @@ class Screen:
                     # A line of blanks erases the previous one, including its rank number.
                     shown.append(name if piece.strip(" ") else " " * len(name))
                 shown.append(piece)
-                self._labeled, begins = True, False
+                self._labeled = True
+                begins = False
         self._open = None if text.endswith("\n") else label
         _write(label, "".join(shown))
 

@@ -71,7 +71,8 @@ class FrameStreams:
 
     def news(self) -> bytes:
         """Return the part of :attr:`said` that was not returned before."""
-        before, self._told = self._told, len(self._packets.other)
+        before = self._told
+        self._told = len(self._packets.other)
         return bytes(self._packets.other[before:])
 
     def send(self, kind: str, content: bytes = b"") -> None:

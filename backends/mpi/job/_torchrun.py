@@ -59,7 +59,8 @@ def bootstrap(timeout: float, *, from_variables: bool = False) -> None:
         )
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
-    rank, size = int(env["RANK"]), int(env["WORLD_SIZE"])
+    rank = int(env["RANK"])
+    size = int(env["WORLD_SIZE"])
     address = env["MASTER_ADDR"], int(env["MASTER_PORT"])
     _pmi.start_server(_serve, job, rank, size, address, min(timeout, _LONGEST.total_seconds()))
     if rank == 0 and env.get("TORCHELASTIC_USE_AGENT_STORE") != "True":

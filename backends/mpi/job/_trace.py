@@ -26,7 +26,8 @@ def _clock_offset(engine: MPIEngine, node: Sequence[int]) -> float:
 
     The error is at most half of the shortest round trip.
     """
-    rank, leader = engine.comm.rank, min(node)
+    rank = engine.comm.rank
+    leader = min(node)
     samples = []
     if rank == 0:
         leaders = receive_objects(engine, range(1, engine.comm.size), _CLOCK)

@@ -37,7 +37,8 @@ With 1 MiB, four ranks on two cores wait for each other too often: for 16 MiB, c
 to 3.2 times as long as MPI's, against 0.6 to 0.9 with this size. 256 KiB are worse still.
 """
 
-PATIENCE, CROWDED_PATIENCE = 50_000, 5_000
+PATIENCE = 50_000
+CROWDED_PATIENCE = 5_000
 """Time that a call may spin before it yields to the engine [ns].
 
 The second value applies if there are more ranks than cores.

@@ -119,7 +119,9 @@ def _without_name() -> int:
 @cache
 def _system() -> ctypes.CDLL:
     system = ctypes.CDLL(None, use_errno=True)
-    number, size, address = ctypes.c_int, ctypes.c_size_t, ctypes.c_void_p
+    number = ctypes.c_int
+    size = ctypes.c_size_t
+    address = ctypes.c_void_p
     system.mmap.argtypes = [address, size, number, number, number, ctypes.c_long]
     system.mmap.restype = address
     system.munmap.argtypes = [address, size]

@@ -25,7 +25,9 @@ from dectool.communicator import Channel
 if TYPE_CHECKING:
     from dectool.backends.mpi.messages._engine import MPIEngine
 
-_URGENT, _PAUSE, _AT_REST = 5e-4, 2e-3, 1e-2
+_URGENT = 5e-4
+_PAUSE = 2e-3
+_AT_REST = 1e-2
 """Polling intervals [s]: while the program waits for the thread, with pending messages, idle."""
 
 STREAMING = 5e-2

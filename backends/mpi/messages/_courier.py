@@ -11,7 +11,8 @@ import threading
 from collections.abc import Callable
 from typing import final
 
-_DELAY, _PAUSE = 2e-2, 1e-3
+_DELAY = 2e-2
+_PAUSE = 1e-3
 """Time allowed for the program to complete its own sends, and the initial retry interval [s]."""
 
 
@@ -25,7 +26,8 @@ class Courier:
 
     def __init__(self, advance: Callable[[], bool]) -> None:
         self._advance = advance
-        self._needed, self._stopped = threading.Event(), threading.Event()
+        self._needed = threading.Event()
+        self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
     def wake(self) -> None:

@@ -58,7 +58,8 @@ if TYPE_CHECKING:
     from dectool.backends.mpi.operations._ledger import Ledger
     from dectool.backends.mpi.windows._service import WindowService
 
-_SPINS, _SPINNING = 2000, 0.05
+_SPINS = 2000
+_SPINNING = 0.05
 """Maximum number of polls, and maximum time [s], that a waiting rank spins before it sleeps."""
 _SPINS_BETWEEN_HOSTS = 200
 """Number of polls in multi-node jobs: longer than a small message takes, about 2 ms."""
@@ -386,13 +387,15 @@ class MPIEngine:
         task = self._current
         if task is not None:
             if not done():
-                task.waits, task.until = missing(), done
+                task.waits = missing()
+                task.until = done
                 self._hub.switch()
                 task.until = None
             return
         if self.recorder is not None:
             done = self.recorder.timed_wait(done, missing)
-        was_polling, self.is_polling = self.is_polling, pause is None
+        was_polling = self.is_polling
+        self.is_polling = pause is None
         try:
             self._poll(done, missing, pause)
         finally:
@@ -408,14 +411,16 @@ class MPIEngine:
         spins = 0 if pause else _SPINS if self.beside is None else _SPINS_BETWEEN_HOSTS
         told = False
         began = since = spinning = 0.0
-        packets, frames = self._packets, -1
+        packets = self._packets
+        frames = -1
         while not done():
             if self.progress():
                 idle = 0
                 began = 0.0
                 continue
             if packets != self._packets:  # a large message is moving, so its next packet is near
-                packets, began = self._packets, 0.0
+                packets = self._packets
+                began = 0.0
                 continue
             idle += 1
             sleeps = self.awaits_only_streams
@@ -430,7 +435,8 @@ class MPIEngine:
                 continue
             now = time.monotonic()
             if self.streams is not None and now - began > _STREAMS_CHECK:
-                before, frames = frames, self.streams.count_frames()
+                before = frames
+                frames = self.streams.count_frames()
                 began = began if frames == before else now
             began = began or now
             since = since or now
@@ -538,13 +544,16 @@ class MPIEngine:
         return receipt
 
     def _resume(self, task: BackgroundTask) -> None:
-        before, self._current = self._current, task
-        outer, self._hub = self._hub, greenlet.getcurrent()
+        before = self._current
+        self._current = task
+        outer = self._hub
+        self._hub = greenlet.getcurrent()
         task.greenlet.parent = self._hub
         try:
             task.greenlet.switch()
         finally:
-            self._current, self._hub = before, outer
+            self._current = before
+            self._hub = outer
 
     def drop_background(self) -> None:
         """Cancel all background operations."""
@@ -602,7 +611,8 @@ class MPIEngine:
         """Notify all ranks that this one will send no more messages."""
         self._finishing = True
         self.failed = self.failed or how != RETURNED
-        self._tasks, self.meanwhile = [], []
+        self._tasks = []
+        self.meanwhile = []
         for rank in range(self.comm.size):
             if rank != self.comm.rank:
                 self.send(np.array([how], np.uint8), rank, _wire.END)

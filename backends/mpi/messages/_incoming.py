@@ -51,7 +51,8 @@ def begin(
     from mpi4py import MPI
 
     header, data = _wire.decode(first)
-    layout, requests = _wire.layout_of(header.layout), deque[Any]()
+    layout = _wire.layout_of(header.layout)
+    requests = deque[Any]()
     if header.shipment is not None:
         assert streams is not None
         described = [(shape, np.dtype(dtype)) for dtype, shape, _ in header.buffers]

@@ -76,7 +76,8 @@ class Derived(MPIReceipt):
     def __init__(self, parts: Sequence[MPIReceipt], finish: Callable[..., Any]) -> None:
         self._result: Any
         super().__init__(-1, (), BackgroundTask(parts))
-        self._parts, self._finish = parts, finish
+        self._parts = parts
+        self._finish = finish
 
     @property
     def complete(self) -> bool:

@@ -59,7 +59,8 @@ class Records:
             raise StopRun
 
     def _gather(self, observer: Observer, record: StepRecord) -> bool:
-        engine, size = self._engine, self._engine.comm.size
+        engine = self._engine
+        size = self._engine.comm.size
         if engine.comm.rank:
             post_object(engine, record, 0, _CHANNEL)
             return bool(receive_objects(engine, [0], _CHANNEL)[0])

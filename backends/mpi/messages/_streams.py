@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
 STREAMS = "DECTOOL_STREAMS"
 
-_CONNECT, _PATIENCE = 2.0, 60.0
+_CONNECT = 2.0
+_PATIENCE = 60.0
 """Time for a first connection, and for a stream without progress before it reconnects [s]."""
 
 
@@ -100,7 +101,8 @@ def open_streams(
 
 def _listen(listener: Listener, found_at: Sequence[str | None]) -> Address | str:
     """Listen at the one address at which other hosts find this one; return it, or why not."""
-    host, interface = socket.gethostname(), choose_interface(found_at)
+    host = socket.gethostname()
+    interface = choose_interface(found_at)
     if not any(found_at):
         return f"no other host resolves the name {host!r}"
     if interface == EVERY_INTERFACE:
@@ -134,10 +136,14 @@ class HostStreams:
         count: int | None,
         tell: Callable[[str], None],
     ) -> None:
-        self._streams, self._cards, self._rank = streams, cards, rank
-        self._count, self._tell = count, tell
+        self._streams = streams
+        self._cards = cards
+        self._rank = rank
+        self._count = count
+        self._tell = tell
         self._senders: dict[int, Sender | None] = dict.fromkeys(near)
-        self._lock, self._has_failed = threading.Lock(), False
+        self._lock = threading.Lock()
+        self._has_failed = False
 
     def locate(self, rank: int) -> str:
         """Return the address and port on which a rank listens."""

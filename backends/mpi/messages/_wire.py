@@ -24,7 +24,9 @@ from dectool.communicator.arrays._packing import Layout
 from dectool.kernels import empty
 from dectool.kernels._room import empty_message
 
-FIRST, DATA, END = 1, 2, 3
+FIRST = 1
+DATA = 2
+END = 3
 """Tags of the first packet of a message, of data packets, and of a rank's last message."""
 
 INLINE = 64 * 1024

@@ -41,11 +41,16 @@ class ArrivingAverage(MPIReceipt):
         plan: NeighborPlan,
     ) -> None:
         super().__init__(-1, (), BackgroundTask(receipts), engine)
-        self._engine, self._receipts, self._plan = engine, receipts, plan
-        self._layout, self._sequence = layout, mine.sequence
+        self._engine = engine
+        self._receipts = receipts
+        self._plan = plan
+        self._layout = layout
+        self._sequence = mine.sequence
         own: Any = mine.buffers[0]
-        self._own, self._result = own, empty_message(own.shape, own.dtype)
-        self._summed, self._thread = 0, threading.get_ident()
+        self._own = own
+        self._result = empty_message(own.shape, own.dtype)
+        self._summed = 0
+        self._thread = threading.get_ident()
         self.content = None
 
     @property
@@ -58,7 +63,9 @@ class ArrivingAverage(MPIReceipt):
         return is_complete
 
     def _sum_arrived(self) -> None:
-        own, terms, until = self._own, list[Any](), self._own.size
+        own = self._own
+        terms = list[Any]()
+        until = self._own.size
         for receipt in self._receipts:
             message, missing = self._engine.peek(receipt)
             if message is None or not self._is_alike(message):

@@ -73,13 +73,15 @@ class CliqueAverage:
 
     def replace(self, x: _Array, layout: Layout) -> None:
         """Average a flat array in place; fall back to messages unless all arrays can be shared."""
-        ops, n = self._ops, len(self._members)
+        ops = self._ops
+        n = len(self._members)
         base: Any = x.base
         pages = base if isinstance(base, Shareable) else None
         with contextlib.nullcontext() if pages is None else pages.lent:
             X = self._arrays(x, pages, layout)
             if all(one == b"\1" for one in self._trade(bytes([len(X) == n]))):
-                start, i = time.perf_counter(), self._members.index(ops.rank)
+                start = time.perf_counter()
+                i = self._members.index(ops.rank)
                 share = slice(x.size * i // n, x.size * (i + 1) // n)
                 product_in_place(self._W, [row[share] for row in X], layout.dtypes[0])
                 self._trade(b"\1")
@@ -95,7 +97,8 @@ class CliqueAverage:
 
     def _arrays(self, x: _Array, pages: Shareable | None, layout: Layout) -> list[_Array]:
         """Return the arrays of all members; ``[]`` if one differs in layout or cannot be mapped."""
-        digest, mine = describe(layout, (x,))[:2], bytes(_OFFER.size)
+        digest = describe(layout, (x,))[:2]
+        mine = bytes(_OFFER.size)
         if pages is not None:
             with contextlib.suppress(OSError):
                 mine = _OFFER.pack(*digest, *pages.share())
@@ -114,7 +117,8 @@ class CliqueAverage:
 
     def _trade(self, word: bytes) -> list[bytes]:
         """All-gather a few bytes among the members."""
-        ops, others = self._ops, self._plan.sources
+        ops = self._ops
+        others = self._plan.sources
         mine = Message(*pack(np.frombuffer(word, np.uint8)), self._number)
         for j in others:
             ops.engine.post(mine, ops.world(j), self._channel, counted=False)

@@ -44,7 +44,8 @@ if TYPE_CHECKING:
     from dectool.backends.mpi.operations._operations import MPIOperations
 
 _MOST = 1024
-_ALLGATHER, _ALLTOALL = "allgather", "alltoall"
+_ALLGATHER = "allgather"
+_ALLTOALL = "alltoall"
 
 
 @dataclass
@@ -205,7 +206,8 @@ class NearCollectives:
             if op is not None:
                 shapes = [(shape[1:], dtype) for shape, dtype in shapes]
             channel = (*self._context, operation)
-            digest, nbytes = digest_numbers(key), len(sends) * sum(rows)
+            digest = digest_numbers(key)
+            nbytes = len(sends) * sum(rows)
             known = _Known(digest, shapes, plan, sends, nbytes, channel, op, layout.dtypes)
             self._keep(key, known, buffers)
         return known
@@ -243,7 +245,8 @@ class NearCollectives:
             found = _order.segments(steps, [int(b.shape[-1]) for b in buffers], op is not None)
             if found is not None:
                 plan = plan_of(found, self._rank, self._size, items, ROOM)
-        digest, channel = digest_numbers(key), (*self._context, key[0])
+        digest = digest_numbers(key)
+        channel = (*self._context, key[0])
         return _Known(digest, _shapes(buffers), plan, sends, nbytes, channel, op, dtypes)
 
     def _keep(self, key: Any, known: _Known, buffers: Sequence[Any]) -> None:
@@ -266,7 +269,9 @@ class NearCollectives:
 
     def _together(self, known: _Known, buffers: Sequence[Buffer]) -> tuple[Buffer, ...] | None:
         """Run an operation in shared memory; return ``None`` if it must fall back to MPI."""
-        plan, meeting, channel = known.plan, self._meeting, known.channel
+        plan = known.plan
+        meeting = self._meeting
+        channel = known.channel
         if plan is None:
             # All ranks must still enter the slot, or their slot counters would diverge.
             if meeting.arrive(known.digest, channel, (), ()):
@@ -293,7 +298,8 @@ class NearCollectives:
         if known.small is not None:
             results = meeting.results(known.small, arrays)
         else:
-            op, dtypes = known.op, known.dtypes
+            op = known.op
+            dtypes = known.dtypes
             if type(buffers) is Scratch and isinstance(plan, Reduction):
                 results = arrays
             else:

@@ -118,7 +118,9 @@ class NodeExchange:
             DONE; WAITING, to be continued by :meth:`go_on`; or BUSY: nothing was done, because
             readers still use the slot.
         """
-        start, described, patience = self._native.start, self._described, self._patience
+        start = self._native.start
+        described = self._described
+        patience = self._patience
         state: int = start(number, *described, buffers, out, patience)
         if state == BUSY:
             until = time.monotonic() + BUSY_LIMIT

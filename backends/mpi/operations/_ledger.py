@@ -109,7 +109,8 @@ class Ledger:
         self, ops: MPIOperations, channel: Channel, about: Message
     ) -> Callable[[], list[MPIReceipt]]:
         """Return a function that records a collective, and returns the checks that are due."""
-        right, left = (ops.rank + 1) % ops.size, (ops.rank - 1) % ops.size
+        right = (ops.rank + 1) % ops.size
+        left = (ops.rank - 1) % ops.size
         send = self._describe(ops, right, channel, about, sending=True)
         receive = self._describe(ops, left, channel, about, sending=False)
         return lambda: self._record(send) + self._record(receive)
@@ -144,7 +145,8 @@ class Ledger:
         if not (is_new or self._always):
             edge.unannounced.append(entry)
             return []
-        note, world = _NOTE.pack(*entry[:3]).ljust(HANDLE), ops.world(peer)
+        note = _NOTE.pack(*entry[:3]).ljust(HANDLE)
+        world = ops.world(peer)
         ours, theirs = (channel, _RECEIVES) if sending else (_RECEIVES, channel)
         self._engine.post(announcement(about, note), world, ours, counted=False)
         answer = self._engine.expect(world, theirs)
@@ -190,7 +192,9 @@ def _is_note(told: Any) -> bool:
 
 
 def _check(entry: _Entry, told: Any) -> None:
-    me, peer, what = entry.ops.rank, entry.peer, describe_channel(entry.channel)
+    me = entry.ops.rank
+    peer = entry.peer
+    what = describe_channel(entry.channel)
     if told is MISSING:
         raise ContractError(
             f"the message that rank {me} sent to rank {peer} in {what} was never received; each "

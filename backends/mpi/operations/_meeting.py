@@ -71,7 +71,8 @@ class Meeting:
 
     def results(self, make: Small, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
         """Return the results of a plan of one step, and leave the slot."""
-        native, number = self._native, self._number
+        native = self._native
+        number = self._number
         results = make(native.buffers(number, self._places), buffers)
         native.leave(number)
         return results
@@ -96,7 +97,9 @@ class Meeting:
         """
         if self._closed:
             return False
-        native, rendezvous, number = self._native, self._rendezvous, self._number
+        native = self._native
+        rendezvous = self._rendezvous
+        number = self._number
         state = native.arrive(number, *digest, arrays, offsets, rendezvous.patience)
         if state == AGREED:
             return True
@@ -173,7 +176,8 @@ class Meeting:
         With three or more ranks and more than :data:`ALONE` bytes, each rank reduces one shard and
         copies the others.
         """
-        flat, results = _flat(buffers), _flat(out)
+        flat = _flat(buffers)
+        results = _flat(out)
         for step, pieces in enumerate(plan.writes):
             if step:
                 self._write(pieces, flat, self._there, channel)
@@ -181,7 +185,8 @@ class Meeting:
             alone = self._alone(pieces)
             for buffer, start, stop, offset in pieces:
                 item = buffers[buffer].itemsize
-                first, last = start // item, stop // item
+                first = start // item
+                last = stop // item
                 terms = [
                     buffers[buffer][first:last]
                     if rank == self._me
@@ -191,7 +196,8 @@ class Meeting:
                 low, high = self._share(first, last, self._me) if not alone else (first, last)
                 for part in plan.parts:
                     if part.buffer == buffer and part.start < high and part.stop > low:
-                        begin, end = max(low, part.start), min(high, part.stop)
+                        begin = max(low, part.start)
+                        end = min(high, part.stop)
                         within = [term[begin - first : end - first] for term in terms]
                         reduce_into(out[buffer][begin:end], part.tree, within, op, dtypes[buffer])
                 if not alone:
@@ -224,7 +230,8 @@ class Meeting:
             shown = self._shown()
             for buffer, start, stop, offset in pieces:
                 kind = buffers[buffer].dtype
-                first, last = start // kind.itemsize, stop // kind.itemsize
+                first = start // kind.itemsize
+                last = stop // kind.itemsize
                 terms = [part[offset : offset + stop - start].view(kind) for part in shown]
                 terms[self._me] = buffers[buffer][self._me][first:last]
                 reduce_into(out[buffer][first:last], tree, terms, op, dtypes[buffer])
@@ -264,7 +271,9 @@ class Meeting:
         self._wait(sources, channel)
 
     def _wait(self, sources: tuple[int, ...], channel: Channel) -> None:
-        native, number, patience = self._native, self._number, self._rendezvous.patience
+        native = self._native
+        number = self._number
+        patience = self._rendezvous.patience
         if native.wait(number, sources, patience) == WAITING:
             self._block(lambda: native.wait(number, sources, patience) == AGREED, channel)
 

@@ -155,7 +155,8 @@ def _moves(
 def _overlaps(source: int, piece: Piece, wanted: Sequence[tuple[int, int, int]]) -> Iterator[Read]:
     for buffer, start, stop in wanted:
         if buffer == piece.buffer:
-            first, last = max(start, piece.start), min(stop, piece.stop)
+            first = max(start, piece.start)
+            last = min(stop, piece.stop)
             if first < last:
                 yield Read(source, piece.offset + first - piece.start, buffer, first, last)
 
@@ -173,7 +174,8 @@ def rows_plan(rows: Sequence[int], me: int, size: int, room: int) -> Rows:
     spans = list(_cut([(buffer, 0, row) for buffer, row in enumerate(rows)], share))
     place = {rank: rank * share for rank in range(size)}
     others = [rank for rank in range(size) if rank != me]
-    writes, reads = [], []
+    writes = []
+    reads = []
     for step in spans:
         writes.append(
             [
@@ -221,7 +223,8 @@ def _cut(spans: Sequence[tuple[int, int, int]], room: int) -> Iterator[list[Piec
         while start < stop:
             if target - used < ALIGNED:
                 yield step
-                step, used = [], 0
+                step = []
+                used = 0
             end = min(stop, start + (target - used) // ALIGNED * ALIGNED)
             step.append(Piece(buffer, start, end, used))
             used += -(-(end - start) // ALIGNED) * ALIGNED

@@ -37,9 +37,11 @@ class ProcessRanks:
     """The processes of a communicator, as :class:`dectool.backends.devices._device.Ranks`."""
 
     def __init__(self, ops: MPIOperations) -> None:
-        self._engine, self._world = ops.engine, ops.world
+        self._engine = ops.engine
+        self._world = ops.world
         self._channel = (*ops.context, "devices")
-        self.rank, self.size = ops.rank, ops.size
+        self.rank = ops.rank
+        self.size = ops.size
         self.node = min(ops.engine.shared_buffers.near)
         self.members = ops.members
         self.is_world = ops.size == ops.engine.comm.size
@@ -89,7 +91,8 @@ class _Enqueued(Derived):
             return result
 
         super().__init__(checks, finish)
-        self._streams, self._branch = streams, branch
+        self._streams = streams
+        self._branch = branch
 
     def poll(self) -> bool:
         """Return whether the device has done the work of this complete receipt."""
@@ -116,7 +119,8 @@ class DeviceMessages:
     """
 
     def __init__(self, ops: MPIOperations) -> None:
-        self._ops, engine = ops, ops.engine
+        self._ops = ops
+        engine = ops.engine
         self._session = session = engine.devices
         self._ledger = engine.ledger = engine.ledger or Ledger(engine)
         if ops.members not in session.links:
@@ -137,7 +141,8 @@ class DeviceMessages:
 
         NCCL receives into the ``targets`` of a source, or by default into newly allocated memory.
         """
-        ops, how = self._ops, self.links.transports
+        ops = self._ops
+        how = self.links.transports
 
         def by(transport: str, messages: _Addressed) -> _Addressed:
             return [one for one in messages if how.get(one[0], STAGED) == transport]
@@ -154,7 +159,8 @@ class DeviceMessages:
         """
         twin, _ = self._ops.twin()
         twin.kept["devices"] = self
-        copies, streams = Scratch(own(buffers)), self._session.arrays.streams
+        copies = Scratch(own(buffers))
+        streams = self._session.arrays.streams
         checks: list[MPIReceipt] = []
         self._ledger.deferred = checks
         try:
@@ -178,7 +184,8 @@ class DeviceMessages:
 
         For a ``mean``, the terms are divided first, so that half precision does not overflow.
         """
-        ops, n = self._ops, self._ops.size
+        ops = self._ops
+        n = self._ops.size
         if mean:
             scratch = type(buffers) is Scratch
             buffers = Scratch(x.scaled(1.0, n, out=x if scratch else None) for x in buffers)
@@ -197,7 +204,8 @@ class DeviceMessages:
         channel: Channel,
     ) -> Callable[[], MPIReceipt]:
         """Return a function that enqueues an NCCL collective, and returns its receipt."""
-        ops, n = self._ops, self._ops.size
+        ops = self._ops
+        n = self._ops.size
         reduces = "reduce" in call.name
         calls = [
             (call._replace(dtype=x.dtype) if reduces else call, out, x)
@@ -231,7 +239,8 @@ class DeviceMessages:
 
         def target(index: int, part: Any) -> Any:
             step = steps[index]
-            (first, end), (start, stop) = step.send, step.receive
+            (first, end) = step.send
+            (start, stop) = step.receive
             if not step.reduces and (not sends or end <= start or stop <= first):
                 return part
             if index not in spare or spare[index].size < part.size:
@@ -266,7 +275,8 @@ class DeviceMessages:
     def _by_ipc(
         self, sends: _Addressed, likes: _Addressed, channel: Channel
     ) -> dict[int, MPIReceipt]:
-        ops, mailbox = self._ops, self.links.mailbox
+        ops = self._ops
+        mailbox = self.links.mailbox
         for message, dests in _by_message(sends).items():
             told = announcement(message, mailbox.write(message.buffers, dests))
             for dest in dests:
@@ -291,7 +301,9 @@ class DeviceMessages:
     ) -> dict[int, MPIReceipt]:
         if not (sends or likes):
             return {}
-        ops, checks, first = self._ops, [], []
+        ops = self._ops
+        checks = []
+        first = []
         for sending, ends in ((True, sends), (False, likes)):
             for peer, message in ends:
                 due = self._ledger.enter(ops, peer, channel, message, sending=sending)

@@ -92,11 +92,13 @@ def _reduction(
     me: int,
 ) -> Small:
     if len(tables) == 1 and trees[0] in ((0, 1), (1, 0)):
-        views, dtype = tables[0][1 - me], dtypes[0]
+        views = tables[0][1 - me]
+        dtype = dtypes[0]
         mine_first = trees[0][0] == me
 
         def reduce_two(shown: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
-            mine, other = buffers[0], views[shown[1 - me]]
+            mine = buffers[0]
+            other = views[shown[1 - me]]
             left, right = (mine, other) if mine_first else (other, mine)
             return (combine(op, left, right, dtype),)
 

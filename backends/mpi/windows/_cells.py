@@ -231,7 +231,8 @@ class Region:
         self.mutex = self.mutex_of(me)
         count = int(np.ndarray(1, np.int64, memory, ALIGNED)[0])
         sources = np.ndarray(count + 1, np.int64, memory, ALIGNED)[1:].tolist()
-        start, size = ALIGNED + _align(8 * (count + 1)), _cell_size(like)
+        start = ALIGNED + _align(8 * (count + 1))
+        size = _cell_size(like)
         cells: list[Cell] = []
         for offset in range(start, start + (count + 1) * size, size):
             line = self._line(offset, me, threading.Lock())

@@ -95,7 +95,8 @@ class Post:
 
         self._mpi = MPI
         self._comm = comm
-        self._near, self._streams = near, streams
+        self._near = near
+        self._streams = streams
         self._departures: list[Departure] = []
         self._status = MPI.Status()
         self._incoming: dict[int, deque[Incoming]] = {}

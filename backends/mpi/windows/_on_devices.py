@@ -36,8 +36,11 @@ class DeviceValues:
     """
 
     def __init__(self, session: Session, like: Sequence[OnDevice], rank: int, size: int) -> None:
-        self._sharing, self._streams = session.sharing, session.arrays.streams
-        self._like, self._rank, self._direct = like, rank, session.direct
+        self._sharing = session.sharing
+        self._streams = session.arrays.streams
+        self._like = like
+        self._rank = rank
+        self._direct = session.direct
         self.tail = HANDLE + size
         self._neighbors: dict[int, Any] = {}
 
@@ -58,7 +61,8 @@ class DeviceValues:
     @contextmanager
     def holding(self, lock: AbstractContextManager[None]) -> Iterator[None]:
         """Hold the lock of a cell until the work of the block is done."""
-        streams, library = self._streams, self._like[0].package
+        streams = self._streams
+        library = self._like[0].package
         if not streams.is_beside:
             streams.synchronize(library)  # first, or the lock would be held during backward
         with lock, streams.beside(library, streams.copies):
@@ -74,7 +78,8 @@ class DeviceValues:
         for other in self._neighbors.values():
             self._sharing.leave(self._handle(other))
             self._end(other)[HANDLE + self._rank] = 1
-        left, ranks = self._end(memory)[HANDLE:], list(self._neighbors)
+        left = self._end(memory)[HANDLE:]
+        ranks = list(self._neighbors)
 
         def unused(kept: object = owner) -> bool:
             return bool(left[ranks].all())

@@ -40,7 +40,8 @@ if TYPE_CHECKING:
 
     from dectool.backends.mpi.windows._store import MPIStore
 
-_SHORTEST, _LONGEST = 50e-6, 1e-3
+_SHORTEST = 50e-6
+_LONGEST = 1e-3
 _SELDOM = 32
 """Number of engine calls per poll for requests, while all neighbors appear to share memory."""
 
@@ -188,7 +189,8 @@ class WindowService:
         if order.kind == "done":
             if (recorder := self._engine.recorder) is not None and order.ticket in self._timed:
                 kind, nbytes, start = self._timed.pop(order.ticket)
-                me, channel = self._comm.rank, self._asked[order.ticket].channel
+                me = self._comm.rank
+                channel = self._asked[order.ticket].channel
                 transfer = (me, rank, nbytes) if kind == "write" else (rank, me, message.nbytes)
                 recorder.record_transfer(*transfer, start, channel)
             self._asked.pop(order.ticket).content = Snapshot(message.buffers, order.time)
@@ -212,7 +214,8 @@ class WindowService:
         if order.kind == "write":
             assert order.remote is not None
             with store.serving():
-                buffers, slot = store.decode(message), store.slots[order.source]
+                buffers = store.decode(message)
+                slot = store.slots[order.source]
                 apply(store.own, slot, order.remote, buffers, store.layout.dtypes)
             self._answer(rank, done)
         elif order.kind == "read":

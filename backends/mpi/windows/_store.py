@@ -113,7 +113,8 @@ class MPIStore(Store):
 
     def _part_in(self, memory: Any) -> Region:
         # The cells must not refer to the store: a reference cycle would delay freeing both.
-        service, channel = self._service, self._channel
+        service = self._service
+        channel = self._channel
         me = self._engine.comm.rank
         return Region(
             memory, me, self._like, lambda line: service.wait_for(line, channel), self._device
@@ -126,7 +127,8 @@ class MPIStore(Store):
 
     def connect(self, invitations: dict[int, bytes]) -> None:
         """Map the neighbors' memory where possible; for the others, store their window number."""
-        node, device = self._engine.shared_buffers.node, self._device
+        node = self._engine.shared_buffers.node
+        device = self._device
         for rank, invitation in invitations.items():
             *place, number, on_device = _INVITATION.unpack(invitation)
             memory = None
@@ -190,7 +192,8 @@ class MPIStore(Store):
         """Copy the value of a mapped rank; return ``False`` if ``source`` is not mapped."""
         if source in self._far:
             return False
-        start, cell = time.perf_counter(), self._near[source].own
+        start = time.perf_counter()
+        cell = self._near[source].own
         with cell.exclusive():
             copy(into, cell.buffers)
         nbytes = sum(buffer.nbytes for buffer in into)
@@ -213,14 +216,17 @@ class MPIStore(Store):
 
     def _record(self, source: int, dest: int, nbytes: int, start: float) -> None:
         """Add a copy in shared memory to the trace."""
-        recorder, world = self._engine.recorder, self._ops.world
+        recorder = self._engine.recorder
+        world = self._ops.world
         assert recorder is not None
         recorder.record_transfer(world(source), world(dest), nbytes, start, self._channel)
 
     def record_ages(self, ages: dict[int, float]) -> None:
         """Record the age [s] of each neighbor value used."""
         if (recorder := self._engine.recorder) is not None:
-            now, name, world = time.perf_counter(), self._channel[-1], self._ops.world
+            now = time.perf_counter()
+            name = self._channel[-1]
+            world = self._ops.world
             recorder.uses += [
                 (world(j), now, age, name) for j, age in ages.items() if age < math.inf
             ]
@@ -233,7 +239,8 @@ class MPIStore(Store):
 
     def wait(self, done: Callable[[], bool], sources: Sequence[int]) -> None:
         """Make progress on everything else until ``done()``."""
-        engine, world = self._engine, [self._ops.world(source) for source in sources]
+        engine = self._engine
+        world = [self._ops.world(source) for source in sources]
 
         def missing() -> list[MPIReceipt]:
             # The writes of a rank are visible before its end is reported.
