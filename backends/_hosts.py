@@ -43,15 +43,15 @@ def checked_hosts(hosts: Any) -> tuple[Host, ...]:
         raise ArgumentError(
             "hosts is empty; specify at least one host, or omit it to run on this machine"
         )
-    found = [_host(index, entry) for index, entry in enumerate(hosts)]
-    names = [host.name for host in found]
+    parsed = [_host(index, entry) for index, entry in enumerate(hosts)]
+    names = [host.name for host in parsed]
     for name in names:
         if names.count(name) > 1:
             raise ArgumentError(
                 f"hosts lists {name!r} {names.count(name)} times; list it once with its number of "
-                f"ranks: '{name}:{sum(host.slots for host in found if host.name == name)}'"
+                f"ranks: '{name}:{sum(host.slots for host in parsed if host.name == name)}'"
             )
-    return tuple(found)
+    return tuple(parsed)
 
 
 def _host(index: int, entry: Any) -> Host:

@@ -29,23 +29,27 @@ def list_interfaces() -> list[tuple[str, ipaddress.IPv4Interface]]:
     """Return each interface's name and address with its subnet; Python has no call for it."""
     library = ctypes.CDLL(None)
     first = ctypes.c_void_p()
-    found: list[tuple[str, ipaddress.IPv4Interface]] = []
+    interfaces: list[tuple[str, ipaddress.IPv4Interface]] = []
     if library.getifaddrs(ctypes.byref(first)):
-        return found
+        return interfaces
     place = first.value
     while place:
         entry = _InterfaceEntry.from_address(place)
         if entry.address and entry.mask:
-            address, mask = (ctypes.string_at(one, 8) for one in (entry.address, entry.mask))
+            address, mask = (
+                ctypes.string_at(pointer, 8) for pointer in (entry.address, entry.mask)
+            )
             # The family has 16 bits on Linux; on macOS it has 8, and follows the length.
             is_linux = sys.platform == "linux"
             family = int.from_bytes(address[:2], sys.byteorder) if is_linux else address[1]
             if family == socket.AF_INET:
                 bits = int.from_bytes(mask[4:]).bit_count()
-                found.append((entry.name.decode(), ipaddress.IPv4Interface((address[4:], bits))))
+                interfaces.append(
+                    (entry.name.decode(), ipaddress.IPv4Interface((address[4:], bits)))
+                )
         place = entry.next
     library.freeifaddrs(first)
-    return found
+    return interfaces
 
 
 def is_loopback(host: str) -> bool:
@@ -90,7 +94,9 @@ def find_interface(host: str) -> str | None:
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((address, 9))  # nothing is sent
         own = probe.getsockname()[0]
-        return next((name for name, one in list_interfaces() if str(one.ip) == own), None)
+        return next(
+            (name for name, interface in list_interfaces() if str(interface.ip) == own), None
+        )
     return None
 
 

@@ -65,7 +65,7 @@ class Backend:
         """
         if ability in self.offers:
             return
-        others = [repr(one.name) for one in _BACKENDS.values() if ability in one.offers]
+        others = [repr(backend.name) for backend in _BACKENDS.values() if ability in backend.offers]
         reason = (
             self.why.get(ability)
             or f"requires {ABILITIES[ability]}, which this backend does not support"
@@ -156,9 +156,9 @@ def backend_of(name: Any) -> Backend:
         ArgumentError: No backend has this name.
         UnsupportedOperation: The name is reserved.
     """
-    found = _BACKENDS.get(name) if isinstance(name, str) else None
-    if found is not None:
-        return found
+    backend = _BACKENDS.get(name) if isinstance(name, str) else None
+    if backend is not None:
+        return backend
     if isinstance(name, str) and name in _RESERVED:
         raise UnsupportedOperation(
             f"backend {name!r} is not available in this version ({_RESERVED[name]}); use one of "

@@ -140,7 +140,7 @@ def _describe_death(where: str, failure: Failure) -> BackendError:
         return BackendError(
             f"{where} exited with status {code} during the run; the other ranks were terminated"
         )
-    name = {one.value: one.name for one in signal.Signals}.get(-code, "unnamed")
+    name = {member.value: member.name for member in signal.Signals}.get(-code, "unnamed")
     hint = {"SIGKILL": " (possibly out of memory)", "SIGBUS": _room_to_share()}.get(name, "")
     return BackendError(
         f"{where} was killed by signal {-code} ({name}){hint}; the other ranks were terminated"
@@ -150,10 +150,10 @@ def _describe_death(where: str, failure: Failure) -> BackendError:
 def _room_to_share() -> str:
     """Return a hint for SIGBUS, which a write to a full ``/dev/shm`` raises."""
     try:
-        found = os.statvfs(_SHARED)
+        stats = os.statvfs(_SHARED)
     except OSError:
         return ""
-    size, free = (blocks * found.f_frsize / 2**20 for blocks in (found.f_blocks, found.f_bavail))
+    size, free = (blocks * stats.f_frsize / 2**20 for blocks in (stats.f_blocks, stats.f_bavail))
     return (
         f" (is {_SHARED} too small? MPI uses it for intra-node communication; it has {size:.0f} "
         f"MiB, of which {free:.0f} are free; with Docker, pass --shm-size=1g)"
@@ -167,6 +167,6 @@ def line_of_stack(stack: str) -> str:
         >>> line_of_stack('Current thread (most recent call first):\n  File "a.py", line 3 in f')
         'a.py:3 in f'
     """
-    frames = [found.groupdict() for found in _FRAME.finditer(stack)]
+    frames = [match.groupdict() for match in _FRAME.finditer(stack)]
     own = [f for f in frames if _PACKAGE_DIR not in Path(f["file"]).resolve().parents] or frames
     return "{file}:{line} in {function}".format(**own[0]) if own else "an unknown line"

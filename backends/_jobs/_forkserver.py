@@ -174,7 +174,9 @@ def serve(channel: int, forks: bool) -> None:
                 continue
             kind, handle, argument = unpickle(connection.recv_bytes(), "parent or child")
             if kind == "signal":
-                for pid in (pid for pid, one in children.items() if one == handle):
+                for pid in (
+                    pid for pid, child_handle in children.items() if child_handle == handle
+                ):
                     os.kill(pid, argument)
                 continue
             descriptors = socket.recv_fds(caller, 1, _MOST_DESCRIPTORS)[1]

@@ -27,15 +27,15 @@ def meet_workers(store: Any, rank: int, size: int) -> tuple[str, list[int]]:
     deadline = time.monotonic() + store.timeout.total_seconds()
     while time.monotonic() < deadline:
         if rank == 0:
-            found = [store.get(f"dectool/worker/{k}").decode() for k in range(size)]
-            store.set("dectool/workers", json.dumps(found))
+            names = [store.get(f"dectool/worker/{k}").decode() for k in range(size)]
+            store.set("dectool/workers", json.dumps(names))
         proposal = store.get("dectool/workers")
         job = hashlib.sha256(proposal).hexdigest()[:16]
         workers = json.loads(proposal)
         if workers[rank : rank + 1] == [me]:
             store.set(f"dectool/{job}/confirmed/{rank}", "")
             if store.check([f"dectool/{job}/confirmed/{k}" for k in range(size)]):
-                nodes = [json.loads(one)[1] for one in workers]
+                nodes = [json.loads(worker)[1] for worker in workers]
                 return job, [*map([*dict.fromkeys(nodes)].index, nodes)]
         time.sleep(0.02)
     raise TimeoutError

@@ -156,10 +156,10 @@ def dump_with_names(pickler: Any, value: Any) -> None:
 
 def load_with_names(unpickler: pickle.Unpickler) -> Any:
     """Load the output of :func:`dump_with_names`, and register the names for pickle to find."""
-    found = unpickler.load()
+    loaded = unpickler.load()
     for (module, name), value in unpickler.load().items():
         setattr(sys.modules.setdefault(module, ModuleType(module)), name, value)
-    return found
+    return loaded
 
 
 @cache

@@ -35,7 +35,9 @@ class TraceRecorder:
     """
 
     def __init__(self) -> None:
-        self.offset = self.start = self.end = 0.0
+        self.offset = 0.0
+        self.start = 0.0
+        self.end = 0.0
         self.spans: list[tuple[str, float, float, str]] = []
         self.sends: list[tuple[int, Channel, int | None, float]] = []
         self.arrivals: list[tuple[tuple[int, ...], Channel, float]] = []
@@ -98,24 +100,28 @@ def merged_trace(recorders: Sequence[TraceRecorder]) -> Trace:
     from dectool.sim.trace import Trace
 
     trace = Trace(len(recorders))
-    zero = min(one.start + one.offset for one in recorders if one.end)  # a lost rank has none
-    shifts = [one.offset - zero for one in recorders]
+    zero = min(
+        recorder.start + recorder.offset for recorder in recorders if recorder.end
+    )  # a lost rank has none
+    shifts = [recorder.offset - zero for recorder in recorders]
     sends: dict[Any, deque[tuple[int | None, float]]] = defaultdict(deque)
-    for rank, (one, shift) in enumerate(zip(recorders, shifts, strict=True)):
-        for kind, start, end, label in _spans(one):
+    for rank, (recorder, shift) in enumerate(zip(recorders, shifts, strict=True)):
+        for kind, start, end, label in _spans(recorder):
             trace.span(rank, kind, start + shift, end + shift, label)
-        for dest, channel, nbytes, start in one.sends:
+        for dest, channel, nbytes, start in recorder.sends:
             sends[rank, dest, channel].append((nbytes, start + shift))
-        for source, dest, nbytes, start, end, channel in one.transfers:
+        for source, dest, nbytes, start, end, channel in recorder.transfers:
             trace.message(source, dest, nbytes, start + shift, end + shift, channel)
-        for source, time, age, window in one.uses:
+        for source, time, age, window in recorder.uses:
             trace.use(rank, source, time + shift, age, window)
-    for rank, (one, shift) in enumerate(zip(recorders, shifts, strict=True)):
-        for sources, channel, end in one.arrivals:
-            found = {j: queue.popleft() for j in sources if (queue := sends[j, rank, channel])}
+    for rank, (recorder, shift) in enumerate(zip(recorders, shifts, strict=True)):
+        for sources, channel, end in recorder.arrivals:
+            matched_sends = {
+                j: queue.popleft() for j in sources if (queue := sends[j, rank, channel])
+            }
             # Values that are summed in shared memory are read once the last has been written.
-            start = max((time for _, time in found.values()), default=0.0)
-            for source, (nbytes, _) in found.items():
+            start = max((time for _, time in matched_sends.values()), default=0.0)
+            for source, (nbytes, _) in matched_sends.items():
                 if nbytes is not None:
                     trace.message(source, rank, nbytes, start, max(start, end + shift), channel)
     trace.messages.sort(key=lambda message: message.start)

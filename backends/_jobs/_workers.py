@@ -108,8 +108,8 @@ class Workers:
             nonlocal count
             waiting.appendleft(running.pop(worker))
             count = max(1, len(running))
-            for one in (worker, *idle):
-                one.close()
+            for surplus in (worker, *idle):
+                surplus.close()
             idle.clear()
             logging.getLogger("dectool").warning(
                 "memory is short, so %s continues with %d at a time", self._owner, count
@@ -123,10 +123,10 @@ class Workers:
                     cores = simulation_cores() // min(count, len(waiting) + len(running))
                     running[worker] = waiting.popleft()
                     worker.submit(running[worker], max(1, cores))
-                ready = wait([one.connection for one in running], _POLL)
+                ready = wait([busy.connection for busy in running], _POLL)
                 if not ready and len(running) > 1 and available_bytes() < reserve:
                     postpone([*running][-1])
-                for worker in [one for one in running if one.connection in ready]:
+                for worker in [busy for busy in running if busy.connection in ready]:
                     outcome = worker.receive(self._owner)
                     if count > 1 and _lacks_memory(outcome.error):
                         postpone(worker)
@@ -270,7 +270,7 @@ def _serve(caller: Connection) -> None:
 
 def _pack_error(error: BaseException, warned: Sequence[str]) -> bytes:
     vars(error).pop("_render_traceback_", None)
-    cause = next((one for one in chain(error) if one is not error), None)
+    cause = next((earlier for earlier in chain(error) if earlier is not error), None)
     plain = BackendError(f"{type(error).__name__}: {error}")
     for outcome in (_Outcome(None, error, cause, warned), _Outcome(None, error, None, warned)):
         with suppress(Exception):

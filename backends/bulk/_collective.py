@@ -54,7 +54,7 @@ class _Values:
 
     def read(self, span: _Span) -> Joined:
         """Return the present values of a segment, without a copy."""
-        (at, stop) = span
+        at, stop = span
         pieces = list[_Array]()
         for first, last in self._unwritten:
             if _overlap((first, last), span):
@@ -69,7 +69,7 @@ class _Values:
     def mark_written(self, span: _Span) -> None:
         """Read a segment from the result from now on."""
         rest = [((a, min(b, span[0])), (max(a, span[1]), b)) for a, b in self._unwritten]
-        self._unwritten = [one for pair in rest for one in pair if one[0] < one[1]]
+        self._unwritten = [part for pair in rest for part in pair if part[0] < part[1]]
 
     def complete(self) -> _Array:
         """Return the result, after copying the parts that no round has written."""
@@ -121,7 +121,8 @@ class Collective:
                 waits = step.dest == step.source and self._op is not None
                 for departure in sending:
                     departure.release(_EARLY if waits and not departure.is_distant else None)
-                message = ahead = None
+                message = None
+                ahead = None
                 if step.source >= 0:
                     (message,) = ops.wait([ops.expect(step.source, self._channel)])
                 for departure in sending:
@@ -149,7 +150,7 @@ class Collective:
             return False
         # In a reduction, what later overwrites an element depends on that element's arrival.
         writers = steps if self._op is None else steps[:1]
-        return any(one.source >= 0 and _overlap(one.receive, sent) for one in writers)
+        return any(step.source >= 0 and _overlap(step.receive, sent) for step in writers)
 
     def _is_streamed(self, step: Round) -> bool:
         size = (step.send[1] - step.send[0]) * self._values.result.itemsize
@@ -163,7 +164,7 @@ class Collective:
             return []
         message = Lent((segment,), self._layout, is_streamed=True)
         self._ops.post(message, step.dest, self._channel)
-        self._lent += [(step, one) for one in message.departures]
+        self._lent += [(step, transfer) for transfer in message.departures]
         return message.departures
 
     def _receive(

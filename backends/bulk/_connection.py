@@ -140,7 +140,7 @@ class Connection:
             for view in views:
                 while view:
                     count = target.write(view)
-                    done = done + count
+                    done += count
                     view = view[count:]
         self._cork(False)
         return done
@@ -302,8 +302,8 @@ def _parse(text: bytes) -> Any:
 
 
 def _close_inherited() -> None:
-    for one in [*inherited]:
-        one.close()
+    for sock in [*inherited]:
+        sock.close()
 
 
 os.register_at_fork(after_in_child=_close_inherited)

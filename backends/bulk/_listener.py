@@ -77,8 +77,8 @@ class Listener:
 
     def _accept(self, server: socket.socket) -> None:
         poller = select.poll()
-        for one in (server, self._wake_read):
-            poller.register(one, select.POLLIN)
+        for source in (server, self._wake_read):
+            poller.register(source, select.POLLIN)
         with server:
             while poller.poll(1000) is not None and not self._is_closed:
                 try:

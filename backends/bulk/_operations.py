@@ -74,7 +74,7 @@ class StreamingOperations(ByMessages):
         # An all-gather passes a new array, with only this rank's row in it.
         in_place = type(buffers) is Scratch or operation == "allgather"
         collective = Collective(self, buffers[0], dtypes[0], op, operation, layout, in_place)
-        own_steps = [one for (one,) in steps(rounds, self.rank, self.size, buffers, cuts)]
+        own_steps = [step for (step,) in steps(rounds, self.rank, self.size, buffers, cuts)]
         # In these, a rank's last reduction completes its block, which is then still in the cache.
         is_power = not self.size & (self.size - 1)
         if (

@@ -57,7 +57,9 @@ class Arrival(Transfer):
         self.size = size
         self._inbox = inbox
         self.error: Exception | None = None
-        self.is_claimed = self.is_awaited = self.is_abandoned = False
+        self.is_claimed = False
+        self.is_awaited = False
+        self.is_abandoned = False
         self.received: set[int] = set()
         self._stored: Bytes | None = None
         self._sink: Sink | None = None
@@ -111,7 +113,7 @@ class Arrival(Transfer):
         with self._inbox.changed:
             self.received.add(start)
             sink = self._sink
-            self._busy = self._busy + 1
+            self._busy += 1
         if sink is not None:
             self._pass(sink, start, data, is_in_room=is_in_room)
 
@@ -184,7 +186,10 @@ class Inbox:
     def awaits_frames(self) -> bool:
         """Whether a transfer that this process needs is incomplete."""
         with self.changed:
-            return any(one.is_awaited and not one.is_abandoned for one in self._arrivals.values())
+            return any(
+                transfer.is_awaited and not transfer.is_abandoned
+                for transfer in self._arrivals.values()
+            )
 
     def _forget_if_complete(self, number: int, arrival: Arrival) -> None:
         if arrival.is_claimed and len(arrival.received) == count_frames(arrival.size):

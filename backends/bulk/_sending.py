@@ -126,7 +126,7 @@ class Departure(Transfer):
         with self._sender.lock:
             self._source = None
             queue = self._sender.queue
-            for frame in [one for one in queue if one.departure is self]:
+            for frame in [queued for queued in queue if queued.departure is self]:
                 queue.remove(frame)
                 del self._frames[frame]
         self._finish()
@@ -183,7 +183,8 @@ class Sender:
         self._wanted = streams or 1
         self.lock = threading.Lock()
         self.queue = deque[_Frame]()
-        self.is_closed = self.is_distant = False
+        self.is_closed = False
+        self.is_distant = False
         self._numbers = itertools.count()
         self._streams: list[_Stream] = []
 
@@ -193,13 +194,13 @@ class Sender:
 
     def count_frames(self) -> int:
         """Return the frames that the peer has received."""
-        return sum(one.counted for one in self._streams)
+        return sum(stream.counted for stream in self._streams)
 
     @property
     def has_frames(self) -> bool:
         """Whether frames have been released that the peer has not counted."""
         with self.lock:
-            return bool(self.queue) or any(one.unconfirmed for one in self._streams)
+            return bool(self.queue) or any(stream.unconfirmed for stream in self._streams)
 
     def enqueue(self, frame: _Frame) -> None:
         """Hand a frame to the streams; the caller holds the lock."""
@@ -209,7 +210,9 @@ class Sender:
 
     def _employ(self) -> None:
         """Wake a stream, or open one; the caller holds the lock."""
-        if (idle := next((one for one in self._streams if one.is_asleep), None)) is not None:
+        if (
+            idle := next((stream for stream in self._streams if stream.is_asleep), None)
+        ) is not None:
             idle.wake()
         elif len(self._streams) < self._wanted and not self.is_closed:
             self._streams.append(_Stream(self, len(self._streams)))

@@ -78,15 +78,17 @@ def is_bulk(message: Message) -> bool:
 
 def ship(message: Message, sender: Sender) -> tuple[Shipment, list[Departure]]:
     """Start the transfers of a message, whose header the caller sends next."""
-    arrays: list[Any] = [one for one in message.buffers if one.size]
-    departures = [sender.begin(one if type(one) is Joined else Joined([one])) for one in arrays]
+    arrays: list[Any] = [buffer for buffer in message.buffers if buffer.size]
+    departures = [
+        sender.begin(array if type(array) is Joined else Joined([array])) for array in arrays
+    ]
     is_streamed = False
     if type(message) is Lent:
         message.departures += departures
         is_streamed = message.is_streamed
     for departure in () if is_streamed else departures:
         departure.release()
-    return Shipment([one.number for one in departures], is_streamed), departures
+    return Shipment([transfer.number for transfer in departures], is_streamed), departures
 
 
 def claim(
@@ -115,7 +117,7 @@ def claim(
         return streamed, []
     for arrival in arrivals:
         arrival.is_awaited = True
-    stored = (one.stored for one in arrivals)
+    stored = (transfer.stored for transfer in arrivals)
     buffers: list[Buffer] = [
         next(stored).view(kind).reshape(shape) if size else np.empty(shape, kind)
         for (shape, kind), size in zip(kinds, sizes, strict=True)
@@ -150,7 +152,7 @@ class Streams:
     def count_frames(self) -> int:
         """Return the frames that have been received."""
         inboxes = [*self._inboxes.values()]
-        return sum(stream.count for one in inboxes for stream in [*one.streams.values()])
+        return sum(stream.count for inbox in inboxes for stream in [*inbox.streams.values()])
 
     def list_awaited(self) -> list[str]:
         """Return the names of the peers from which frames are missing."""

@@ -53,7 +53,8 @@ class Arrays(DeviceArrays):
         self.device = device
         self.streams = Streams(device)
         self.libraries: set[str] = set()
-        self.fetched = self.uploaded = 0
+        self.fetched = 0
+        self.uploaded = 0
 
     def takes(self, x: Any) -> bool:
         return self.device.owns(x)

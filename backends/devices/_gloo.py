@@ -51,7 +51,8 @@ class _Stream:
 
     def __init__(self) -> None:
         self._queue: deque[Callable[[], Any]] = deque()
-        self.given = self.done = 0
+        self.given = 0
+        self.done = 0
         self.error: Exception | None = None
         self.changed = threading.Condition()
 

@@ -71,12 +71,14 @@ class Sharing:
                 "CUDA IPC is unavailable between ranks on the same GPU (for example across "
                 "containers); set DECTOOL_TRANSPORT=staged"
             )
-        found = []
-        for one in like:
-            flat = self._device.view(memory.part(start, one.nbytes), stored_as(one.dtype), owner)
-            found.append(OnDevice(flat, one.dtype, one.package))
-            start += room_for([one])
-        return tuple(found)
+        views = []
+        for buffer in like:
+            flat = self._device.view(
+                memory.part(start, buffer.nbytes), stored_as(buffer.dtype), owner
+            )
+            views.append(OnDevice(flat, buffer.dtype, buffer.package))
+            start += room_for([buffer])
+        return tuple(views)
 
     def retire(self, handle: bytes, unused: Callable[[], bool]) -> None:
         """Schedule this rank's memory to be freed once ``unused()`` says no rank maps it."""

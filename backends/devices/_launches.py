@@ -132,8 +132,10 @@ def _real(dtype: str) -> str:
 
 
 def _launch(name: str, grid: tuple[int, int], *given: Any) -> Launch:
-    numbers = (one.address if isinstance(one, Memory) else one for one in given)
-    typed = tuple(np.uint64(one) if isinstance(one, int | np.integer) else one for one in numbers)
+    numbers = (argument.address if isinstance(argument, Memory) else argument for argument in given)
+    typed = tuple(
+        np.uint64(value) if isinstance(value, int | np.integer) else value for value in numbers
+    )
     return Launch(f"dectool_{name}", *grid, typed)
 
 

@@ -37,9 +37,9 @@ def transports(rank: int, everyone: Sequence[tuple[int, DeviceInfo]]) -> dict[in
         >>> transports(0, [(0, DeviceInfo(bus, "H100", 12040, 22707)) for bus in "abab"])
         {1: 'nccl', 2: 'ipc', 3: 'staged'}
     """
-    gpus = [(node, one.bus) for node, one in everyone]
-    if len(set(gpus)) > 1 or len({one.by_torch for _, one in everyone}) > 1:
-        _check_versions([one for _, one in everyone])
+    gpus = [(node, info.bus) for node, info in everyone]
+    if len(set(gpus)) > 1 or len({info.by_torch for _, info in everyone}) > 1:
+        _check_versions([info for _, info in everyone])
     counted: Counter[Any] = Counter()
     turns = []
     for gpu in gpus:
@@ -59,14 +59,14 @@ def transports(rank: int, everyone: Sequence[tuple[int, DeviceInfo]]) -> dict[in
 def check_spread(everyone: Sequence[tuple[int, DeviceInfo]]) -> None:
     """Raise if ranks share a GPU while another GPU of their node is idle."""
     nodes: dict[int, dict[int, DeviceInfo]] = {}
-    for rank, (node, one) in enumerate(everyone):
-        nodes.setdefault(node, {})[rank] = one
+    for rank, (node, info) in enumerate(everyone):
+        nodes.setdefault(node, {})[rank] = info
     for ranks in nodes.values():
-        used = Counter((one.bus, one.mig) for one in ranks.values())
-        offered = min(one.offered for one in ranks.values())
+        used = Counter((info.bus, info.mig) for info in ranks.values())
+        offered = min(info.offered for info in ranks.values())
         if len(used) < min(len(ranks), offered):
             crowded = used.most_common(1)[0][0]
-            sharing = [str(rank) for rank, one in ranks.items() if (one.bus, one.mig) == crowded]
+            sharing = [str(rank) for rank, info in ranks.items() if (info.bus, info.mig) == crowded]
             raise BackendError(
                 f"ranks {listing(sharing, most=8)} share GPU {crowded[0]}, while only {len(used)} "
                 f"of their node's {offered} GPUs are in use. Use 'cuda' instead of 'cuda:0'; in a "
@@ -77,8 +77,8 @@ def check_spread(everyone: Sequence[tuple[int, DeviceInfo]]) -> None:
 
 def _check_versions(everyone: Sequence[DeviceInfo]) -> None:
     first: dict[Any, str] = {}
-    for rank, one in enumerate(everyone):
-        first.setdefault((one.driver // 1000, one.nccl, one.by_torch), f"rank {rank} has {one}")
+    for rank, info in enumerate(everyone):
+        first.setdefault((info.driver // 1000, info.nccl, info.by_torch), f"rank {rank} has {info}")
     if len(first) > 1:
         raise BackendError(
             "all ranks need the same version of NCCL and drivers of the same major version, but "
@@ -124,7 +124,7 @@ class Links:
             if ranks.is_world:
                 check_spread(everyone)
             self.transports = transports(ranks.rank, everyone)
-            shared = len({(node, one.bus) for node, one in everyone}) < ranks.size
+            shared = len({(node, info.bus) for node, info in everyone}) < ranks.size
             self.direct = shared or mine[1].nccl is not None
             self.by_themselves = self.direct and not shared
         members = [rank for rank in range(ranks.size) if self.transports.get(rank, NCCL) == NCCL]

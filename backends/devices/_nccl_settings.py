@@ -48,14 +48,14 @@ def _may_have_started() -> bool:
 def _read_files() -> dict[str, str]:
     """Return the variables in NCCL's configuration files; the first to set one wins."""
     own = os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf")
-    found: dict[str, str] = {}
+    variables: dict[str, str] = {}
     for path in (Path(own), SYSTEM_FILE):
         with suppress(OSError):
             for line in path.read_text(errors="replace").splitlines():
                 name, is_set, value = line.partition("=")
                 if is_set:
-                    found.setdefault(name, value)
-    return found
+                    variables.setdefault(name, value)
+    return variables
 
 
 @cache

@@ -127,7 +127,9 @@ class Watchdog:
         if self._lock.acquire(timeout=PAUSE):
             try:
                 oldest = self._transfers[0] if self._transfers else None
-                failures = [text for one in self._connections if (text := one.failure())]
+                failures = [
+                    text for connection in self._connections if (text := connection.failure())
+                ]
             finally:
                 self._lock.release()
             if failures:
@@ -152,10 +154,10 @@ class Watchdog:
                 # Abort concurrently: one may wait for a kernel blocked on another connection.
                 closing = [threading.Thread(target=c.close, daemon=True) for c in self._connections]
                 self._connections.clear()
-                for one in closing:
-                    one.start()
-                for one in closing:
-                    one.join()
+                for closer in closing:
+                    closer.start()
+                for closer in closing:
+                    closer.join()
 
         thread = threading.Thread(target=abort, name="dectool nccl abort", daemon=True)
         thread.start()

@@ -78,7 +78,9 @@ class Admission:
     def __init__(self, mailbox: WorkerMailbox) -> None:
         self._mailbox = mailbox
         self._me = mailbox.me
-        self.step = self.trained = self.highest = -1
+        self.step = -1
+        self.trained = -1
+        self.highest = -1
         self.cleared = -2
         self.tickets: defaultdict[int, deque[tuple[int, Ticket]]]
         self.tickets = defaultdict(lambda: deque(maxlen=8))
@@ -129,24 +131,27 @@ class Admission:
                 self.leave(_WITH_ITS_UNIT)
         # At once, or the rest of that unit could cost a second timeout, or feign a majority.
         if peer.lost and not peer.has_finished and peer.unit not in (None, me.unit):
-            for one in mailbox.others:
-                if one.unit == peer.unit and not one.has_finished:
-                    mailbox.mark_lost(one, _WITH_ITS_UNIT)
+            for other in mailbox.others:
+                if other.unit == peer.unit and not other.has_finished:
+                    mailbox.mark_lost(other, _WITH_ITS_UNIT)
         if not me.has_joined and me.ticket is None:
-            members = [one for one in mailbox.peers.values() if one.ticket is not None]
-            if not any(one.lost is None and not one.has_finished for one in members):
-                if any(one.has_finished for one in members):
+            members = [member for member in mailbox.peers.values() if member.ticket is not None]
+            if not any(member.lost is None and not member.has_finished for member in members):
+                if any(member.has_finished for member in members):
                     self.dismiss()
                 self.leave("has no member left to rejoin")
 
     def _enroll(self, peer: Peer, floor: int, described: EncodedTicket) -> None:
         """Count on a worker from a neighbor operation and the collectives of a ticket on."""
         if peer.ticket is None:  # the donor and the joiner both announce it
+            ticket = _decode_ticket(described)  # first, so that a malformed one changes nothing
             peer.floor = floor
-            peer.ticket = _decode_ticket(described)
+            peer.ticket = ticket
             self.tickets[peer.rank].append((peer.start, peer.ticket))
             kept = peer.abandoned.items()  # gossip from before its floor will never come
-            peer.abandoned = {key: one for key, one in kept if (one[0].number or 0) >= floor}
+            peer.abandoned = {
+                key: labels for key, labels in kept if (labels[0].number or 0) >= floor
+            }
             if peer is self._me:
                 for other in self._mailbox.peers.values():
                     self._mailbox.discard(other, self._mailbox.is_stale)
@@ -160,7 +165,9 @@ class Admission:
         peers = mailbox.others
         answers = mailbox.wait([mailbox.call(peer, "position") for peer in peers])
         pairs = zip(peers, answers, strict=True)
-        return {peer: _Position(*one) for peer, one in pairs if not isinstance(one, Missing)}
+        return {
+            peer: _Position(*answer) for peer, answer in pairs if not isinstance(answer, Missing)
+        }
 
     def _on_position(self, peer: Peer, message: None, call: str) -> None:
         with self._mailbox.lock:
@@ -189,16 +196,16 @@ class Admission:
         mailbox = self._mailbox
         if not self._me.has_joined:
             positions = self._listen(holds=True)
-            if any(one.trained >= 0 for one in positions):
+            if any(position.trained >= 0 for position in positions):
                 mailbox.publish(listens=False, holds=False)
                 return step  # it rejoins when it creates its optimizer
-            step = self.step = max([step, *(1 + one.step for one in positions)])
+            step = self.step = max([step, *(1 + position.step for position in positions)])
             first = (step + 1) * STEP
             mailbox.publish(admitted=(first, _encode_ticket(Ticket(first))))
             self.resume()
         with mailbox.lock:
             # A joiner is choosing its step from the positions that it was told, so none may change.
-            mailbox.block(lambda: not any(one.status.get("holds") for one in mailbox.others))
+            mailbox.block(lambda: not any(peer.status.get("holds") for peer in mailbox.others))
             self.step = step
         return step
 
@@ -210,8 +217,8 @@ class Admission:
         samples = self._samples
         if samples and position < samples[-1].theirs - 1 and now < samples[-1].time + 1.0:
             return True
-        known = [one.position for one in self._collect_positions().values()]
-        theirs = min((one for one in known if one is not None), default=0)
+        known = [progress.position for progress in self._collect_positions().values()]
+        theirs = min((reported for reported in known if reported is not None), default=0)
         if theirs - position <= 1:
             return False
         if position:  # the time before the first step says nothing about the others
@@ -252,7 +259,7 @@ class Admission:
         mailbox.block(lambda: self._has_state() or self._has_lost_donor(), timeout=math.inf)
         if self._arriving is None or not self._has_state():
             self.leave("has lost the rank that was to send its state")
-        (ticket, assembly) = self._arriving
+        ticket, assembly = self._arriving
         self._arriving = None
         if not joins:
             mailbox.publish(request=None, donor=None)
@@ -272,7 +279,11 @@ class Admission:
         if (request := peer.request) is None:
             return []
         unit = [self._mailbox.peers.get(rank) for rank in request.ranks]
-        ready = [one for one in unit if one and one.request and one.request[1:] == request[1:]]
+        ready = [
+            applicant
+            for applicant in unit
+            if applicant and applicant.request and applicant.request[1:] == request[1:]
+        ]
         return ready if len(ready) == len(unit) and unit[0] is peer else []
 
     def _on_offer(self, peer: Peer, message: None, number: int) -> None:
@@ -280,15 +291,20 @@ class Admission:
             me = self._me
             is_open = self._list_applicants(me) and me.status["donor"] is None
             able = [
-                one
-                for one in self._mailbox.others
-                if one.rank in self._donors
-                and one.phase is Phase.TRAINING
-                and (one.status.get("is_shard") or one.status.get("unit", one.rank) == one.rank)
-                and not one.is_suspect
+                member
+                for member in self._mailbox.others
+                if member.rank in self._donors
+                and member.phase is Phase.TRAINING
+                and (
+                    member.status.get("is_shard")
+                    or member.status.get("unit", member.rank) == member.rank
+                )
+                and not member.is_suspect
             ]
             # Members' local states differ, so a replay needs the same donor: the lowest rank.
-            nearest = min(able, key=lambda one: (self._is_remote(one), one.rank), default=None)
+            nearest = min(
+                able, key=lambda member: (self._is_remote(member), member.rank), default=None
+            )
             # An offer may be late, and answer an earlier request.
             if is_open and me.request and me.request.number == number and peer is nearest:
                 self._mailbox.publish(donor=peer.rank)
@@ -307,7 +323,9 @@ class Admission:
         mailbox = self._mailbox
         with mailbox.lock:
             known = [mailbox.peers.get(rank) for rank, _ in workers]
-            peers = [one for one in known if one and [one.rank, one.start] in workers]
+            peers = [
+                joiner for joiner in known if joiner and [joiner.rank, joiner.start] in workers
+            ]
             for peer in peers:  # all before any update, since a unit must be complete
                 self._enroll(peer, floor, ticket)
             for peer in peers:
@@ -386,7 +404,7 @@ class Admission:
                 self._served[peer.rank] = peer.start, number
                 receivers += (unit := self._list_applicants(peer))
                 if joins:  # before this worker's next vote, as `Membership.roster` requires
-                    workers = [[one.rank, one.start] for one in unit]
+                    workers = [[joiner.rank, joiner.start] for joiner in unit]
                     admitted = workers, first_number(self.trained), described
                     mailbox.broadcast("admitted", *admitted)
                     self._on_admitted(self._me, None, *admitted)
@@ -417,16 +435,16 @@ class Admission:
         own = self.trained if self.trained >= 0 else self.step
 
         def count() -> int:
-            return sum(one.is_member or one.has_finished for one in [*mailbox.peers.values()])
+            return sum(peer.is_member or peer.has_finished for peer in [*mailbox.peers.values()])
 
         positions = self._collect_positions() if count() < needed else {}
         with mailbox.lock:
             present = count()
             is_passed = any(
-                peer.is_member and one.cleared >= own for peer, one in positions.items()
+                peer.is_member and position.cleared >= own for peer, position in positions.items()
             )
             # A rank of its node that has returned serves no joiner, and leaves once this goes on.
-            is_passed |= any(one.has_finished for one in positions if one.rank in mailbox.unit)
+            is_passed |= any(peer.has_finished for peer in positions if peer.rank in mailbox.unit)
             if present >= needed or is_passed:
                 self.cleared = own
                 return False
@@ -452,10 +470,12 @@ def _is_about_to_be_admitted(peer: Peer) -> bool:
 
 
 def _encode_ticket(ticket: Ticket) -> EncodedTicket:
-    numbers = {_wire.encode_channel(context): one for context, one in ticket.numbers.items()}
+    numbers = {_wire.encode_channel(context): number for context, number in ticket.numbers.items()}
     return ticket.first, numbers, ticket.donor
 
 
 def _decode_ticket(described: EncodedTicket) -> Ticket:
     first, numbers, donor = described
-    return Ticket(first, {_wire.decode_channel(key): one for key, one in numbers.items()}, donor)
+    return Ticket(
+        first, {_wire.decode_channel(key): number for key, number in numbers.items()}, donor
+    )

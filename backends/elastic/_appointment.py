@@ -103,9 +103,9 @@ class Appointment:
                     self._await(f"left {index}", deadline)
 
     def _await(self, what: str, deadline: float) -> Any:
-        while (found := self._keys.get(self._name(what))) is None and time.monotonic() < deadline:
+        while (value := self._keys.get(self._name(what))) is None and time.monotonic() < deadline:
             time.sleep(POLL)
-        return found
+        return value
 
 
 def _parse(fields: list[Any]) -> Seat:

@@ -39,7 +39,7 @@ class BrokenLinks:
             if (peer.rank, peer.start) in self._listed:
                 return
             with mailbox.lock:
-                lost = [[one.rank, one.start] for one in mailbox.peers.values() if one.lost]
+                lost = [[other.rank, other.start] for other in mailbox.peers.values() if other.lost]
             entry = [me.rank, me.start, lost]
             for number in itertools.count(self._read):  # another worker may take a number first
                 if self._keys.setdefault(self._name(number), entry, 0.0) == entry:
@@ -51,8 +51,8 @@ class BrokenLinks:
         mailbox = self._mailbox
         me = self._mailbox.me
         while (entry := self._keys.get(self._name(self._read), 0.0)) is not None:
-            self._read = self._read + 1
-            (rank, start, lost) = entry
+            self._read += 1
+            rank, start, lost = entry
             peer = mailbox.peers.get(rank)
             if peer is not None and peer.start == start and [me.rank, me.start] in lost:
                 mailbox.mark_silent_lost(peer)

@@ -162,7 +162,8 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
         assign_gpu(assignment.local_rank)
         program, args, settings = unpack_job(assignment.job)
         rank, local_rank, options, location = assignment[:4]
-        location, token = location._replace(descriptor=keys), read_token(location)
+        token = read_token(location)
+        location = location._replace(descriptor=keys)
         worker = Worker(
             rank, local_rank, options, settings, location, token, assignment.directory, launcher
         )

@@ -40,13 +40,13 @@ def check_incomplete(keys: Keys, fingerprint: str, seconds: float = 0.0) -> None
         RunFinishedError: It is complete, and has not.
     """
     deadline = time.monotonic() + seconds
-    while not (found := keys.get("finished")):
+    while not (completion := keys.get("finished")):
         if time.monotonic() >= deadline:
             return
         time.sleep(0.05)
     text = f"the run at {keys.location} has already finished"
-    if not fingerprint or found is True:  # 0.4.0 records no generation and no commands
+    if not fingerprint or completion is True:  # 0.4.0 records no generation and no commands
         raise RunFinishedError(f"{text}; join under a new name")
-    if keys.get(_name_command(found["generation"], fingerprint)):
+    if keys.get(_name_command(completion["generation"], fingerprint)):
         raise AlreadyDoneError(f"{text} with the same command, so nothing is run or written")
     raise RunFinishedError(f"{text} with another file or other arguments; join under a new name")

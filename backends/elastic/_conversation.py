@@ -58,10 +58,15 @@ class Conversation:
         self._options = options
         self._on_no_stream = on_no_stream
         self._sender: Sender | None = None
-        self._is_up = self._has_ended = False
+        self._is_up = False
+        self._has_ended = False
         self._kept: deque[list[_wire.Frame]] = deque()
         self._held: deque[tuple[_wire.Packet, list[Arrival]]] = deque()
-        self.in_flight = self._sent = self._received = self._reported = self._unreported = 0
+        self.in_flight = 0
+        self._sent = 0
+        self._received = 0
+        self._reported = 0
+        self._unreported = 0
 
     @property
     def is_full(self) -> bool:
@@ -107,7 +112,7 @@ class Conversation:
         frames = _wire.encode(_wire.Packet(self._own, kind, args, message, self._sent, shipment))
         self._sent += 1
         self._kept.append(frames)
-        self.in_flight += sum(map(len, frames)) + sum(one.size for one in departures)
+        self.in_flight += sum(map(len, frames)) + sum(transfer.size for transfer in departures)
         if self._is_up:
             self.link.send(frames)
         return departures
@@ -153,8 +158,8 @@ class Conversation:
             )
             packet = packet._replace(message=message)
         self._held.append((packet, arrivals))
-        self._received = self._received + 1
-        self._unreported = self._unreported + nbytes
+        self._received += 1
+        self._unreported += nbytes
         # A sender whose queue is full waits for this count, so it must leave well before that.
         most = min(_BYTES, self._options.queue_bytes // 4)
         if self._received - self._reported >= _PACKETS or self._unreported > most:
@@ -164,7 +169,7 @@ class Conversation:
     def take(self) -> _wire.Packet | None:
         """Return the next packet, if it is complete; only one thread at a time may ask."""
         try:
-            is_complete = all(one.is_done for one in self._held[0][1])
+            is_complete = all(transfer.is_done for transfer in self._held[0][1])
             return self._held.popleft()[0] if is_complete else None
         except IndexError:  # also if the conversation has just ended
             return None

@@ -52,8 +52,8 @@ class RemainingRun(NamedTuple):
     def has_failed(self, keys: Keys) -> bool:
         """Return whether all those members have raised too; false if the store does not answer."""
         with suppress(BackendError):
-            found = (read_ending(keys, *member, 0.0) for member in self.members)
-            return all(one is not None and one.kind == "raised" for one in found)
+            endings = (read_ending(keys, *member, 0.0) for member in self.members)
+            return all(ending is not None and ending.kind == "raised" for ending in endings)
         return False
 
 
@@ -117,7 +117,7 @@ class Departure:
         """Block until all earlier messages have been applied; return the steps of the peers."""
         mailbox = self._mailbox
         answers = mailbox.wait([mailbox.call(peer, "ping") for peer in mailbox.others], math.inf)
-        return [one[0] for one in answers if not isinstance(one, Missing)]
+        return [answer[0] for answer in answers if not isinstance(answer, Missing)]
 
     def await_members(self, *, was_terminated: bool, highest: int | None) -> None:
         """Serve the others until they have finished too, or leave if they go on.
@@ -159,7 +159,7 @@ class Departure:
         mailbox.publish(reported=False)
         try:
             # Until a peer has entered, it would take a collective for one of the program.
-            mailbox.block(lambda: all("reported" in one.status for one in self._list_members()))
+            mailbox.block(lambda: all("reported" in peer.status for peer in self._list_members()))
             yield
         finally:
             mailbox.publish(reported=True)
@@ -180,7 +180,7 @@ class Departure:
         theirs = list[int]()
         with mailbox.lock:
             members = [
-                (one.rank, one.start) for one in self._list_members() if not one.has_finished
+                (peer.rank, peer.start) for peer in self._list_members() if not peer.has_finished
             ]
             notice = {"unfinished_at": step} if unfinished else {}
             mailbox.broadcast("status", {**me.status, **notice, "finished": False})

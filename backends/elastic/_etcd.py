@@ -108,7 +108,7 @@ class Etcd:
 
     def _name(self, key: str, value: bytes | None = None) -> dict[str, str]:
         fields = {"key": (self._prefix + key).encode(), "value": value}
-        return {name: base64.b64encode(one).decode() for name, one in fields.items() if one}
+        return {name: base64.b64encode(raw).decode() for name, raw in fields.items() if raw}
 
     def access(self, key: str, value: bytes | None, run: bytes | None) -> bytes | None:
         """Write a value, if one is given and the key has none; return the key's value.
@@ -125,15 +125,17 @@ class Etcd:
         if value is not None:  # a key that does not exist has revision 0
             checks.append({**self._name(key), "target": "CREATE", "create_revision": 0})
         transaction = {
-            "compare": [{**one, "result": "EQUAL"} for one in checks],
+            "compare": [{**check, "result": "EQUAL"} for check in checks],
             "success": [read] if value is None else [{"request_put": self._name(key, value)}, read],
             "failure": [{"request_range": self._name(self._first)}, read],
         }
         reply = self._post("txn", transaction)
-        found = [_read_range(one.get("response_range", {})) for one in reply["responses"]]
-        if run is not None and not reply.get("succeeded") and found[0] != run:
+        values = [
+            _read_range(response.get("response_range", {})) for response in reply["responses"]
+        ]
+        if run is not None and not reply.get("succeeded") and values[0] != run:
             raise RunLostError
-        return found[-1]
+        return values[-1]
 
     def _post(self, method: str, request: _Json) -> _Json:
         """Return the first reply of any member; keys are written once, so several may be asked."""
@@ -164,11 +166,11 @@ class Etcd:
                 break
             if not isinstance(answer, Exception):
                 # The next request begins with the member that has answered.
-                self._members = sorted(members, key=lambda one: one != member)
+                self._members = sorted(members, key=lambda other: other != member)
                 return answer
             problems[member] = answer
             refusal = answer if isinstance(answer, RefusalError) else refusal
-        reasons = (str(problems.get(one, "no answer")) for one in members)
+        reasons = (str(problems.get(asked, "no answer")) for asked in members)
         raise refusal or OSError("; ".join(dict.fromkeys(reasons)))
 
     def _call(self, member: _Member, path: str, request: _Json) -> _Json:
@@ -315,5 +317,5 @@ def _read_error(status: int, reply: _Json) -> str:
     return text.removeprefix("etcdserver: ")[:200]
 
 
-def _read_range(found: _Json) -> bytes | None:
-    return base64.b64decode(found["kvs"][0]["value"]) if found.get("kvs") else None
+def _read_range(response: _Json) -> bytes | None:
+    return base64.b64decode(response["kvs"][0]["value"]) if response.get("kvs") else None

@@ -77,7 +77,7 @@ class Journal:
     def summarize(self, end: float, messages: int, nbytes: int) -> FaultReport:
         """Return the report of a run that has ended at a wall-clock time [s]."""
         events = sorted(self._events.values(), key=lambda event: event.time)
-        origin = min([one.time for one in events if one.kind == "join"] or [events[0].time])
+        origin = min([event.time for event in events if event.kind == "join"] or [events[0].time])
         outages = list[Outage]()
         away = dict[int, int]()
         for rank, _, kind, time, step, cause in events:
@@ -92,15 +92,19 @@ class Journal:
         duration = end - origin
         wasted = 0.0
         for rank in range(self._size):
-            own = [(one.start, one.stop or duration) for one in outages if one.rank == rank]
+            own = [
+                (outage.start, outage.stop or duration) for outage in outages if outage.rank == rank
+            ]
             wasted += sum(min(b, duration) - a for a, b in _merge(own + stalls) if a < duration)
         return FaultReport(
             tuple(
                 RankEvent(
-                    one.rank, _AS_SIMULATED.get(one.kind, one.kind), max(0.0, one.time - origin)
+                    event.rank,
+                    _AS_SIMULATED.get(event.kind, event.kind),
+                    max(0.0, event.time - origin),
                 )
-                for one in events
-                if one.kind in (*LOSSES, "restart", "rejoin")
+                for event in events
+                if event.kind in (*LOSSES, "restart", "rejoin")
             ),
             messages=messages,
             bytes=nbytes,

@@ -112,7 +112,9 @@ class Arbiter:
         mailbox = self._mailbox
         calls = RollCall(self._keys, self._generation, self._timeout)
         while not self._is_over:
-            members = sum(one.is_member and not one.is_suspect for one in [*mailbox.peers.values()])
+            members = sum(
+                peer.is_member and not peer.is_suspect for peer in [*mailbox.peers.values()]
+            )
             if mailbox.me.has_joined and members < mailbox.settings.size:
                 with suppress(BackendError):
                     calls.answer()
@@ -122,7 +124,7 @@ class Arbiter:
     def _watch_outages(self) -> None:
         while not self._is_over:
             time.sleep(self._timeout / 10)
-            if any(one.is_suspect for one in self._mailbox.others):
+            if any(peer.is_suspect for peer in self._mailbox.others):
                 with suppress(BackendError):
                     self._broken.poll()
 
@@ -198,19 +200,19 @@ class Arbiter:
         if is_due and (me.ticket is not None or not self._is_admitted(peer)):
             if not self._wins_against(peer) and not me.has_finished:
                 self.leave(f"has lost its link to rank {peer.rank}")
-            found = write_ending(keys, verdict)
+            ending = write_ending(keys, verdict)
         elif (written := read_verdict()) is not None:
-            found = written
+            ending = written
         else:
             if is_due and waited > 2 * self._timeout:  # the members have not lost it
                 self.leave(f"cannot reach rank {peer.rank}")
             return False
         self._check_own_verdict()  # if it was left out meanwhile, it must not exclude anybody
-        if found.kind == "finish":  # while this worker could not hear it
+        if ending.kind == "finish":  # while this worker could not hear it
             peer.status = {**peer.status, "finished": True}
         mailbox.broadcast("exclude", peer.rank, peer.start)
-        if found.time >= mailbox.origin or peer.status:  # else it ended before this generation
-            self._report(found)
+        if ending.time >= mailbox.origin or peer.status:  # else it ended before this generation
+            self._report(ending)
         return True
 
     def _wins_against(self, peer: Peer) -> bool:
@@ -242,9 +244,9 @@ class Arbiter:
         name = (peer.rank, peer.start)
         if peer.ticket is not None:
             return True
-        members = [one for one in mailbox.others if one.ticket is not None]
-        answers = mailbox.wait([mailbox.call(one, "is_admitted", *name) for one in members])
-        return any(isinstance(one, Missing) or one[0] for one in answers)
+        members = [member for member in mailbox.others if member.ticket is not None]
+        answers = mailbox.wait([mailbox.call(member, "is_admitted", *name) for member in members])
+        return any(isinstance(answer, Missing) or answer[0] for answer in answers)
 
     def _check_own_verdict(self) -> None:
         me = self._mailbox.me
@@ -322,7 +324,7 @@ class Arbiter:
                 self._probes[peer] = self._mailbox.call(peer, "probe"), now
             elif now - asked > self._timeout:  # a thread that hangs has the GIL
                 self._mailbox.mark_lost(peer, f"has made no progress for {waited:.0f} s")
-        self._probes = {peer: one for peer, one in self._probes.items() if peer.lost is None}
+        self._probes = {peer: probe for peer, probe in self._probes.items() if peer.lost is None}
 
     def _on_probe(self, peer: Peer, message: None, call: str) -> None:
         idle = time.monotonic() - self._mailbox.active_at

@@ -157,7 +157,9 @@ class LaunchedWorker(WorkerProcess):
         """Return whether this is the lowest member, which logs for all."""
         if self._worker is None:
             return self._rank == 0
-        return not any(one.ticket and one.rank < self._rank for one in self._worker.mailbox.others)
+        return not any(
+            peer.ticket and peer.rank < self._rank for peer in self._worker.mailbox.others
+        )
 
     def report(self, event: LogEntry) -> None:
         """Log an event."""

@@ -150,15 +150,17 @@ class Launcher:
     def is_interrupted(self) -> bool:
         """Whether the workers have returned, but must start again to complete the run."""
         results = self._results.values()
-        is_complete = any(one.steps is not None and not one.is_interrupted for one in results)
-        return not is_complete and any(one.is_interrupted for one in results)
+        is_complete = any(
+            result.steps is not None and not result.is_interrupted for result in results
+        )
+        return not is_complete and any(result.is_interrupted for result in results)
 
     def _keep_store(self) -> None:
         size = self._settings.size
         patience = self._options.collective_timeout
         if self._failures:
             time.sleep(4 * _POLL if self._raised else 0.0)  # the other sites read why the run ends
-        elif any(one.steps is not None for one in self._results.values()):
+        elif any(result.steps is not None for result in self._results.values()):
             await_endings(self._keys, size, patience)
         else:
             serve_remaining(self._keys, size, patience, self._is_terminated)
@@ -211,7 +213,7 @@ class Launcher:
         with theirs:
             descriptors = [theirs.fileno(), *self._output]
             files = self._progress[rank], self._template.location.descriptor
-            descriptors += [one for one in files if one is not None]
+            descriptors += [file for file in files if file is not None]
             preload = preload_libraries(*_OF_EVERY_WORKER)
             process.handle = self._server.fork(run_child, preload, descriptors, exited)
         self._processes[rank] = process
@@ -313,9 +315,9 @@ class Launcher:
         while not self._has_ended.wait(self._options.collective_timeout):
             with suppress(BackendError, OSError):
                 for rank in [*self._processes]:
-                    found = self._keys.get(name_ending(rank, self._read_progress(rank)[0]), 0.0)
-                    if found is not None:
-                        event = LogEntry(*found)._replace(time=time.time())  # by this clock
+                    ending = self._keys.get(name_ending(rank, self._read_progress(rank)[0]), 0.0)
+                    if ending is not None:
+                        event = LogEntry(*ending)._replace(time=time.time())  # by this clock
                         self._actions.put(functools.partial(self._handle_event, event))
 
     def _record_exit(self, process: _Process, reader: threading.Thread, code: int) -> None:
@@ -327,8 +329,8 @@ class Launcher:
                 event = LogEntry(
                     process.rank, start, "crash", time.time(), steps, _describe_exit(code)
                 )
-                found = self._keys.setdefault(name_ending(process.rank, start), event, 0.0)
-                event = LogEntry(*found)._replace(time=event.time)
+                recorded = self._keys.setdefault(name_ending(process.rank, start), event, 0.0)
+                event = LogEntry(*recorded)._replace(time=event.time)
         reader.join(GRACE)  # a child that has left the worker's group may keep the connection open
         heard = threading.Event()
         self._actions.put(heard.set)
@@ -401,20 +403,26 @@ class Launcher:
         """Pass the steps to the observer that all workers which take part have reached."""
         observer = self._settings.observer
         live = [*self._processes.values()]
-        everyone = live + (dead := [one for one in self._dead if one.records])
-        while observer and (steps := [min(one.records) for one in everyone if one.records]):
+        everyone = live + (dead := [process for process in self._dead if process.records])
+        while observer and (
+            steps := [min(process.records) for process in everyone if process.records]
+        ):
             step = min(steps)
             is_new = step > self._observed and not self._stops
-            if is_new and any(one.is_observed and not one.records for one in live):
+            if is_new and any(process.is_observed and not process.records for process in live):
                 break
-            found = {one: one.records.pop(step) for one in everyone if step in one.records}
+            at_step = {
+                process: process.records.pop(step)
+                for process in everyone
+                if step in process.records
+            }
             if is_new:
                 records = [StepRecord(step, None, 0.0, 0, 0)] * self._settings.size
-                for process, record in found.items():
+                for process, record in at_step.items():
                     records[process.rank] = record
                 self._observed = step
                 self._stops = observer.collect(observation(records))
-            for process in found if observer.live else ():
+            for process in at_step if observer.live else ():
                 with suppress(OSError):
                     process.connection.send(self._stops)
         self._dead = dead
@@ -422,7 +430,9 @@ class Launcher:
     def _build_outcome(self) -> Outcome:
         settings = self._settings
         results = self._results
-        last = max((one.steps for one in results.values() if one.steps is not None), default=None)
+        last = max(
+            (result.steps for result in results.values() if result.steps is not None), default=None
+        )
         # An exception after the last step, as in saving the result, is not made good by the others.
         late = {
             rank: failure
@@ -431,18 +441,18 @@ class Launcher:
         }
         failures = self._failures or late or ({} if results else self._recoverable_failures)
         if failures or not results:
-            errors = (one.error for one in failures.values() if one.error is not None)
+            errors = (failure.error for failure in failures.values() if failure.error is not None)
             error = error_of(failures, settings.size, {}) or next(errors, None)
             raise error or LeftBehindError("no worker of this site has finished the run")
         ranks = range(settings.size)
-        end = max(one.seconds for one in results.values())
-        ended = max(one.ended for one in results.values())
-        messages = sum(one.messages for one in results.values())
-        nbytes = sum(one.bytes for one in results.values())
+        end = max(result.seconds for result in results.values())
+        ended = max(result.ended for result in results.values())
+        messages = sum(result.messages for result in results.values())
+        nbytes = sum(result.bytes for result in results.values())
         values = dict(
-            zip(results, unpack_values([one.value for one in results.values()]), strict=True)
+            zip(results, unpack_values([result.value for result in results.values()]), strict=True)
         )
-        recorders = {rank: one.recorder for rank, one in results.items() if one.recorder}
+        recorders = {rank: result.recorder for rank, result in results.items() if result.recorder}
         return Outcome(
             values=[values.get(rank) for rank in ranks],
             times=[results[rank].seconds if rank in results else end for rank in ranks],
@@ -451,7 +461,7 @@ class Launcher:
             trace=merged_trace([recorders.get(rank) or TraceRecorder() for rank in ranks])
             if recorders
             else None,
-            unreceived=[lost for one in results.values() for lost in one.unreceived],
+            unreceived=[lost for result in results.values() for lost in result.unreceived],
             observer=settings.observer,
             faults=self._journal.summarize(ended, messages, nbytes) if self._survives else None,
         )
@@ -460,5 +470,5 @@ class Launcher:
 def _describe_exit(code: int) -> str:
     if code >= 0:
         return f"has exited with status {code}"
-    names = {one.value: one.name for one in signal.Signals}
+    names = {member.value: member.name for member in signal.Signals}
     return f"was killed by {names.get(-code, f'signal {-code}')}"

@@ -174,7 +174,7 @@ class _Check:
                         return
                     self._pause(appointment.sites, has_notified=has_notified)
                     has_notified = True
-                    (reader, addresses) = self._find_workers()
+                    reader, addresses = self._find_workers()
         assert reader is not None
         self._check_workers(reader, addresses)
 
@@ -214,7 +214,9 @@ class _Check:
             )
         occupants = reader.list_occupants()
         return reader, {
-            one.rank: one.address for one in occupants if one.address and not one.ending
+            occupant.rank: occupant.address
+            for occupant in occupants
+            if occupant.address and not occupant.ending
         }
 
     def _pause(self, sites: int, *, has_notified: bool) -> None:
@@ -258,7 +260,7 @@ class _Check:
                 "this command on another machine"
             )
         self._listen(self._stack, encrypts=reader.run["encrypt"])
-        ends = self._connect([([*one], [*one.values()]) for one in hosts.values()])
+        ends = self._connect([([*workers], [*workers.values()]) for workers in hosts.values()])
         for link, listener in ends:
             self._measure(link, listener)
 
@@ -267,7 +269,7 @@ class _Check:
         others = {k: seat for k, seat in enumerate(seats) if k != appointment.index}
         for seat in others.values():
             self._compare(seat.address.host, seat.settings)
-        ends = [] if fixes else self._connect([([], [one.address]) for one in others.values()])
+        ends = [] if fixes else self._connect([([], [seat.address]) for seat in others.values()])
         # One site measures at a time, or two transfers would share a link.
         turn = _TURN * len(others)
         began = time.monotonic()
@@ -277,10 +279,10 @@ class _Check:
             self._measure(link, listener)
         appointment.publish(fixes)
         for index, seat in others.items():
-            found = appointment.await_result(index, began + turn * (index + 1))
-            if found is None:
-                found = ["its doctor has not finished; start it again at every site"]
-            fixes += [f"on {seat.address.host}: {fix}" for fix in found]
+            their_fixes = appointment.await_result(index, began + turn * (index + 1))
+            if their_fixes is None:
+                their_fixes = ["its doctor has not finished; start it again at every site"]
+            fixes += [f"on {seat.address.host}: {fix}" for fix in their_fixes]
 
     # -- this end --------------------------------------------------------------------------------
 
@@ -332,27 +334,29 @@ class _Check:
         # The range is held only for a moment, since a worker of this machine may need a port.
         with ExitStack() as stack, ThreadPoolExecutor(_CALLS) as pool:
             self.report.ports = self._listen_on_range(stack)
-            found = [*pool.map(lambda host: self._try_ports(*host), hosts)]
-        for link, _ in found:
+            tried = [*pool.map(lambda host: self._try_ports(*host), hosts)]
+        for link, _ in tried:
             self.report.links.append(link)
             self.report.fixes += self._advise(link)
-        return [(link, address) for link, address in found if address is not None]
+        return [(link, address) for link, address in tried if address is not None]
 
     def _try_ports(
         self, ranks: list[int], addresses: list[PeerAddress]
     ) -> tuple[Link, Address | None]:
         own = self._streams.listener
-        listeners = [one.locate_streams(is_near=False) for one in addresses]
+        listeners = [address.locate_streams(is_near=False) for address in addresses]
         tries: dict[int, Callable[[], str | None]] = {}
         for address, listener in zip(addresses, listeners, strict=True):
             if address.key is not None and address.tcp is not None:  # a doctor has only one port
                 tries[int(address.tcp.rpartition(":")[2])] = partial(_knock_for_messages, address)
             tries[listener.port or 0] = partial(services.knock, listener, own.credentials)
         with ThreadPoolExecutor(len(tries)) as pool:
-            failures = dict(zip(tries, pool.map(lambda one: one(), tries.values()), strict=True))
+            failures = dict(
+                zip(tries, pool.map(lambda attempt: attempt(), tries.values()), strict=True)
+            )
         link = Link(addresses[0].host, listeners[0].host, ranks, sorted(tries))
         link.closed = {port: why for port, why in sorted(failures.items()) if why}
-        for listener in (one for one in listeners if one.port not in link.closed):
+        for listener in (listener for listener in listeners if listener.port not in link.closed):
             with suppress(OSError):
                 link.seen_as, link.closed_back = services.request_call_back(
                     listener, own, self._host, self.report.ports

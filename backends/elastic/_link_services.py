@@ -223,7 +223,7 @@ def _send_load(
             seconds = time.perf_counter() - began
             # The way there and the way of the receipt are latency, in which the link is idle.
             rate = size / max(seconds - round_trip, seconds / 2)
-            left = left - size
+            left -= size
             is_warm = left + size < MOST_BYTES
             if (is_warm and seconds > 0.6 * duration) or left < size:
                 connection.write_json({"rate": rate})
@@ -257,7 +257,7 @@ def _receive_load(connection: Connection, streams: Streams) -> float:
             connection.write_json(None)
             if not arrived.wait(STALL):
                 raise TimeoutError("timed out")
-            left = left - size
+            left -= size
             connection.deadline = time.monotonic() + STALL
             connection.write_json(None)
     return float(request["rate"])

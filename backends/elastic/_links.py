@@ -438,19 +438,19 @@ def _close_inherited() -> None:
 
     ZeroMQ must not be called after a fork, so they are found by their local address.
     """
-    addresses = [one.address for one in _open]
+    addresses = [sockets.address for sockets in _open]
     _open.clear()
-    paths = {one.path for one in addresses}
-    ports = {int(one.tcp.rpartition(":")[2]) for one in addresses if one.tcp}
+    paths = {address.path for address in addresses}
+    ports = {int(address.tcp.rpartition(":")[2]) for address in addresses if address.tcp}
     default = socket.getdefaulttimeout()
     socket.setdefaulttimeout(None)  # a timeout would make the parent's sockets non-blocking too
     for name in os.listdir("/dev/fd") if addresses else ():
         with suppress(OSError):
-            found = socket.socket(type=socket.SOCK_STREAM, fileno=int(name))
+            inherited = socket.socket(type=socket.SOCK_STREAM, fileno=int(name))
             try:
-                address = found.getsockname()
+                address = inherited.getsockname()
             finally:
-                found.detach()
+                inherited.detach()
             if address[1] in ports if isinstance(address, tuple) else address in paths:
                 with open(os.devnull, "rb") as null:  # ZeroMQ's objects still have the number
                     os.dup2(null.fileno(), int(name), inheritable=False)

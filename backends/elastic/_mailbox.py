@@ -43,7 +43,9 @@ class WorkerMailbox(Mesh):
     def __init__(self, rank: int, options: ElasticOptions, settings: Settings) -> None:
         super().__init__(rank, options, settings)
         self.on_stall: Callable[[float, float], None] = lambda start, end: None
-        self.messages = self.bytes = self._unclaimed = 0
+        self.messages = 0
+        self.bytes = 0
+        self._unclaimed = 0
         self._revoked: set[str] = set()
         self._calls = itertools.count()
         self.handlers.update(
@@ -251,7 +253,7 @@ class WorkerMailbox(Mesh):
 
     def wait(self, receipts: Sequence[WorkerReceipt], timeout: float | None = None) -> list[Any]:
         """Block until all receipts are complete; return their contents, or raise one of them."""
-        left = [one for one in reversed(receipts) if one.content is PENDING]
+        left = [receipt for receipt in reversed(receipts) if receipt.content is PENDING]
         if left:
             start = time.time()
             waiter = threading.Condition(self.lock)
@@ -264,12 +266,12 @@ class WorkerMailbox(Mesh):
                 return not left
 
             def missing() -> list[WorkerReceipt]:
-                return [one for one in reversed(left) if one.content is PENDING]
+                return [receipt for receipt in reversed(left) if receipt.content is PENDING]
 
             self.block(done, missing, timeout, waiter)
-            if any(one.was_late for one in receipts) and self.me.has_joined:
+            if any(receipt.was_late for receipt in receipts) and self.me.has_joined:
                 self.on_stall(start, time.time())
-        contents = [one.content for one in receipts]
+        contents = [receipt.content for receipt in receipts]
         for content in contents:
             if isinstance(content, BaseException):
                 raise content
@@ -290,7 +292,7 @@ def _measure(message: Message) -> int:
     """Return the memory of a message, with an estimate of its objects; meta tensors have none."""
     if type(message) is Streamed:
         return message.nbytes
-    return 512 + sum(one.nbytes for one in message.buffers if hasattr(one, "dtype"))
+    return 512 + sum(buffer.nbytes for buffer in message.buffers if hasattr(buffer, "dtype"))
 
 
 def _pop(queues: dict[str, deque[_T]], key: str) -> _T:

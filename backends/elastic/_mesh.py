@@ -91,7 +91,9 @@ class Mesh:
     @property
     def others(self) -> list[Peer]:
         """The other workers that are not lost."""
-        return [one for one in [*self.peers.values()] if one is not self.me and one.lost is None]
+        return [
+            peer for peer in [*self.peers.values()] if peer is not self.me and peer.lost is None
+        ]
 
     def add_peer(self, rank: int, start: int, address: PeerAddress) -> Peer:
         """Return the latest worker of a slot, after connecting to the given one if that is new."""
@@ -137,8 +139,8 @@ class Mesh:
         with self.lock:
             if peer.lost is not None or peer is self.me:
                 return
+            peer.changed_at = time.monotonic()  # first, since `is_back` reads both without the lock
             peer.lost = cause
-            peer.changed_at = time.monotonic()
             if peer.conversation is not None:
                 peer.conversation.end()
             self.update(peer)
@@ -161,8 +163,8 @@ class Mesh:
             peer.was_reached |= is_up
             peer.was_silent |= not is_up
             if peer.is_suspect == is_up:  # a change; a link also repeats its state
+                peer.changed_at = time.monotonic()  # first, as in `mark_lost`
                 peer.is_suspect = not is_up
-                peer.changed_at = time.monotonic()
                 peer.needed_at = math.inf
                 if peer.is_suspect and peer.lost is None:
                     watch = partial(self._watch_silence, peer, peer.changed_at)
@@ -182,7 +184,9 @@ class Mesh:
         if peer.awaited or not (self.me.has_joined and peer.has_joined):
             return True
         waits = self._waiters.values()
-        return any(one is None or peer.rank in {r.source for r in one()} for one in waits)
+        return any(
+            missing is None or peer.rank in {r.source for r in missing()} for missing in waits
+        )
 
     def _watch_silence(self, peer: Peer, since: float) -> None:
         """Mark a peer as lost once its silence has held something up for the grace period."""
@@ -201,12 +205,12 @@ class Mesh:
     def mark_silent_lost(self, peer: Peer) -> None:
         """Give up a silent peer and the others of its outage, which would each cost a timeout."""
         with self.lock:
-            silent = [one for one in self.others if one.is_suspect]
-            for one in silent:
-                one.needed_at = one.changed_at
-            for one in silent:
-                if one is peer or one.needed_at + self._grace <= time.monotonic():
-                    self.mark_lost(one, "has fallen silent")
+            silent = [other for other in self.others if other.is_suspect]
+            for other in silent:
+                other.needed_at = other.changed_at
+            for other in silent:
+                if other is peer or other.needed_at + self._grace <= time.monotonic():
+                    self.mark_lost(other, "has fallen silent")
 
     def _is_steadily_up(self, peer: Peer) -> bool:
         age = time.monotonic() - peer.changed_at
@@ -389,9 +393,9 @@ class Mesh:
                         has_reported = True
                         logger.warning("after %.0f s, %s", waited, self.describe_wait(missing()))
                     if waited > 0.1:
-                        sources = {one.source for one in missing()}
+                        sources = {receipt.source for receipt in missing()}
                         self._on_long_wait(
-                            [one for one in self.others if one.rank in sources], waited
+                            [peer for peer in self.others if peer.rank in sources], waited
                         )
                     waiter.wait(min(timeout - waited, 1.0))
             finally:
@@ -415,9 +419,9 @@ class Mesh:
 
     def describe_wait(self, missing: Sequence[WorkerReceipt]) -> str:
         """Return this rank's line in the report of a deadlock."""
-        sources = {one.source for one in missing}
+        sources = {receipt.source for receipt in missing}
         ended = [
-            one.rank for one in self.peers.values() if one.rank in sources and one.has_finished
+            peer.rank for peer in self.peers.values() if peer.rank in sources and peer.has_finished
         ]
         return waiting(self.me.rank, missing, ended)
 

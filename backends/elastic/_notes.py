@@ -41,8 +41,8 @@ class Notes:
         mailbox = self._mailbox
         for peer in mailbox.others:
             call = mailbox.call(peer, "note", key, convert=lambda values, message: message)
-            if isinstance(found := mailbox.wait([call])[0], Message):
-                self.write(key, data := np.asarray(found.buffers[0]).tobytes())
+            if isinstance(answer := mailbox.wait([call])[0], Message):
+                self.write(key, data := np.asarray(answer.buffers[0]).tobytes())
                 return data
         return None
 
@@ -63,9 +63,9 @@ class VersionedStore:
 
     def _read(self, key: str) -> tuple[int, bytes | None]:
         version, value = self._latest.get(key, (0, None))
-        while (found := self._keys.get(f"{self._prefix} {version + 1} {key}")) is not None:
-            version = version + 1
-            value = None if found[0] is None else bytes.fromhex(found[0])
+        while (stored := self._keys.get(f"{self._prefix} {version + 1} {key}")) is not None:
+            version += 1
+            value = None if stored[0] is None else bytes.fromhex(stored[0])
         self._latest[key] = version, value
         return version, value
 

@@ -134,7 +134,7 @@ class ElasticOperations(StreamingOperations):
 
     def background(self, work: Callable[[Self], object]) -> Pending:
         """Run a blocking operation in a thread."""
-        (twin, number) = self.twin()
+        twin, number = self.twin()
         mailbox = self.mailbox
         running = self.worker.running
         twin.in_background = True
@@ -194,7 +194,7 @@ class ElasticOperations(StreamingOperations):
             return self.pack(x, rows)
         peers = [mailbox.peers.get(self.world(rank)) for rank in range(self.size)]
         machines = {peer and peer.address and peer.address.machine for peer in peers}
-        is_fixed = not mailbox.survives or all(one and one.rank in mailbox.unit for one in peers)
+        is_fixed = not mailbox.survives or all(peer and peer.rank in mailbox.unit for peer in peers)
         return pack(x, rows, dtypes if is_fixed and len(machines) == 1 else ())
 
     def start_collective(
@@ -303,7 +303,7 @@ class FallibleOperations(ElasticOperations, Fallible):
         own = self.mailbox.links.address.machine
         peers = [*self.mailbox.peers.values()]
         ranks = options.slots or [
-            one.rank for one in peers if one.address and one.address.machine == own
+            peer.rank for peer in peers if peer.address and peer.address.machine == own
         ]
         kept = options.checkpoint_dir, options.checkpoint_every, options.resume, options.command
         return Site(ranks, *kept)

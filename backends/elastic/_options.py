@@ -102,7 +102,7 @@ def parse_join(text: str) -> Location:
     try:
         parts = [urlsplit(f"//{host}") for host in hosts.split(",")]
         default = 2379 if kind == "etcd" else 0
-        servers = tuple((one.hostname or "", one.port or default) for one in parts)
+        servers = tuple((part.hostname or "", part.port or default) for part in parts)
     except ValueError:
         servers = (("", 0),)
     is_valid = bool(name) if kind == "etcd" else kind == "tcp" and len(servers) == 1
@@ -179,7 +179,7 @@ def check_addresses(options: ElasticOptions) -> tuple[str | None, str | None]:
     address = _resolve_option("address", options.address)
     bind = _resolve_option("bind", options.bind)
     if bind is not None and not is_local(bind):
-        own = ", ".join(str(one.ip) for _, one in list_interfaces())
+        own = ", ".join(str(interface.ip) for _, interface in list_interfaces())
         raise ArgumentError(
             f"cannot listen on bind={options.bind!r}, which is not an address of this machine; "
             f"pass one of {own} or {EVERY_INTERFACE}, and a public address as address="
@@ -192,11 +192,11 @@ def check_addresses(options: ElasticOptions) -> tuple[str | None, str | None]:
             f"machine, and bind={EVERY_INTERFACE} to listen on all interfaces"
         )
     if bind is None and not is_local(address):
-        for _, one in list_interfaces():
-            if ipaddress.ip_address(address) in one.network:
+        for _, interface in list_interfaces():
+            if ipaddress.ip_address(address) in interface.network:
                 raise ArgumentError(
-                    f"address={options.address!r} is not this machine's, which has {one.ip} in the "
-                    f"same subnet {one.network}; pass address={one.ip}, or add bind={one.ip} if "
+                    f"address={options.address!r} is not this machine's, which has {interface.ip} in the "
+                    f"same subnet {interface.network}; pass address={interface.ip}, or add bind={interface.ip} if "
                     f"{address} is forwarded to it"
                 )
     return address, bind

@@ -71,8 +71,8 @@ def read_ending(
     keys: Keys, rank: int, start: int, patience: float | None = None
 ) -> LogEntry | None:
     """Return why a worker has ended, if the store knows; raises like :meth:`Keys.get`."""
-    found = keys.get(name_ending(rank, start), patience)
-    return None if found is None else LogEntry(*found)
+    fields = keys.get(name_ending(rank, start), patience)
+    return None if fields is None else LogEntry(*fields)
 
 
 def write_ending(keys: Keys, entry: LogEntry) -> LogEntry:
@@ -138,9 +138,9 @@ def _compare(keys: Keys, mine: Mapping[str, object], theirs: Mapping[str, object
 def read_latest(keys: Keys, rank: int, known: int = -1) -> tuple[int, PeerAddress | None]:
     """Return the number and the address of a slot's latest worker after a known one, if any."""
     address = None
-    while (found := keys.get(f"worker {rank} {known + 1}")) is not None:
-        known = known + 1
-        address = PeerAddress(*found)
+    while (fields := keys.get(f"worker {rank} {known + 1}")) is not None:
+        known += 1
+        address = PeerAddress(*fields)
     return known, address
 
 
@@ -164,11 +164,13 @@ def serve_remaining(keys: Keys, size: int, patience: float, cancelled: threading
     with suppress(BackendError):
         while time.monotonic() < seen_at + patience and not keys.get("finished"):
             latest = [(rank, *read_latest(keys, rank)) for rank in range(size)]
-            found = [(address, read_ending(keys, rank, start)) for rank, start, address in latest]
-            if all(one and one.kind in ("finish", "departed") for _, one in found):
+            workers = [(address, read_ending(keys, rank, start)) for rank, start, address in latest]
+            if all(ending and ending.kind in ("finish", "departed") for _, ending in workers):
                 return
             states = (
-                probe(address, min(patience, 5.0)) for address, one in found if address and not one
+                probe(address, min(patience, 5.0))
+                for address, ending in workers
+                if address and not ending
             )
             if LinkState.UP in states:
                 if not has_told:
@@ -233,20 +235,22 @@ def _check_reachable(mailbox: WorkerMailbox, keys: Keys, leave: Callable[[str], 
     """
     me = mailbox.me
     own = mailbox.links.address
-    if own.tcp is None or (found := keys.get(_name_unreachable(me.rank, me.start))) is None:
+    if own.tcp is None or (reporter := keys.get(_name_unreachable(me.rank, me.start))) is None:
         return
-    peer = mailbox.peers.get(found[0])
+    peer = mailbox.peers.get(reporter[0])
     if (
         peer
         and peer.address
-        and peer.start == found[1]
+        and peer.start == reporter[1]
         and peer.was_reached
         and not peer.was_silent
     ):
         remote = [
-            one for one in mailbox.others if one.address and one.address.machine != own.machine
+            other
+            for other in mailbox.others
+            if other.address and other.address.machine != own.machine
         ]
-        has_worked = me.start > 0 or any(one.status for one in remote)
+        has_worked = me.start > 0 or any(other.status for other in remote)
         if has_worked and keys.get(_name_unreachable(me.rank, me.start - 1)) is None:
             leave(f"cannot be reached by rank {peer.rank}")
         raise BackendError(
@@ -280,8 +284,8 @@ def enter_generation(
         waited = time.monotonic() - began
         number = 0 if latest is None else latest.number + 1
         has_met_members = bool(mailbox.generations)  # a peer may found one while the store answers
-        if (found := keys.get(f"generation {number}")) is not None:
-            latest = Generation(*found)
+        if (fields := keys.get(f"generation {number}")) is not None:
+            latest = Generation(*fields)
             calls = RollCall(keys, number, mailbox.options.collective_timeout)
             continue
         if latest is not None and _has_members(mailbox, latest):
@@ -291,8 +295,8 @@ def enter_generation(
             _check_not_finished(mailbox, keys)
         if has_met_members:  # now, or the next generation would begin with its loss
             leave("has no member left to rejoin")
-        lost = [one for one in [*mailbox.peers.values()] if one.lost is not None]
-        unreachable = [one for one in lost if not read_ending(keys, one.rank, one.start)]
+        lost = [peer for peer in [*mailbox.peers.values()] if peer.lost is not None]
+        unreachable = [peer for peer in lost if not read_ending(keys, peer.rank, peer.start)]
         for peer in unreachable:
             if peer not in reported and peer.address and report_unreachable(mailbox, keys, peer):
                 reported.add(peer)
@@ -305,9 +309,9 @@ def enter_generation(
         # The default excludes a worker whose hello, and so whose status, is still missing.
         here = [
             mailbox.me,
-            *(one for one in mailbox.others if one.status.get("generation", 0) is None),
+            *(peer for peer in mailbox.others if peer.status.get("generation", 0) is None),
         ]
-        ranks = sorted(one.rank for one in here)
+        ranks = sorted(peer.rank for peer in here)
         is_late = waited > _GRACE * mailbox.options.collective_timeout
         needed = _count_needed(settings, number) if is_late else settings.size
         if is_vacant and len(ranks) >= needed:

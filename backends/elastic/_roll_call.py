@@ -43,7 +43,7 @@ class RollCall:
         """Call the members unless a call is open; return whether that one has been for long."""
         asked_at = time.monotonic()  # before the read, or a slow store would pass for silence
         while self._keys.get(self._name("present")):
-            self._number = self._number + 1
+            self._number += 1
             self._called_at = None
         if self._called_at is None:
             self._keys.setdefault(self._name("call"), True)

@@ -100,9 +100,9 @@ def serve_status(worker: Worker, connection: Connection, hello: object) -> None:
     now = time.monotonic()
     mailbox = worker.mailbox
     connection.deadline = now + mailbox.options.collective_timeout
-    peers = [one for one in [*mailbox.peers.values()] if not one.has_finished]
+    peers = [peer for peer in [*mailbox.peers.values()] if not peer.has_finished]
     state = _STATES[mailbox.me.phase]
-    (steps, nbytes) = worker.meter.measure_rates(now)
+    steps, nbytes = worker.meter.measure_rates(now)
     about = {
         "state": state,
         "step": worker.admission.count_steps() if mailbox.survives and state != "waiting" else None,
@@ -110,7 +110,7 @@ def serve_status(worker: Worker, connection: Connection, hello: object) -> None:
         "bytes_per_second": nbytes,
         "seconds_since_step": worker.meter.measure_pause(now),
     }
-    silent = [(one.rank, one.start) for one in peers if one.is_suspect or one.lost]
+    silent = [(peer.rank, peer.start) for peer in peers if peer.is_suspect or peer.lost]
     connection.write_json([about, silent])
     # The rest takes time, or a file system that may hang; a caller can do without it.
     site = None
@@ -168,8 +168,11 @@ def read_status(options: ElasticOptions, timeout: float) -> RunStatus:
         replace(slot, silent=sorted(rank for rank, start in silent if (rank, start) in present))
         for slot, silent, _ in answers
     ]
-    found = sorted((one for _, _, one in answers if one), key=lambda one: one.step or 0)
-    newest = {tuple(one.ranks): one for one in found}
+    checkpoints = sorted(
+        (checkpoint for _, _, checkpoint in answers if checkpoint),
+        key=lambda checkpoint: checkpoint.step or 0,
+    )
+    newest = {tuple(checkpoint.ranks): checkpoint for checkpoint in checkpoints}
     state = "finished" if has_finished else _summarize(slots)
     return RunStatus(str(location), state, slots, [newest[ranks] for ranks in sorted(newest)])
 

@@ -164,10 +164,10 @@ class Keys:
         """
         text = json.dumps(value).encode()
         signed = self._access(key, self._sign(key, text) + text, patience)
-        found = self._verify(key, signed)
+        stored = self._verify(key, signed)
         if key == RUN:
             self.location = self.location._replace(run=signed)
-        return found
+        return stored
 
     def _sign(self, key: str, text: bytes) -> bytes:
         # With the key and the run, so that a value cannot be copied from elsewhere.
@@ -195,7 +195,7 @@ class Keys:
             client = self._client
             start_thread(self._run_request, client, key, value, answer)
             try:
-                found = answer.result(self._attempt)
+                signed = answer.result(self._attempt)
             except (OSError, RuntimeError, ValueError, LookupError) as error:
                 if self._client is client:  # else a slow connection has been made meanwhile
                     self._client = None
@@ -209,7 +209,7 @@ class Keys:
             else:
                 if value is not None:  # a full etcd still answers reads
                     self._refusal = ""
-                return found
+                return signed
             time.sleep(pause)
             pause = min(2 * pause, 0.5)
 

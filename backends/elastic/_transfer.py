@@ -68,8 +68,8 @@ def _cut(buffers: Sequence[Buffer]) -> Iterator[Message]:
                 room = PIECE
             part = np.asarray(buffer[at : at + room // buffer.dtype.itemsize])
             parts.append(part)
-            at = at + len(part)
-            room = room - part.nbytes
+            at += len(part)
+            room -= part.nbytes
     if parts:
         yield Message(parts, None)
 
@@ -91,7 +91,9 @@ class Assembly:
             for shape, kind in map(_wire.parse_buffer, described)
         ]
         self.message = Message(buffers, None)
-        self._unfilled = deque(one for one in buffers if isinstance(one, np.ndarray) and one.size)
+        self._unfilled = deque(
+            buffer for buffer in buffers if isinstance(buffer, np.ndarray) and buffer.size
+        )
 
     @property
     def is_complete(self) -> bool:

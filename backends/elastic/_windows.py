@@ -199,7 +199,8 @@ class MessageStore(Store):
         if any(dest == self._ops.rank for dest, _ in shares):
             kept = Message(own(kept.buffers), None)
         return [
-            self._request(dest, "write", self._ops.rank, one, message=kept) for dest, one in shares
+            self._request(dest, "write", self._ops.rank, remote, message=kept)
+            for dest, remote in shares
         ]
 
     def read(self, sources: Sequence[int]) -> list[Pending]:
@@ -238,7 +239,9 @@ class MessageStore(Store):
         """Return a :class:`Missing` for each neighbor without a member."""
         if not self._ops.loses:
             return {}
-        return {rank: one for rank in self._neighbors if (one := self._explain_absence(rank))}
+        return {
+            rank: missing for rank in self._neighbors if (missing := self._explain_absence(rank))
+        }
 
     def record_ages(self, ages: dict[int, float]) -> None:
         """Record the age [s] of each neighbor value used."""

@@ -90,7 +90,9 @@ def encode(packet: Packet) -> list[Frame]:
     about = None
     if message is not None:
         if packet.shipment is None:
-            arrays = [_view_bytes(one) for one in message.buffers if isinstance(one, np.ndarray)]
+            arrays = [
+                _view_bytes(buffer) for buffer in message.buffers if isinstance(buffer, np.ndarray)
+            ]
         layout = message.layout and _encode_layout(message.layout)
         about = [int(message.sequence), layout, [*map(describe_buffer, message.buffers)]]
     fields = [*packet.sender, packet.kind, packet.args, about, packet.number, packet.shipment]
@@ -142,12 +144,16 @@ def _decode(reader: _Reader) -> Packet:
         return Packet(
             (rank, start), kind, args, Announced(pairs, known, sequence), number, shipment
         )
-    size = sum(math.prod(shape) * one.itemsize for shape, one in pairs if isinstance(one, np.dtype))
+    size = sum(
+        math.prod(shape) * dtype.itemsize for shape, dtype in pairs if isinstance(dtype, np.dtype)
+    )
     if size != reader.left:
         raise ValueError(f"the header announces {size} bytes, and {reader.left} follow")
     buffers = tuple(
-        Phantom(shape, one) if isinstance(one, int) else reader.fill(empty_message(shape, one))
-        for shape, one in pairs
+        Phantom(shape, dtype)
+        if isinstance(dtype, int)
+        else reader.fill(empty_message(shape, dtype))
+        for shape, dtype in pairs
     )
     message = Message(buffers, known, sequence) if about else None
     return Packet((rank, start), kind, args, message, number)
@@ -175,7 +181,8 @@ class _Reader:
         while target:
             frame = self._frames.popleft()
             count = min(len(frame), len(target))
-            target[:count], target = frame[:count], target[count:]
+            target[:count] = frame[:count]
+            target = target[count:]
             if count < len(frame):
                 self._frames.appendleft(frame[count:])
 
@@ -259,7 +266,7 @@ def _describe_container(kind: object) -> list[object]:
         )
     if hasattr(kind, "_fields"):
         return ["namedtuple", kind.__module__, kind.__name__, kind._fields]
-    return [next(one.__name__ for one in (dict, list, tuple) if issubclass(kind, one))]
+    return [next(base.__name__ for base in (dict, list, tuple) if issubclass(kind, base))]
 
 
 def _build_container(described: Any) -> object:

@@ -116,7 +116,8 @@ class Worker:
         self.admission = admission = Admission(mailbox)
         admission.leave = self._leave
         admission.dismiss = lambda: host.end(restarts=False)
-        self.lacks_output = self._has_returned = False
+        self.lacks_output = False
+        self._has_returned = False
         self._lost_at: dict[tuple[int, int], float] = {}
         self._origin: float | None = None
         mailbox.handlers.update(
@@ -182,7 +183,7 @@ class Worker:
     def _find_origin(self) -> float:
         """Return when the generation began by this machine's clock, which others may not share."""
         mailbox = self.mailbox
-        members = [one for one in mailbox.others if one.ticket is not None and mailbox.me.life]
+        members = [peer for peer in mailbox.others if peer.ticket is not None and mailbox.me.life]
         for peer in members:
             (answer,) = mailbox.wait([mailbox.call(peer, "age", is_urgent=True)])
             if not isinstance(answer, Missing) and answer[0] is not None:

@@ -101,9 +101,9 @@ def _slurm(variables: Mapping[str, str], number: str) -> Allocation:
         count = 1
         tasks = ""
     slots = [
-        int(found[1])
-        for found in re.finditer(r"(\d+)(?:\(x(\d+)\))?", tasks)
-        for _ in range(int(found[2] or 1))
+        int(match[1])
+        for match in re.finditer(r"(\d+)(?:\(x(\d+)\))?", tasks)
+        for _ in range(int(match[2] or 1))
     ]
     slots = (slots + [1] * count)[:count]
     here = "SLURMD_NODENAME" in variables or any(map(_is_here, names.split(",")))

@@ -167,27 +167,27 @@ def check_hosts(names: Sequence[str], launcher: Sequence[str]) -> str:
         for name in names
     }
     limit = time.monotonic() + _PATIENCE
-    found = []
+    errors = []
     for name, trial in trials.items():
         try:
             said, _ = trial.communicate(timeout=max(0.0, limit - time.monotonic()))
         except subprocess.TimeoutExpired:
             trial.kill()
             trial.communicate()
-            found.append(f"host {name} did not respond to {agent[0]} within {_PATIENCE:.0f} s")
+            errors.append(f"host {name} did not respond to {agent[0]} within {_PATIENCE:.0f} s")
         else:
             if trial.returncode:
                 words = said.strip() or f"status {trial.returncode}"
-                found.append(f"cannot launch on host {name}: {words}")
-    return "; ".join(found)
+                errors.append(f"cannot launch on host {name}: {words}")
+    return "; ".join(errors)
 
 
 def _agent(hosts: Sequence[Host], launcher: Sequence[str]) -> list[str]:
     """Return the launcher with the absolute path that ``mpiexec`` needs."""
     words = list(launcher or _SSH)
-    found = shutil.which(words[0])
-    if found is not None:
-        return [str(Path(found).absolute()), *words[1:]]
+    path = shutil.which(words[0])
+    if path is not None:
+        return [str(Path(path).absolute()), *words[1:]]
     if not launcher and all(host.name == "localhost" for host in hosts):
         return words
     raise ArgumentError(

@@ -87,8 +87,8 @@ def join(
     own.Free()
     packed = world.allgather((MPI.Get_processor_name(), dumps(mine[0] if mine else None)))
     places = {rank: host for rank, (host, _) in enumerate(packed)}
-    found = {rank: unpickle(failure, "communicator") for rank, (_, failure) in enumerate(packed)}
-    failure = error_of({rank: each for rank, each in found.items() if each}, world.size, places)
+    failures = {rank: unpickle(failure, "communicator") for rank, (_, failure) in enumerate(packed)}
+    failure = error_of({rank: each for rank, each in failures.items() if each}, world.size, places)
     if failure is not None:
         raise failure
     # The observer may hold functions of a script, which pickle cannot send.

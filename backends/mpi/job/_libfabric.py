@@ -49,7 +49,7 @@ def find_wheel() -> Path | None:
         return None
     prefixes = [sys.prefix, *([site.getuserbase()] if site.ENABLE_USER_SITE else [])]
     folders = (Path(prefix, "lib") for prefix in prefixes)
-    return next((one for one in folders if (one / "mpich" / NAME).exists()), None)
+    return next((folder for folder in folders if (folder / "mpich" / NAME).exists()), None)
 
 
 def uses_wheel() -> bool:
@@ -62,10 +62,10 @@ def uses_wheel() -> bool:
 
 def find_site_library() -> Path | None:
     """Return the cluster's libfabric, if it is on the library path or in a standard directory."""
-    folders = [Path(one) for one in os.environ.get("LD_LIBRARY_PATH", "").split(":") if one]
-    folders += [one for pattern in _SITE_FOLDERS for one in Path("/").glob(pattern)]
-    found = (folder / NAME for folder in folders if folder.name != "mpich")
-    return next((path for path in found if os.path.exists(path)), None)
+    folders = [Path(entry) for entry in os.environ.get("LD_LIBRARY_PATH", "").split(":") if entry]
+    folders += [folder for pattern in _SITE_FOLDERS for folder in Path("/").glob(pattern)]
+    candidates = (folder / NAME for folder in folders if folder.name != "mpich")
+    return next((path for path in candidates if os.path.exists(path)), None)
 
 
 def find_clash() -> str | None:
@@ -140,7 +140,10 @@ def _remove(folder: str, owner: int) -> None:
 def _copy(wheel: Path, folder: Path) -> None:
     """Copy the libraries that refer to libfabric, patching in its private name; link the rest."""
     old, new = (f"\0{name}\0".encode() for name in (NAME, PRIVATE_NAME))
-    for path in (wheel / _LIBMPI, *(one for one in (wheel / "mpich").rglob("*") if one.is_file())):
+    for path in (
+        wheel / _LIBMPI,
+        *(file for file in (wheel / "mpich").rglob("*") if file.is_file()),
+    ):
         target = folder / str(path.relative_to(wheel)).replace(NAME, PRIVATE_NAME)
         target.parent.mkdir(parents=True, exist_ok=True)
         if old in (content := path.read_bytes()):

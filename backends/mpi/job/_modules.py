@@ -89,22 +89,22 @@ def changes(known: set[Place]) -> dict[Place, Any]:
     Args:
         known: Places sent to these ranks before, which are always sent again; updated in place.
     """
-    found: dict[Place, Any] = {}
+    changed: dict[Place, Any] = {}
     for name, module in _own_modules():
         file = _read(str(module.__file__))
         if file is None:
             continue
         for place, value in _contents(module):
             if _differs(module, place, value, file, told=(name, *place) in known):
-                found[name, *place] = _sent(value, name)
-    known.update(found)
-    return found
+                changed[name, *place] = _sent(value, name)
+    known.update(changed)
+    return changed
 
 
-def pack(found: Mapping[Place, Any]) -> list[bytes]:
+def pack(changed: Mapping[Place, Any]) -> list[bytes]:
     """Pickle the result of :func:`changes`; a warning names values that cannot be pickled."""
     sent = []
-    for place, value in found.items():
+    for place, value in changed.items():
         try:
             sent.append(dumps((place, value)))
         except Exception as error:
@@ -118,12 +118,12 @@ def pack(found: Mapping[Place, Any]) -> list[bytes]:
 
 def fingerprints(names: Collection[str], modules: Container[str]) -> dict[Place, str]:
     """Return fingerprints of the public values in ``names``, a subset of the user's ``modules``."""
-    found = {}
+    summaries = {}
     for name in names:
         for place, value in _contents(sys.modules[name]):
             with suppress(Exception):  # a diagnostic must not fail the run
-                found[name, *place] = fingerprint(value, modules)
-    return found
+                summaries[name, *place] = fingerprint(value, modules)
+    return summaries
 
 
 def warn_of_differences(theirs: Mapping[Place, str], sent: Container[Place]) -> None:

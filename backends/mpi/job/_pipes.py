@@ -59,10 +59,10 @@ class Packets:
     """Parses the output of ``mpiexec`` into packets; keeps all other text in ``other``.
 
     Example:
-        >>> found = Packets()
-        >>> list(found.feed(b"A banner." + packets(3, OUT, b"hello") + b"That is"))
+        >>> parser = Packets()
+        >>> list(parser.feed(b"A banner." + packets(3, OUT, b"hello") + b"That is"))
         [(3, 0, b'hello')]
-        >>> bytes(found.other)
+        >>> bytes(parser.other)
         b'A banner.That is'
     """
 
@@ -99,10 +99,10 @@ class Frames:
     """Parses a stream into frames.
 
     Example:
-        >>> found = Frames()
-        >>> list(found.feed(encode_frame("a", b"12") + encode_frame("b")[:9]))
+        >>> parser = Frames()
+        >>> list(parser.feed(encode_frame("a", b"12") + encode_frame("b")[:9]))
         [Frame(kind='a', content=b'12')]
-        >>> list(found.feed(encode_frame("b")[9:]))
+        >>> list(parser.feed(encode_frame("b")[9:]))
         [Frame(kind='b', content=b'')]
     """
 
@@ -137,8 +137,8 @@ def ready(
         poll.register(pipe, select.POLLIN)
     for pipe in writable:
         poll.register(pipe, select.POLLOUT)
-    found = {pipe for pipe, _ in poll.poll(None if seconds is None else 1000.0 * seconds)}
-    return found & set(readable), found & set(writable)
+    signaled = {pipe for pipe, _ in poll.poll(None if seconds is None else 1000.0 * seconds)}
+    return signaled & set(readable), signaled & set(writable)
 
 
 def write_some(pipe: int, data: bytearray) -> None:

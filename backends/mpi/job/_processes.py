@@ -235,10 +235,10 @@ class Processes:
         missing = sorted(set(range(self.n)) - self._ready)
         what = f"; ranks {missing} of {self.n} did not start" if missing else ""
         silent = {self._planned[rank] for rank in missing if self._planned}
-        found = check_hosts(sorted(silent), self._launcher)
-        if found:
+        errors = check_hosts(sorted(silent), self._launcher)
+        if errors:
             return BackendError(
-                f"the job did not start: {found}. The launcher must reach each host without "
+                f"the job did not start: {errors}. The launcher must reach each host without "
                 "prompting, and find the same Python at the same path"
             )
         return BackendError(

@@ -36,12 +36,12 @@ def inside_job() -> bool:
     An interactive shell opened by ``srun`` also has the variables of a job, but does not count as a
     rank: a run in it launches processes as usual.
     """
-    found = [name for name in RANK_VARIABLES if name in os.environ]
-    if not found:
+    present = [name for name in RANK_VARIABLES if name in os.environ]
+    if not present:
         return False
     if any(name in os.environ for name in _OF_MPIEXEC):
         return True
-    if found == ["PMIX_RANK"] and not any(n.startswith("PMIX_SERVER_URI") for n in os.environ):
+    if present == ["PMIX_RANK"] and not any(n.startswith("PMIX_SERVER_URI") for n in os.environ):
         return False
     in_step = "SLURM_STEP_ID" in os.environ or "SLURM_STEPID" in os.environ
     return not (in_step and (told_size() == 1 or is_in_srun_shell()))
@@ -95,13 +95,13 @@ def mpiexec() -> str:
         BackendError: ``mpiexec`` was not found.
     """
     beside = Path(sys.executable).parent / "mpiexec"
-    found = str(beside) if beside.exists() else shutil.which("mpiexec")
-    if found is None:
+    path = str(beside) if beside.exists() else shutil.which("mpiexec")
+    if path is None:
         raise BackendError(
             "mpiexec was not found next to the Python executable or on the PATH; install it from "
             "the dectool checkout with: pip install '.[mpi]'"
         )
-    return found
+    return path
 
 
 def environment(more: Mapping[str, str]) -> dict[str, str]:

@@ -179,9 +179,9 @@ class _Rank:
 
         def unpack() -> Any:
             apply(changed)
-            found = unpack_job(job)
+            unpacked = unpack_job(job)
             report_settings()
-            return found
+            return unpacked
 
         try:
             outcome = execute(

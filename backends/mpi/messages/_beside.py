@@ -105,7 +105,7 @@ class Beside:
     def start(self, work: Callable[[], Any]) -> ThreadFuture:
         """Start an operation; return a receipt for its result."""
         future = ThreadFuture(self.engine.comm.rank, ("background",), BackgroundTask())
-        self._left = [one for one in self._left if not one.consumed]
+        self._left = [earlier for earlier in self._left if not earlier.consumed]
         self._left.append(future)
         self._new.append((work, future))
         self._wake.set()
@@ -129,13 +129,13 @@ class Beside:
     @property
     def left(self) -> list[ThreadFuture]:
         """The operations that are not complete."""
-        return [one for one in self._left if not one.complete]
+        return [future for future in self._left if not future.complete]
 
     def check(self) -> None:
         """Raise the error of a failed operation that was never waited for."""
-        for one in self._left:
-            if one.complete and not one.consumed:
-                one.content  # noqa: B018 (raises)
+        for future in self._left:
+            if future.complete and not future.consumed:
+                future.content  # noqa: B018 (raises)
 
     def end(self) -> None:
         """Stop the thread and cancel the incomplete operations."""

@@ -116,12 +116,14 @@ class MPIEngine:
         self._incoming: dict[int, deque[Incoming]] = {}
         self.streams: HostStreams | None = None
         self.wake = threading.Event()
-        self._transfers = self._packets = 0
+        self._transfers = 0
+        self._packets = 0
         self._under_way: deque[tuple[Any, Any]] = deque()
         self._tasks: list[BackgroundTask] = []
         self._hub = greenlet.getcurrent()
         self._current: BackgroundTask | None = None
-        self._finishing = self.is_polling = False
+        self._finishing = False
+        self.is_polling = False
         self.ended: dict[int, int] = {}
         self.failed = False
         self.all_returned = False
@@ -336,7 +338,7 @@ class MPIEngine:
         else:
             # The progress thread does the work, and spinning would compete with it for the GIL.
             by_thread = self.beside is not None and all(
-                type(one) is ThreadFuture for one in pending
+                type(receipt) is ThreadFuture for receipt in pending
             )
             self.block(
                 lambda: all(receipt.complete for receipt in pending),
@@ -350,8 +352,10 @@ class MPIEngine:
         """Whether this rank has pending sends or receives that only calls of MPI advance."""
         if self._under_way or not self._incoming:
             return bool(self._under_way or self._expected)
-        arriving = [one for queue in [*self._incoming.values()] for one in [*queue]]
-        return len(self._expected) > len(arriving) or any(one.requests for one in arriving)
+        arriving = [incoming for queue in [*self._incoming.values()] for incoming in [*queue]]
+        return len(self._expected) > len(arriving) or any(
+            incoming.requests for incoming in arriving
+        )
 
     @property
     def awaits_only_streams(self) -> bool:
@@ -410,7 +414,9 @@ class MPIEngine:
         idle = 0
         spins = 0 if pause else _SPINS if self.beside is None else _SPINS_BETWEEN_HOSTS
         told = False
-        began = since = spinning = 0.0
+        began = 0.0
+        since = 0.0
+        spinning = 0.0
         packets = self._packets
         frames = -1
         while not done():

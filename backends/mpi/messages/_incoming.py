@@ -38,7 +38,7 @@ class Incoming:
         """Complete the receives of packets that have arrived; return whether all data have."""
         while self.requests and self.requests[0].Test():
             self.requests.popleft()
-        return not self.requests and all(one.is_done for one in self.arrivals)
+        return not self.requests and all(transfer.is_done for transfer in self.arrivals)
 
 
 def begin(

@@ -141,9 +141,9 @@ class BackgroundTask:
 
 def messages_of(pending: Sequence[MPIReceipt]) -> list[MPIReceipt]:
     """Return the receipts of missing messages, including those of background operations."""
-    found: list[MPIReceipt] = []
+    missing: list[MPIReceipt] = []
     for receipt in pending:
         if not receipt.complete:
             task = receipt.task
-            found += [receipt] if task is None else messages_of(task.waits)
-    return found
+            missing += [receipt] if task is None else messages_of(task.waits)
+    return missing

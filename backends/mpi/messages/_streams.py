@@ -78,15 +78,15 @@ def open_streams(
             )
         return None
     hosts: list[str] = world.allgather(socket.gethostname())
-    found = {host: find_host(host) for host in dict.fromkeys(hosts)}
-    found_at: list[str | None] = world.alltoall([found[host] for host in hosts])
+    addresses = {host: find_host(host) for host in dict.fromkeys(hosts)}
+    found_at: list[str | None] = world.alltoall([addresses[host] for host in hosts])
     credentials = Credentials(world.bcast(os.urandom(32)), encrypts=False)
     streams = Streams(credentials, _PATIENCE, MEMORY // 4)
     streams.listener.services["ping"] = lambda connection, hello: None
     remote = [address for rank, address in enumerate(found_at) if rank not in near]
     answers: list[Address | str] = world.allgather(_listen(streams.listener, remote))
     cards = [
-        _Card(*answer, choose_route(answer.host, host, found[host]))
+        _Card(*answer, choose_route(answer.host, host, addresses[host]))
         for answer, host in zip(answers, hosts, strict=True)
         if isinstance(answer, Address)
     ]
@@ -187,7 +187,7 @@ class HostStreams:
     def count_frames(self) -> int:
         """Return the frames that have been received, here and from here."""
         senders = filter(None, [*self._senders.values()])
-        return self._streams.count_frames() + sum(one.count_frames() for one in senders)
+        return self._streams.count_frames() + sum(sender.count_frames() for sender in senders)
 
     def describe_unfinished(self) -> str | None:
         """Return the streams with unfinished transfers and the remedy, for the report of a wait."""

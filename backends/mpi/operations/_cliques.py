@@ -79,7 +79,7 @@ class CliqueAverage:
         pages = base if isinstance(base, Shareable) else None
         with contextlib.nullcontext() if pages is None else pages.lent:
             X = self._arrays(x, pages, layout)
-            if all(one == b"\1" for one in self._trade(bytes([len(X) == n]))):
+            if all(answer == b"\1" for answer in self._trade(bytes([len(X) == n]))):
                 start = time.perf_counter()
                 i = self._members.index(ops.rank)
                 share = slice(x.size * i // n, x.size * (i + 1) // n)

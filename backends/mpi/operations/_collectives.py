@@ -242,9 +242,9 @@ class NearCollectives:
         nbytes = sum(size for _, size in sends)
         plan: Moves | Reduction | None = None
         if _plain(buffers) if plain is None else plain:
-            found = _order.segments(steps, [int(b.shape[-1]) for b in buffers], op is not None)
-            if found is not None:
-                plan = plan_of(found, self._rank, self._size, items, ROOM)
+            segments = _order.segments(steps, [int(b.shape[-1]) for b in buffers], op is not None)
+            if segments is not None:
+                plan = plan_of(segments, self._rank, self._size, items, ROOM)
         digest = digest_numbers(key)
         channel = (*self._context, key[0])
         return _Known(digest, _shapes(buffers), plan, sends, nbytes, channel, op, dtypes)
@@ -333,13 +333,13 @@ def _whole_rows(
     spans: Sequence[tuple[int, int, int]], sizes: Sequence[int]
 ) -> tuple[tuple[int, int], ...] | None:
     """Return buffer and rank of each span of bytes; ``None`` unless each is one row of a buffer."""
-    found = []
+    rows = []
     for buffer, start, stop in spans:
         size = sizes[buffer]
         if not size or stop - start != size or start % size:
             return None
-        found.append((buffer, start // size))
-    return tuple(found)
+        rows.append((buffer, start // size))
+    return tuple(rows)
 
 
 def _plain(buffers: Sequence[Buffer]) -> bool:

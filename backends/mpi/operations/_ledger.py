@@ -161,8 +161,8 @@ class Ledger:
             if edge and (entry := edge.counterpart(messages[0])):
                 _check(entry, messages[0])
         if self._awaited:
-            answered = [one for one in self._awaited if one[0].complete]
-            self._awaited = [one for one in self._awaited if not one[0].complete]
+            answered = [awaited for awaited in self._awaited if awaited[0].complete]
+            self._awaited = [awaited for awaited in self._awaited if not awaited[0].complete]
             for answer, edge, entry in answered:
                 _check(edge.counterpart(answer.content) or entry, answer.content)
         return ()

@@ -108,34 +108,35 @@ class Reduction:
 
 
 def plan_of(
-    found: Sequence[Segment], me: int, size: int, itemsizes: Sequence[int], room: int
+    segments: Sequence[Segment], me: int, size: int, itemsizes: Sequence[int], room: int
 ) -> Moves | Reduction | None:
     """Return the plan for the results of message rounds; ``None`` if there is none.
 
     Args:
-        found: The results, from :func:`~dectool.backends.mpi.operations._order.segments`.
+        segments: The results, from :func:`~dectool.backends.mpi.operations._order.segments`.
         me: This rank.
         size: Number of ranks.
         itemsizes: Size of an element of each buffer [byte].
         room: Size of a step [byte].
     """
-    if all(isinstance(tree, int) for segment in found for tree in segment.trees):
-        return _moves(found, me, size, itemsizes, room)
-    if all(tree == segment.trees[0] for segment in found for tree in segment.trees):
+    if all(isinstance(tree, int) for segment in segments for tree in segment.trees):
+        return _moves(segments, me, size, itemsizes, room)
+    if all(tree == segment.trees[0] for segment in segments for tree in segment.trees):
         spans = [
-            (s.buffer, s.start * itemsizes[s.buffer], s.stop * itemsizes[s.buffer]) for s in found
+            (s.buffer, s.start * itemsizes[s.buffer], s.stop * itemsizes[s.buffer])
+            for s in segments
         ]
-        parts = [ReducedSpan(s.buffer, s.start, s.stop, s.trees[0]) for s in found]
+        parts = [ReducedSpan(s.buffer, s.start, s.stop, s.trees[0]) for s in segments]
         return Reduction(list(_cut(_merge(spans), room)), parts)
     return None
 
 
 def _moves(
-    found: Sequence[Segment], me: int, size: int, itemsizes: Sequence[int], room: int
+    segments: Sequence[Segment], me: int, size: int, itemsizes: Sequence[int], room: int
 ) -> Moves:
     streams: list[list[tuple[int, int, int]]] = [[] for _ in range(size)]
     wanted: list[list[tuple[int, int, int]]] = [[] for _ in range(size)]
-    for segment in found:
+    for segment in segments:
         item = itemsizes[segment.buffer]
         span = (segment.buffer, segment.start * item, segment.stop * item)
         wanted[segment.trees[me]].append(span)

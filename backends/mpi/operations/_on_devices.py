@@ -61,7 +61,9 @@ class ProcessRanks:
         ]
 
     def settled(self, receipts: Sequence[Any]) -> bool:
-        return all(one.complete or self._engine.has_heard_all(one.source) for one in receipts)
+        return all(
+            receipt.complete or self._engine.has_heard_all(receipt.source) for receipt in receipts
+        )
 
     def idle(self, until: Callable[[], bool]) -> None:
         while not until():
@@ -104,9 +106,9 @@ class _Enqueued(Derived):
 def poll_devices(receipts: Sequence[Any]) -> bool:
     """Return whether the device has done the work behind receipts that are complete."""
     return all(
-        one.poll() if isinstance(one, _Enqueued) else poll_devices(one.task.waits)
-        for one in receipts
-        if isinstance(one, Derived) and one.task is not None
+        receipt.poll() if isinstance(receipt, _Enqueued) else poll_devices(receipt.task.waits)
+        for receipt in receipts
+        if isinstance(receipt, Derived) and receipt.task is not None
     )
 
 
@@ -145,7 +147,9 @@ class DeviceMessages:
         how = self.links.transports
 
         def by(transport: str, messages: _Addressed) -> _Addressed:
-            return [one for one in messages if how.get(one[0], STAGED) == transport]
+            return [
+                addressed for addressed in messages if how.get(addressed[0], STAGED) == transport
+            ]
 
         receipts = stage(ops, by(STAGED, sends), by(STAGED, likes), channel)
         receipts |= self._by_ipc(by(IPC, sends), by(IPC, likes), channel)
@@ -239,8 +243,8 @@ class DeviceMessages:
 
         def target(index: int, part: Any) -> Any:
             step = steps[index]
-            (first, end) = step.send
-            (start, stop) = step.receive
+            first, end = step.send
+            start, stop = step.receive
             if not step.reduces and (not sends or end <= start or stop <= first):
                 return part
             if index not in spare or spare[index].size < part.size:
@@ -250,7 +254,7 @@ class DeviceMessages:
         sends = of(steps[0].dest, [step.send for step in steps])
         likes = of(steps[0].source, [step.receive for step in steps])
         targets = {
-            source: [target(*one) for one in enumerate(like.buffers)]
+            source: [target(*indexed) for indexed in enumerate(like.buffers)]
             for source, like in likes
             if self.links.transports[source] == NCCL
         }
@@ -262,7 +266,7 @@ class DeviceMessages:
         """Return the weighted sum; by default in the memory of a received message."""
         for source, other in zip(plan.sources, received, strict=True):
             self._ops.check(mine, other, source)
-        terms = [one.buffers for one in received]
+        terms = [message.buffers for message in received]
         # A message received by IPC is the sender's memory, and must not be overwritten.
         owned = [k for k, j in enumerate(plan.sources) if self.links.transports.get(j) != IPC]
         if out is None:

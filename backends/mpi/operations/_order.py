@@ -49,7 +49,7 @@ def segments(steps: Steps, sizes: Sequence[int], combines: bool) -> list[Segment
         >>> [segment.trees[0] for segment in segments(steps, [4], True)][0]
         ((0, 2), (1, 3))
     """
-    found: list[Segment] = []
+    results: list[Segment] = []
     for buffer, size in enumerate(sizes):
         ranks = [[step[buffer] for step in rounds] for rounds in steps]
         mixed = {int(place) for rounds in ranks for r in rounds for place in (*r.send, *r.receive)}
@@ -58,8 +58,8 @@ def segments(steps: Steps, sizes: Sequence[int], combines: bool) -> list[Segment
         if trees is None:
             return None
         for i, (start, stop) in enumerate(pairwise(places)):
-            found.append(Segment(buffer, start, stop, tuple(mine[i] for mine in trees)))
-    return found
+            results.append(Segment(buffer, start, stop, tuple(mine[i] for mine in trees)))
+    return results
 
 
 def _carried_out(

@@ -148,7 +148,7 @@ class Post:
         """Receive one first packet, if one has arrived, and release sends that are complete."""
         while self._under_way and self._under_way[0][0].Test():
             self._under_way.popleft()
-        self._departures = [one for one in self._departures if not one.is_done]
+        self._departures = [transfer for transfer in self._departures if not transfer.is_done]
         for dest, (received, _, limit) in list(self._held.items()):
             if received.Test() or time.monotonic() > limit:
                 self._release(dest)

@@ -280,7 +280,8 @@ class MPIStore(Store):
         self._near.clear()
         if self._device is not None:
             self._device.close(_map(self._shared)[0], self._shared)
-        self._shared = self._device = None
+        self._shared = None
+        self._device = None
 
 
 def _without_data(buffer: Any) -> Any:
