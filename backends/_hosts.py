@@ -43,7 +43,7 @@ def checked_hosts(hosts: Any) -> tuple[Host, ...]:
         raise ArgumentError(
             "hosts is empty; specify at least one host, or omit it to run on this machine"
         )
-    parsed = [_host(index, entry) for index, entry in enumerate(hosts)]
+    parsed = [_parse_host(index, entry) for index, entry in enumerate(hosts)]
     names = [host.name for host in parsed]
     for name in names:
         if names.count(name) > 1:
@@ -54,7 +54,8 @@ def checked_hosts(hosts: Any) -> tuple[Host, ...]:
     return tuple(parsed)
 
 
-def _host(index: int, entry: Any) -> Host:
+def _parse_host(index: int, entry: Any) -> Host:
+    """Parse "name" or "name:slots", which is entry ``index`` of ``hosts``."""
     if not isinstance(entry, str):
         raise ArgumentTypeError(
             f"hosts[{index}] is {entry!r}; expected a host name, such as 'first:2'"

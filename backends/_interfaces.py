@@ -27,14 +27,14 @@ class _InterfaceEntry(ctypes.Structure):
 
 def list_interfaces() -> list[tuple[str, ipaddress.IPv4Interface]]:
     """Return each interface's name and address with its subnet; Python has no call for it."""
-    library = ctypes.CDLL(None)
+    libc = ctypes.CDLL(None)
     first = ctypes.c_void_p()
     interfaces: list[tuple[str, ipaddress.IPv4Interface]] = []
-    if library.getifaddrs(ctypes.byref(first)):
+    if libc.getifaddrs(ctypes.byref(first)):
         return interfaces
-    place = first.value
-    while place:
-        entry = _InterfaceEntry.from_address(place)
+    entry_address = first.value
+    while entry_address:
+        entry = _InterfaceEntry.from_address(entry_address)
         if entry.address and entry.mask:
             address, mask = (
                 ctypes.string_at(pointer, 8) for pointer in (entry.address, entry.mask)
@@ -47,8 +47,8 @@ def list_interfaces() -> list[tuple[str, ipaddress.IPv4Interface]]:
                 interfaces.append(
                     (entry.name.decode(), ipaddress.IPv4Interface((address[4:], bits)))
                 )
-        place = entry.next
-    library.freeifaddrs(first)
+        entry_address = entry.next
+    libc.freeifaddrs(first)
     return interfaces
 
 
@@ -93,9 +93,10 @@ def find_interface(host: str) -> str | None:
         return None
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((address, 9))  # nothing is sent
-        own = probe.getsockname()[0]
+        source_address = probe.getsockname()[0]
         return next(
-            (name for name, interface in list_interfaces() if str(interface.ip) == own), None
+            (name for name, interface in list_interfaces() if str(interface.ip) == source_address),
+            None,
         )
     return None
 

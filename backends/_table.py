@@ -65,12 +65,14 @@ class Backend:
         """
         if ability in self.offers:
             return
-        others = [repr(backend.name) for backend in _BACKENDS.values() if ability in backend.offers]
+        supporting = [
+            repr(backend.name) for backend in _BACKENDS.values() if ability in backend.offers
+        ]
         reason = (
             self.why.get(ability)
             or f"requires {ABILITIES[ability]}, which this backend does not support"
         )
-        raise UnsupportedOperation(f"{given} {reason}; use backend={' or '.join(others)}")
+        raise UnsupportedOperation(f"{given} {reason}; use backend={' or '.join(supporting)}")
 
 
 _BACKENDS: dict[str, Backend] = {}

@@ -21,6 +21,7 @@ from dectool.backends._jobs._pack import dump_with_names, load_with_names, pickl
 
 
 def _is_missing_in_child(value: Any) -> bool:
+    """Return whether a child is being spawned that cannot import the module of a definition."""
     has_spec = getattr(sys.modules[value.__module__], "__spec__", None) is not None
     return get_spawning_popen() is not None and not has_spec
 
@@ -37,23 +38,25 @@ def send_definitions_to_children(chosen: Callable[[Any], bool] = _is_missing_in_
         if not (is_definition and sys.modules.get(value.__module__) and chosen(value)):
             return NotImplemented
         if not hasattr(pickler, "definitions"):
-            pickler.definitions = _Sender()
-        return _Receiver.load, (pickler.definitions, pickler.definitions.dump(value))
+            pickler.definitions = _DefinitionPickler()
+        return _DefinitionUnpickler.load, (pickler.definitions, pickler.definitions.dump(value))
 
     CHILD_PICKLER.set(ForkingPickler, "reducer_override", reduce)
 
 
-class _Sender:
+class _DefinitionPickler:
     """Pickles all definitions for one child as one stream, so that they share their globals."""
 
     def __init__(self) -> None:
         self._file = io.BytesIO()
         self._pickler = pickler_class()(self._file)
 
+    # Pickle's memo then gives all definitions of a child the same unpickler.
     def __reduce__(self) -> tuple[Any, ...]:
-        return _Receiver, ()
+        return _DefinitionUnpickler, ()
 
     def dump(self, value: Any) -> bytes:
+        """Pickle a definition by value, and return the bytes that this adds to the stream."""
         import cloudpickle
 
         module = sys.modules[value.__module__]
@@ -66,14 +69,15 @@ class _Sender:
         return self._file.getvalue()[start:]
 
 
-class _Receiver:
-    """The child's counterpart of a :class:`_Sender`."""
+class _DefinitionUnpickler:
+    """The child's counterpart of a :class:`_DefinitionPickler`."""
 
     def __init__(self) -> None:
         self._file = io.BytesIO()
         self._unpickler = create_unpickler(self._file, "parent or child")
 
     def load(self, piece: bytes) -> Any:
+        """Append the result of one ``dump`` to the stream, and return its definition."""
         start = self._file.tell()
         self._file.write(piece)
         self._file.seek(start)

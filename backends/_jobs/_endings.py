@@ -13,7 +13,7 @@ GRACE = 2.0
 """Seconds that the other ranks have to end after one has failed."""
 
 
-class Ended(BaseException):
+class PeerFailed(BaseException):
     """Interrupts a wait because another rank has failed; programs never see it."""
 
 
@@ -21,5 +21,5 @@ class StalledError(DeadlockError):
     """A wait that timed out or can never end; the message is this rank's line of the report."""
 
 
-class Unsettled(BaseException):
+class GraceExpired(BaseException):
     """A rank failed, and others did not end within :data:`GRACE`."""

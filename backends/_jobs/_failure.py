@@ -14,15 +14,15 @@ from typing import NamedTuple
 from dectool._display._tracebacks import SourceLine, lines_of, mark
 from dectool._utils._text import listing
 from dectool._utils._unpickling import unpickle
-from dectool.backends._jobs._endings import Ended, StalledError
+from dectool.backends._jobs._endings import PeerFailed, StalledError
 from dectool.backends._jobs._pack import dumps
 from dectool.backends._jobs._report import deadlock
 from dectool.communicator import left_by_exit
 from dectool.errors import BackendError, DeadlockError
 
 _PACKAGE_DIR = Path(__file__).resolve().parents[1]
-_FROM_OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-_SHARED = "/dev/shm"
+_EXTERNAL_SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_SHM_DIR = "/dev/shm"
 _FRAME = re.compile(r'File "(?P<file>[^"]+)", line (?P<line>\d+) in (?P<function>\S+)')
 
 
@@ -50,9 +50,9 @@ def failure_of(error: BaseException) -> Failure:
 
     The exception itself is included if it survives pickling; the traceback is sent as text.
     """
-    if isinstance(error, (Ended, StalledError)):
-        return Failure("stopped" if isinstance(error, Ended) else "stalled", None, str(error))
-    text = "".join(traceback.format_exception(type(error), error, _of_program(error)))
+    if isinstance(error, (PeerFailed, StalledError)):
+        return Failure("stopped" if isinstance(error, PeerFailed) else "stalled", None, str(error))
+    text = "".join(traceback.format_exception(type(error), error, _trim_backend_frames(error)))
     lines = lines_of(error)
     message = "".join(traceback.format_exception_only(error))
     try:
@@ -63,46 +63,48 @@ def failure_of(error: BaseException) -> Failure:
     return Failure("failed", copy, text, lines, message)
 
 
-def _of_program(error: BaseException) -> TracebackType | None:
+def _trim_backend_frames(error: BaseException) -> TracebackType | None:
     """Return the traceback without this backend's leading frames; all of it if none remain."""
-    place = error.__traceback__
+    entry = error.__traceback__
     while (
-        place is not None
-        and _PACKAGE_DIR in Path(place.tb_frame.f_code.co_filename).resolve().parents
+        entry is not None
+        and _PACKAGE_DIR in Path(entry.tb_frame.f_code.co_filename).resolve().parents
     ):
-        place = place.tb_next
-    return place or error.__traceback__
+        entry = entry.tb_next
+    return entry or error.__traceback__
 
 
 def error_of(
-    failures: Mapping[int, Failure], size: int, places: Mapping[int, str]
+    failures: Mapping[int, Failure], size: int, hosts: Mapping[int, str]
 ) -> BaseException | None:
     """Return the exception to raise: that of the lowest rank whose failure is a root cause.
 
     Args:
         failures: The failure of each rank that failed.
         size: Number of ranks.
-        places: Host of each rank, named in the message if there are several.
+        hosts: Host of each rank, named in the message if there are several.
     """
-    several = len(set(places.values())) > 1
+    has_several_hosts = len(set(hosts.values())) > 1
+    # A stall usually follows from a death, and a death may follow from an exception.
     for kind in ("failed", "ended", "stalled"):
-        for rank in sorted(failures, key=lambda rank: (_distance(failures[rank]), rank)):
+        for rank in sorted(failures, key=lambda rank: (_rank_as_cause(failures[rank]), rank)):
             if failures[rank].kind == kind:
                 if kind == "stalled":
                     lines = [failures[rank].text for rank in sorted(failures)]
                     return DeadlockError(deadlock([line for line in lines if line], size))
                 where = f"rank {rank} of {size}"
-                where += f" on host {places[rank]}" if several and rank in places else ""
+                where += f" on host {hosts[rank]}" if has_several_hosts and rank in hosts else ""
                 if kind == "ended":
                     return _describe_death(where, failures[rank])
-                return _rebuild_error(where, _alike(failures, rank), failures[rank])
+                return _rebuild_error(where, _list_same_failures(failures, rank), failures[rank])
     return None
 
 
-def _alike(failures: Mapping[int, Failure], rank: int) -> str:
+def _list_same_failures(failures: Mapping[int, Failure], rank: int) -> str:
     """Return a message suffix that lists the other ranks that failed with the same error."""
     text = failures[rank].text
     others = [each for each in sorted(failures) if each != rank and failures[each].text == text]
+    # Consecutive ranks are written as a range.
     starts = [each for each in others if each - 1 not in others]
     ends = [each for each in others if each + 1 not in others]
     spans = [
@@ -113,7 +115,7 @@ def _alike(failures: Mapping[int, Failure], rank: int) -> str:
     return f" ({word} {listing(spans)} failed with the same error)" if others else ""
 
 
-def _distance(failure: Failure) -> int:
+def _rank_as_cause(failure: Failure) -> int:
     """Rank a process death as a root cause: 0 for an external signal, 1 a crash, 2 an exit.
 
     A process that has lost a peer may itself abort or crash in MPI.
@@ -121,41 +123,47 @@ def _distance(failure: Failure) -> int:
     if failure.kind != "ended":
         return 0
     code = int(failure.text)
-    return 2 if code >= 0 else 0 if -code in _FROM_OUTSIDE else 1
+    if code >= 0:
+        return 2
+    return 0 if -code in _EXTERNAL_SIGNALS else 1
 
 
-def _rebuild_error(where: str, alike: str, failure: Failure) -> BaseException:
+def _rebuild_error(where: str, same_failures: str, failure: Failure) -> BaseException:
+    """Return a rank's exception with its traceback as a note, or a ``BackendError`` for it."""
     error = failure.error
     if isinstance(error, SystemExit):
         error = left_by_exit(where, error)
     if error is None:
         error = BackendError(f"{where} failed: {failure.message.strip()}")
-    mark(error, where + alike, failure.lines, failure.text)
+    mark(error, where + same_failures, failure.lines, failure.text)
     return error
 
 
 def _describe_death(where: str, failure: Failure) -> BackendError:
+    """Return the error for a rank whose process has exited or was killed by a signal."""
     code = int(failure.text)
     if code >= 0:
         return BackendError(
             f"{where} exited with status {code} during the run; the other ranks were terminated"
         )
     name = {member.value: member.name for member in signal.Signals}.get(-code, "unnamed")
-    hint = {"SIGKILL": " (possibly out of memory)", "SIGBUS": _room_to_share()}.get(name, "")
+    hint = {"SIGKILL": " (possibly out of memory)", "SIGBUS": _describe_shared_memory()}.get(
+        name, ""
+    )
     return BackendError(
         f"{where} was killed by signal {-code} ({name}){hint}; the other ranks were terminated"
     )
 
 
-def _room_to_share() -> str:
+def _describe_shared_memory() -> str:
     """Return a hint for SIGBUS, which a write to a full ``/dev/shm`` raises."""
     try:
-        stats = os.statvfs(_SHARED)
+        stats = os.statvfs(_SHM_DIR)
     except OSError:
         return ""
     size, free = (blocks * stats.f_frsize / 2**20 for blocks in (stats.f_blocks, stats.f_bavail))
     return (
-        f" (is {_SHARED} too small? MPI uses it for intra-node communication; it has {size:.0f} "
+        f" (is {_SHM_DIR} too small? MPI uses it for intra-node communication; it has {size:.0f} "
         f"MiB, of which {free:.0f} are free; with Docker, pass --shm-size=1g)"
     )
 
@@ -168,5 +176,5 @@ def line_of_stack(stack: str) -> str:
         'a.py:3 in f'
     """
     frames = [match.groupdict() for match in _FRAME.finditer(stack)]
-    own = [f for f in frames if _PACKAGE_DIR not in Path(f["file"]).resolve().parents] or frames
-    return "{file}:{line} in {function}".format(**own[0]) if own else "an unknown line"
+    outside = [f for f in frames if _PACKAGE_DIR not in Path(f["file"]).resolve().parents] or frames
+    return "{file}:{line} in {function}".format(**outside[0]) if outside else "an unknown line"

@@ -27,7 +27,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
-from typing import final
+from typing import NamedTuple, final
 
 from dectool._utils._processes import ONE_THREAD, build_command, kill_group, start_method
 from dectool._utils._unpickling import unpickle
@@ -41,6 +41,41 @@ _LIBRARIES = re.compile(
     r"(numpy|scipy|networkx|dectool\.(algorithms|compression|optim|problems|sim|topology"
     r"|integrations\.script))"
 )
+
+
+class _ForkRequest(NamedTuple):
+    """Asks the server for a worker; its descriptors follow on the socket.
+
+    Attributes:
+        handle: Identifies the worker in later messages.
+        main: The "module:function" that it runs.
+        preload: The pickled :data:`Preload`, if there is one.
+    """
+
+    handle: int
+    main: str
+    preload: bytes | None
+
+
+class _SignalRequest(NamedTuple):
+    """Asks the server to send a signal to a worker."""
+
+    handle: int
+    number: int
+
+
+class _WorkerStarted(NamedTuple):
+    """The server's answer to a :class:`_ForkRequest`."""
+
+    handle: int
+    pid: int
+
+
+class _WorkerExited(NamedTuple):
+    """The server's report of a worker's exit code, or of its negated signal."""
+
+    handle: int
+    code: int
 
 
 def preload_libraries(*modules: str) -> Preload:
@@ -73,10 +108,10 @@ class ForkServer:
         self._env = dict(env)
         self._socket, theirs = socket.socketpair()
         self._connection = Connection(os.dup(self._socket.fileno()))
-        self._exits: dict[int, Callable[[int], None]] = {}
+        self._exit_callbacks: dict[int, Callable[[int], None]] = {}
         self._pids: dict[int, int] = {}
         self._count = 0
-        self._sending = threading.Lock()  # runs in several threads may share it
+        self._send_lock = threading.Lock()  # runs in several threads may share it
         with theirs:
             # In a session of its own, so that Ctrl-C reaches only the caller.
             self._process = subprocess.Popen(
@@ -113,32 +148,34 @@ class ForkServer:
                 files that it needs.
             exited: Called by another thread with its exit code, or the negated signal.
         """
-        request = f"{main.__module__}:{main.__name__}", preload and pickle.dumps(preload)
-        with self._sending:
+        name = f"{main.__module__}:{main.__name__}"
+        pickled = None if preload is None else pickle.dumps(preload)
+        with self._send_lock:
             self._count += 1
-            self._exits[self._count] = exited
-            self._connection.send(("fork", self._count, request))
+            self._exit_callbacks[self._count] = exited
+            self._connection.send(_ForkRequest(self._count, name, pickled))
             socket.send_fds(self._socket, [b"\0"], descriptors)
             return self._count
 
     def send_signal(self, handle: int, number: int) -> None:
         """Send a signal to a worker, unless it has ended."""
-        with self._sending, suppress(OSError):
-            self._connection.send(("signal", handle, int(number)))
+        with self._send_lock, suppress(OSError):
+            self._connection.send(_SignalRequest(handle, int(number)))
 
     def _read_exits(self) -> None:
+        """Pass the server's reports to the exit callbacks, until its connection ends."""
         with suppress(EOFError, OSError):
             while True:
-                kind, handle, value = unpickle(self._connection.recv_bytes(), "parent or child")
-                if kind == "started":
-                    self._pids[handle] = value
+                report = unpickle(self._connection.recv_bytes(), "parent or child")
+                if isinstance(report, _WorkerStarted):
+                    self._pids[report.handle] = report.pid
                 else:
-                    del self._pids[handle]
-                    self._exits.pop(handle)(value)
-        if self._exits:  # the server was killed, and has left its children behind
+                    del self._pids[report.handle]
+                    self._exit_callbacks.pop(report.handle)(report.code)
+        if self._exit_callbacks:  # the server was killed, and has left its children behind
             for group in (self._process.pid, *self._pids.values()):
                 kill_group(group)
-        for exited in [*self._exits.values()]:
+        for exited in [*self._exit_callbacks.values()]:
             exited(-signal.SIGKILL)
 
     def close(self) -> None:
@@ -156,6 +193,7 @@ def serve(channel: int, forks: bool) -> None:
     caller = socket.socket(fileno=channel)
     caller.set_inheritable(False)
     connection = Connection(os.dup(caller.fileno()))
+    # SIGCHLD writes to this pipe, so that one `select` waits for both requests and exits.
     wake_read, wake_write = os.pipe()
     os.set_blocking(wake_write, False)
     signal.set_wakeup_fd(wake_write)
@@ -166,37 +204,30 @@ def serve(channel: int, forks: bool) -> None:
         while True:
             if wake_read in select.select([caller.fileno(), wake_read], [], [])[0]:
                 os.read(wake_read, 4096)
-                while children and (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                    if ended[0] in children:
-                        kill_group(ended[0])
-                        code = os.waitstatus_to_exitcode(ended[1])
-                        connection.send(("ended", children.pop(ended[0]), code))
+                _reap_children(children, connection)
                 continue
-            kind, handle, argument = unpickle(connection.recv_bytes(), "parent or child")
-            if kind == "signal":
-                for pid in (
-                    pid for pid, child_handle in children.items() if child_handle == handle
-                ):
-                    os.kill(pid, argument)
+            request = unpickle(connection.recv_bytes(), "parent or child")
+            if isinstance(request, _SignalRequest):
+                for pid in (pid for pid, handle in children.items() if handle == request.handle):
+                    os.kill(pid, request.number)
                 continue
             descriptors = socket.recv_fds(caller, 1, _MOST_DESCRIPTORS)[1]
-            main, preload = argument
             if forks:
-                if preload is not None:
+                if request.preload is not None:
                     with suppress(Exception):  # the worker does what it needs, and reports errors
-                        unpickle(preload, "parent or child")()
+                        unpickle(request.preload, "parent or child")()
                 gc.freeze()  # a collection in a worker would copy every page with an object
                 if (pid := os.fork()) == 0:
                     connection.close()
                     caller.close()
-                    _become_worker(main, *descriptors)
+                    _become_worker(request.main, *descriptors)
                 with suppress(OSError):  # the worker does too, since either may run first
                     os.setpgid(pid, pid)
             else:  # it inherits the descriptors, as received ones are not closed on exec
-                command = build_command(_become_worker, main, *descriptors)
+                command = build_command(_become_worker, request.main, *descriptors)
                 pid = os.posix_spawn(sys.executable, command, os.environ, setpgroup=0)
-            children[pid] = handle
-            connection.send(("started", handle, pid))
+            children[pid] = request.handle
+            connection.send(_WorkerStarted(request.handle, pid))
             for descriptor in descriptors:
                 os.close(descriptor)
     for pid in children:
@@ -207,7 +238,19 @@ def serve(channel: int, forks: bool) -> None:
     kill_group(0)
 
 
+def _reap_children(children: dict[int, int], connection: Connection) -> None:
+    """Report the workers that have exited, and remove them from the handles by process ID."""
+    while children:
+        pid, status = os.waitpid(-1, os.WNOHANG)
+        if not pid:
+            return
+        if pid in children:
+            kill_group(pid)
+            connection.send(_WorkerExited(children.pop(pid), os.waitstatus_to_exitcode(status)))
+
+
 def _become_worker(main: str, connection: int, stdout: int, stderr: int, *files: int) -> None:
+    """Reset what a child inherits from the server, and run "module:function"; never returns."""
     try:
         os.setpgid(0, 0)
         signal.set_wakeup_fd(-1)

@@ -22,8 +22,8 @@ def meet_workers(store: Any, rank: int, size: int) -> tuple[str, list[int]]:
     Raises:
         TimeoutError: Not all have come within the store's timeout; it may also raise its own error.
     """
-    me = json.dumps([os.urandom(8).hex(), os.environ.get("GROUP_RANK", socket.gethostname())])
-    store.set(f"dectool/worker/{rank}", me)
+    own_name = json.dumps([os.urandom(8).hex(), os.environ.get("GROUP_RANK", socket.gethostname())])
+    store.set(f"dectool/worker/{rank}", own_name)
     deadline = time.monotonic() + store.timeout.total_seconds()
     while time.monotonic() < deadline:
         if rank == 0:
@@ -32,10 +32,11 @@ def meet_workers(store: Any, rank: int, size: int) -> tuple[str, list[int]]:
         proposal = store.get("dectool/workers")
         job = hashlib.sha256(proposal).hexdigest()[:16]
         workers = json.loads(proposal)
-        if workers[rank : rank + 1] == [me]:
+        if workers[rank : rank + 1] == [own_name]:
             store.set(f"dectool/{job}/confirmed/{rank}", "")
             if store.check([f"dectool/{job}/confirmed/{k}" for k in range(size)]):
                 nodes = [json.loads(worker)[1] for worker in workers]
-                return job, [*map([*dict.fromkeys(nodes)].index, nodes)]
+                distinct = [*dict.fromkeys(nodes)]
+                return job, [distinct.index(node) for node in nodes]
         time.sleep(0.02)
     raise TimeoutError

@@ -38,6 +38,7 @@ def forward_output() -> Iterator[list[int]]:
 
 
 def _copy(source: int, stream: TextIO, is_over: threading.Event) -> None:
+    """Copy a pipe to a stream until it is closed, or falls silent after ``is_over`` is set."""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
     poll = select.poll()
     poll.register(source, select.POLLIN)

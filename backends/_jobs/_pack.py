@@ -24,7 +24,7 @@ from dectool.backends.devices import has_device
 from dectool.communicator import Settings
 from dectool.errors import ArgumentTypeError, BackendError
 
-_registers = threading.RLock()
+_registry_lock = threading.RLock()
 """Protects cloudpickle's registry of modules sent by value, which all threads share."""
 
 _PYTHON_GENERATOR = random._inst
@@ -39,14 +39,14 @@ def pack_job(program: Callable[..., Any], args: Sequence[Any], settings: Setting
     parts: list[tuple[str, Any]] = [(_name_of(program), program)]
     parts += [(f"args[{index}]", argument) for index, argument in enumerate(args)]
     parts += [("an argument of run or solve", settings)]
-    with _by_value(program):
+    with _pickle_module_by_value(program):
         try:
             file = io.BytesIO()
             dump_with_names(pickler_class()(file), (program, tuple(args), settings))
             return file.getvalue()
         except Exception as error:
             for name, part in parts:
-                reason = _refusal(part)
+                reason = _explain_unpicklable(part)
                 if reason:
                     raise ArgumentTypeError(
                         f"{name} cannot be sent to other processes: {reason}; create unpicklable "
@@ -87,14 +87,15 @@ def unpack_values(packed: Sequence[bytes]) -> list[Any]:
         BackendError: A value refers to something that this process lacks.
     """
     values: list[Any] = []
-    left = packed if isinstance(packed, list) else list(packed)
-    left.reverse()
-    while left:
-        values.append(_unpack(left.pop(), len(values)))
+    remaining = packed if isinstance(packed, list) else list(packed)
+    remaining.reverse()
+    while remaining:
+        values.append(_unpack(remaining.pop(), len(values)))
     return values
 
 
 def _unpack(packed: bytes, rank: int) -> Any:
+    """Unpickle the return value of a rank, or raise a ``BackendError``."""
     try:
         return unpickle(packed, "parent or child")
     except Exception as error:
@@ -108,10 +109,12 @@ def values_on_demand(packed: Sequence[bytes]) -> Sequence[Any]:
 
     Otherwise every rank's GPU would receive the tensors of all ranks.
     """
-    return _OnDemand(packed) if has_device() else unpack_values(packed)
+    return _LazyValues(packed) if has_device() else unpack_values(packed)
 
 
-class _OnDemand(Sequence[Any]):
+class _LazyValues(Sequence[Any]):
+    """The return values of the ranks, each unpickled when it is first read."""
+
     def __init__(self, packed: Sequence[bytes]) -> None:
         self._size = len(packed)
         self._value = cache(lambda rank: _unpack(packed[rank], rank))
@@ -173,6 +176,7 @@ def pickler_class() -> Any:
         by_value: dict[tuple[str, str], Any] | None = None
 
         def reducer_override(self, value: Any) -> Any:
+            """Return how to rebuild code objects, cached functions and the global RNGs."""
             if isinstance(value, CodeType):
                 return marshal.loads, (marshal.dumps(value),)
             if isinstance(value, _lru_cache_wrapper) and _goes_by_value(value):
@@ -180,8 +184,8 @@ def pickler_class() -> Any:
             if self.by_value is not None and isinstance(value, (type, FunctionType)):
                 module = value.__module__
                 name = value.__qualname__
-                here = vars(sys.modules.get(module, sys)).get(name)
-                if here is value and _goes_by_value(value):
+                bound_in_module = vars(sys.modules.get(module, sys)).get(name)
+                if bound_in_module is value and _goes_by_value(value):
                     self.by_value[module, name] = value
             # random.random and similar functions are methods of a global RNG; a rank uses its own.
             if value is _PYTHON_GENERATOR:
@@ -212,7 +216,8 @@ def source_of(program: Callable[..., Any]) -> dict[str, list[str]]:
     return {} if Path(name).exists() else {name: linecache.getlines(name)}
 
 
-def _refusal(value: Any) -> str | None:
+def _explain_unpicklable(value: Any) -> str | None:
+    """Return the error that pickling a value raises, as text; ``None`` if it can be pickled."""
     try:
         dumps(value)
     except Exception as error:
@@ -225,16 +230,16 @@ def _name_of(program: Callable[..., Any]) -> str:
 
 
 @contextmanager
-def _by_value(program: Any) -> Iterator[None]:
+def _pickle_module_by_value(program: Any) -> Iterator[None]:
     """Pickle functions of the program's module by value if ranks cannot import it, as in tests."""
     cloudpickle = require("cloudpickle", extra="mpi", purpose="backend 'mpi'")
     name = getattr(program, "__module__", None) or "__main__"
     module = sys.modules.get(name)
-    ships = module is not None and name != "__main__" and not _importable(name, module)
-    if not ships:
+    is_by_value = module is not None and name != "__main__" and not _is_importable(name, module)
+    if not is_by_value:
         yield
         return
-    with _registers:
+    with _registry_lock:
         cloudpickle.register_pickle_by_value(module)
         try:
             yield
@@ -242,11 +247,11 @@ def _by_value(program: Any) -> Iterator[None]:
             cloudpickle.unregister_pickle_by_value(module)
 
 
-def _importable(name: str, module: Any) -> bool:
+def _is_importable(name: str, module: Any) -> bool:
     """Return whether the module's file is found on ``sys.path``, which all ranks share."""
     if name.partition(".")[0] == "dectool" or getattr(module, "__file__", None) is None:
         return True
     file = Path(module.__file__).resolve()
-    inside = Path(*name.split("."))
-    places = [Path(entry).resolve() / inside for entry in sys.path]
-    return any(file in (place.with_suffix(".py"), place / "__init__.py") for place in places)
+    relative = Path(*name.split("."))
+    candidates = [Path(entry).resolve() / relative for entry in sys.path]
+    return any(file in (path.with_suffix(".py"), path / "__init__.py") for path in candidates)

@@ -11,7 +11,7 @@ from dectool._utils._text import listing
 from dectool.communicator import Channel, describe_channel, source_line
 
 _PACKAGE_DIR = Path(__file__).resolve().parents[1]
-_MOST = 16
+_MAX_LINES = 16
 
 
 class Awaited(Protocol):
@@ -46,9 +46,9 @@ def deadlock(lines: Sequence[str], size: int) -> str:
         lines: One line for each rank that reported.
         size: Number of ranks.
     """
-    shown = [f"  {line}" for line in lines[:_MOST]]
-    if len(lines) > _MOST:
-        shown.append(f"  ... and {len(lines) - _MOST} more")
+    shown = [f"  {line}" for line in lines[:_MAX_LINES]]
+    if len(lines) > _MAX_LINES:
+        shown.append(f"  ... and {len(lines) - _MAX_LINES} more")
     waits = sum(" waits in " in line for line in lines)
     return "\n".join(
         [

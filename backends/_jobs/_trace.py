@@ -100,10 +100,10 @@ def merged_trace(recorders: Sequence[TraceRecorder]) -> Trace:
     from dectool.sim.trace import Trace
 
     trace = Trace(len(recorders))
-    zero = min(
+    origin = min(
         recorder.start + recorder.offset for recorder in recorders if recorder.end
     )  # a lost rank has none
-    shifts = [recorder.offset - zero for recorder in recorders]
+    shifts = [recorder.offset - origin for recorder in recorders]
     sends: dict[Any, deque[tuple[int | None, float]]] = defaultdict(deque)
     for rank, (recorder, shift) in enumerate(zip(recorders, shifts, strict=True)):
         for kind, start, end, label in _spans(recorder):

@@ -42,11 +42,11 @@ _GRACE = 5.0
 """Time that a worker gets to end its ranks and to run its exit handlers [s]."""
 _POLL = 0.1
 """Time between two looks at the available memory [s]."""
-_RESERVE = 0.1
+_RESERVED_FRACTION = 0.1
 """Share of the initially available memory that concurrent jobs must leave."""
 
 
-class _Outcome(NamedTuple):
+class _JobResult(NamedTuple):
     """What a job has returned or raised, and its warnings; pickle would drop an error's cause."""
 
     value: Any = None
@@ -55,11 +55,28 @@ class _Outcome(NamedTuple):
     warned: Sequence[str] = ()
 
     def unwrap(self) -> Any:
+        """Repeat the job's warnings, and return its value or raise its exception."""
         for text in self.warned:
             warnings.warn(text, RuntimeWarning, stacklevel=4)
         if self.error is not None:
             raise self.error from self.cause
         return self.value
+
+
+class _Submission(NamedTuple):
+    """The caller's message that starts a job in a worker.
+
+    Attributes:
+        number: Index of the job in its batch.
+        cores: Number of cores that its simulations may use.
+        argv: The caller's ``sys.argv``; only in a worker's first submission.
+        jobs: The pickled batch; only in a worker's first submission.
+    """
+
+    number: int
+    cores: int
+    argv: list[str] | None = None
+    jobs: bytes = b""
 
 
 @final
@@ -100,11 +117,12 @@ class Workers:
         """
         packed = pack(list(jobs))
         waiting = deque(range(len(jobs)))
-        idle = list[_Worker]()
-        running = dict[_Worker, int]()
-        reserve = _RESERVE * available_bytes()
+        idle = list[_WorkerHandle]()
+        running = dict[_WorkerHandle, int]()
+        reserve = _RESERVED_FRACTION * available_bytes()
 
-        def postpone(worker: _Worker) -> None:
+        def postpone(worker: _WorkerHandle) -> None:
+            """Interrupt a worker's job, queue it again, and run fewer jobs at a time."""
             nonlocal count
             waiting.appendleft(running.pop(worker))
             count = max(1, len(running))
@@ -137,11 +155,12 @@ class Workers:
                         idle.append(worker)
                     yield running.pop(worker), outcome.unwrap
 
-    def _start(self, jobs: bytes, output: Sequence[int]) -> _Worker:
+    def _start(self, jobs: bytes, output: Sequence[int]) -> _WorkerHandle:
+        """Return a new worker, after starting the server if it is not running."""
         if self._server is None or not self._server.is_alive():
             self.close()
             self._server = ForkServer({}, defaults={})  # jobs see what the caller does
-        return _Worker(self._server, self._preload, jobs, output)
+        return _WorkerHandle(self._server, self._preload, jobs, output)
 
 
 def call_in_new_process(function: Callable[..., _T], *args: Any) -> _T:
@@ -161,7 +180,7 @@ def _lacks_memory(error: BaseException | None) -> bool:
 
 
 @final
-class _Worker:
+class _WorkerHandle:
     """The caller's handle of a worker."""
 
     def __init__(
@@ -176,7 +195,7 @@ class _Worker:
         with theirs:
             descriptors = [theirs.fileno(), *output]
             self._handle = server.fork(_serve, preload, descriptors, self._record_exit)
-        self._setup: tuple[list[str], bytes] | None = sys.argv, jobs
+        self._unsent_jobs: bytes | None = jobs
 
     def _record_exit(self, code: int) -> None:
         self._code = code
@@ -188,13 +207,17 @@ class _Worker:
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def submit(self, number: int, cores: int) -> None:
+        """Start job ``number`` of the batch, with this many cores for its simulations."""
         self._is_busy = True
-        setup = self._setup
-        self._setup = None
+        submission = _Submission(number, cores)
+        if self._unsent_jobs is not None:
+            submission = _Submission(number, cores, sys.argv, self._unsent_jobs)
+            self._unsent_jobs = None
         with suppress(OSError):  # receive() reports its death
-            self.connection.send((number, cores, setup))
+            self.connection.send(submission)
 
-    def receive(self, owner: str) -> _Outcome:
+    def receive(self, owner: str) -> _JobResult:
+        """Block until the job has ended; if the worker has died, the result is an error."""
         self._is_busy = False
         try:
             data = self.connection.recv_bytes()
@@ -203,11 +226,12 @@ class _Worker:
             text = f"a worker process of {owner} died with exit code {self._code}"
             if self._code == -signal.SIGKILL:
                 text += ", possibly out of memory; use fewer ranks, or DECTOOL_CORES=1"
-            return _Outcome(error=BackendError(text))
-        outcome: _Outcome = unpickle_result(data, "parent or child")
+            return _JobResult(error=BackendError(text))
+        outcome: _JobResult = unpickle_result(data, "parent or child")
         return outcome
 
     def close(self) -> None:
+        """End the worker, by SIGKILL if it has not exited within the grace period."""
         if self._is_busy:  # so that it removes its files and ends its ranks
             self._server.send_signal(self._handle, signal.SIGINT)
         self._disconnect()
@@ -246,20 +270,25 @@ def record_runtime_warnings() -> Iterator[list[str]]:
 
 
 def _serve(caller: Connection) -> None:
+    """Run the jobs that the caller submits, until it closes the connection; never returns."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
     packed = b""
     jobs = list[Job]()
     with exit_like_an_interpreter(), suppress(EOFError, OSError, KeyboardInterrupt):
         while True:
-            number, cores, setup = unpickle(caller.recv_bytes(), "parent or child")
-            os.environ["DECTOOL_CORES"] = str(cores)
-            sys.argv, packed = setup or (sys.argv, packed)
+            submission: _Submission = unpickle(caller.recv_bytes(), "parent or child")
+            os.environ["DECTOOL_CORES"] = str(submission.cores)
+            if submission.argv is not None:
+                sys.argv = submission.argv
+                packed = submission.jobs
             with record_runtime_warnings() as warned:
                 try:
                     with UsersTraceback():
                         jobs = jobs or unpickle(packed, "parent or child")
                         packed = b""
-                        data = cloudpickle.dumps(_Outcome(jobs[number](), warned=warned))
+                        data = cloudpickle.dumps(
+                            _JobResult(jobs[submission.number](), warned=warned)
+                        )
                 except (Exception, SystemExit) as error:
                     data = _pack_error(error, warned)
             sys.stdout.flush()
@@ -269,13 +298,17 @@ def _serve(caller: Connection) -> None:
 
 
 def _pack_error(error: BaseException, warned: Sequence[str]) -> bytes:
+    """Pickle the result of a failed job, with as much of its error as survives pickling.
+
+    That is the error with its cause, or else the error alone, or else its text and notes.
+    """
     vars(error).pop("_render_traceback_", None)
     cause = next((earlier for earlier in chain(error) if earlier is not error), None)
     plain = BackendError(f"{type(error).__name__}: {error}")
-    for outcome in (_Outcome(None, error, cause, warned), _Outcome(None, error, None, warned)):
+    for outcome in (_JobResult(None, error, cause, warned), _JobResult(None, error, None, warned)):
         with suppress(Exception):
             unpickle(data := cloudpickle.dumps(outcome), "this process")
             return bytes(data)
     for note in getattr(error, "__notes__", ()):
         plain.add_note(note)
-    return pickle.dumps(_Outcome(None, plain, None, warned))
+    return pickle.dumps(_JobResult(None, plain, None, warned))

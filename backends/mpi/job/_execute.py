@@ -10,7 +10,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dectool._utils._cores import core_numbers
-from dectool.backends._jobs._endings import FAILED, RETURNED, STOPPED, Ended
+from dectool.backends._jobs._endings import FAILED, RETURNED, STOPPED, PeerFailed
 from dectool.backends._jobs._pack import pack_value
 from dectool.backends._jobs._records import StepRecord, observation
 from dectool.backends._jobs._trace import TraceRecorder, merged_trace
@@ -98,14 +98,14 @@ def execute(
         terms: Timeouts [s], and the number of ranks per node if it was given.
         world: A dedicated MPI communicator.
         tell: Prints the report of a stall.
-        failed: Called with this rank's exception, or :class:`Ended`, before the others have ended.
+        failed: Called with this rank's exception, or :class:`PeerFailed`, before the others have ended.
         reached: Called on rank 0 with each recorded step.
 
     Returns:
         On rank 0 the outcome, with pickled values; ``None`` on the others, or if a rank failed.
 
     Raises:
-        Unsettled: A rank failed, and others did not stop in time.
+        GraceExpired: A rank failed, and others did not stop in time.
     """
     global _running
     _running = True
@@ -148,7 +148,7 @@ def execute(
                 share = _run(program, args, settings, engine, local_size, node, records)
             how = RETURNED
         except BaseException as error:
-            how = STOPPED if isinstance(error, Ended) else FAILED
+            how = STOPPED if isinstance(error, PeerFailed) else FAILED
             failed(error)
         unreceived = [(source, world.rank, channel) for source, channel in engine.finish(how)]
         settled = True

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dectool._utils._unpickling import unpickle, unpickle_result
-from dectool.backends._jobs._endings import StalledError, Unsettled
+from dectool.backends._jobs._endings import GraceExpired, StalledError
 from dectool.backends._jobs._failure import Failure, error_of, failure_of
 from dectool.backends._jobs._pack import dumps, values_on_demand
 from dectool.backends.mpi.job._execute import Terms, execute
@@ -76,7 +76,7 @@ def join(
             failed=lambda error: mine.append(failure_of(error)),
             reached=_unseen if settings.observer is None else settings.observer.advance,
         )
-    except (Unsettled, StalledError) as error:
+    except (GraceExpired, StalledError) as error:
         witness.silence()
         _abort(world, mine, error)
         raise

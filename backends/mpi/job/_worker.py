@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from dectool._utils._processes import end_with_parent
 from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._definitions import send_definitions_to_children
-from dectool.backends._jobs._endings import Unsettled
+from dectool.backends._jobs._endings import GraceExpired
 from dectool.backends._jobs._failure import failure_of
 from dectool.backends._jobs._pack import dumps, unpack_job
 from dectool.backends._jobs._sigterm import RELAYS
@@ -195,7 +195,7 @@ class _Rank:
             report_settings()  # for modules that the program imported
             if outcome is not None:
                 self._hand_over(dumps(outcome))
-        except Unsettled:
+        except GraceExpired:
             time.sleep(60.0)
         except BaseException as error:
             self._report_failure(error)

@@ -27,9 +27,9 @@ from dectool._utils._greenlets import create_greenlet
 from dectool.backends._jobs._endings import (
     GRACE,
     RETURNED,
-    Ended,
+    GraceExpired,
+    PeerFailed,
     StalledError,
-    Unsettled,
 )
 from dectool.backends._jobs._report import waiting
 from dectool.backends.bulk._sending import Transfer
@@ -328,7 +328,7 @@ class MPIEngine:
 
         Raises:
             DeadlockError: Nothing arrived for ``timeout`` seconds, or nothing more can arrive.
-            Ended: Another rank failed meanwhile.
+            PeerFailed: Another rank failed meanwhile.
         """
         task = self._current
         if task is not None:
@@ -386,7 +386,7 @@ class MPIEngine:
 
         Raises:
             DeadlockError: Nothing arrived for ``timeout`` seconds, or nothing more can arrive.
-            Ended: Another rank failed meanwhile.
+            PeerFailed: Another rank failed meanwhile.
         """
         task = self._current
         if task is not None:
@@ -451,9 +451,9 @@ class MPIEngine:
                 self.rendezvous.native.give_way()
             if self.failed:
                 if not self._finishing:
-                    raise Ended(self._report(missing()))
+                    raise PeerFailed(self._report(missing()))
                 if waited > GRACE:
-                    raise Unsettled
+                    raise GraceExpired
             elif waited > self._timeout or self._hopeless(missing()):
                 raise StalledError(self._report(missing()))
             elif waited > self._stall_timeout and not told:
@@ -493,7 +493,7 @@ class MPIEngine:
         if all(receipt.complete for receipt in pending):
             return True
         if self.failed and self._current is None:
-            raise Ended(self._report(messages_of(pending)))
+            raise PeerFailed(self._report(messages_of(pending)))
         if self.rendezvous is not None:
             self.rendezvous.give_way_between_calls()
         return False
@@ -506,7 +506,7 @@ class MPIEngine:
             if not self.progress():
                 time.sleep(min(left, 5e-3))
             if self.failed and self._current is None:
-                raise Ended("")
+                raise PeerFailed("")
             left = until - time.perf_counter()
 
     def progress(self) -> bool:
@@ -601,7 +601,7 @@ class MPIEngine:
 
         Raises:
             DeadlockError: The others did not end within ``timeout``.
-            Unsettled: A rank failed, and the others did not end within :data:`GRACE`.
+            GraceExpired: A rank failed, and the others did not end within :data:`GRACE`.
         """
         if self.beside is not None:
             self.beside.end()

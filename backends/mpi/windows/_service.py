@@ -25,7 +25,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple, final
 
-from dectool.backends._jobs._endings import GRACE, Unsettled
+from dectool.backends._jobs._endings import GRACE, GraceExpired
 from dectool.backends.mpi.messages._beside import threads_may_call
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._receipts import MPIReceipt
@@ -138,7 +138,7 @@ class WindowService:
                 messages in flight could reach a later one with the same context ID.
 
         Raises:
-            Unsettled: Another rank did not call this in time.
+            GraceExpired: Another rank did not call this in time.
         """
         for served in list(self._open.values()):
             served.store.close()
@@ -158,7 +158,7 @@ class WindowService:
         limit = time.monotonic() + GRACE
         while not post.ended():
             if time.monotonic() > limit:
-                raise Unsettled
+                raise GraceExpired
             time.sleep(1e-4)
 
     # -- requests and responses ----------------------------------------------------------------
