@@ -14,8 +14,8 @@ import numpy as np
 
 from dectool.backends.bulk._frames import FRAME
 from dectool.backends.bulk._receiving import Bytes
-from dectool.backends.bulk._sending import Departure
-from dectool.backends.bulk._streams import SMALLEST, Lent, Streamed
+from dectool.backends.bulk._sending import OutgoingTransfer
+from dectool.backends.bulk._streams import SMALLEST, BorrowedMessage, StreamedMessage
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._joined import Joined
 from dectool.communicator.arrays._packing import Layout, same_layout
@@ -30,11 +30,12 @@ if TYPE_CHECKING:
 _Array = np.ndarray[Any, Any]
 _Span = tuple[int, int]
 
-_EARLY = 2 * FRAME
+_EAGER_BYTES = 2 * FRAME
 """Bytes that a rank sends to a near partner before it knows that the partner is ready."""
 
 
-def _make_plain(step: Round) -> Round:
+def _with_python_ints(step: Round) -> Round:
+    """Return a round without NumPy scalars."""
     send, receive = ((int(start), int(stop)) for start, stop in (step.send, step.receive))
     return Round(int(step.dest), int(step.source), send, receive, step.reduces)
 
@@ -44,7 +45,7 @@ def _overlap(a: _Span, b: _Span) -> bool:
 
 
 @final
-class _Values:
+class _WorkingArray:
     """The array of a collective: the result where a round has written, and else the input."""
 
     def __init__(self, x: _Array | Joined, *, in_place: bool) -> None:
@@ -54,13 +55,13 @@ class _Values:
 
     def read(self, span: _Span) -> Joined:
         """Return the present values of a segment, without a copy."""
-        at, stop = span
+        position, stop = span
         pieces = list[_Array]()
         for first, last in self._unwritten:
             if _overlap((first, last), span):
-                pieces.append(self.result[at : max(first, at)])
-                pieces += self._input.slice(max(first, at), at := min(last, stop))
-        return Joined([*pieces, self.result[at:stop]])
+                pieces.append(self.result[position : max(first, position)])
+                pieces += self._input.slice(max(first, position), position := min(last, stop))
+        return Joined([*pieces, self.result[position:stop]])
 
     def is_input(self, span: _Span) -> bool:
         """Return whether all of a segment is read from the input, which never changes."""
@@ -68,6 +69,7 @@ class _Values:
 
     def mark_written(self, span: _Span) -> None:
         """Read a segment from the result from now on."""
+        # What remains of each unwritten range is its part before the span, and its part after.
         rest = [((a, min(b, span[0])), (max(a, span[1]), b)) for a, b in self._unwritten]
         self._unwritten = [part for pair in rest for part in pair if part[0] < part[1]]
 
@@ -79,7 +81,7 @@ class _Values:
 
 
 @final
-class Collective:
+class StreamedCollective:
     """The rounds of one rank. A segment is forwarded to the same rank while it still arrives.
 
     The arguments are those of :meth:`Operations.run_rounds`, for one buffer.
@@ -96,14 +98,14 @@ class Collective:
         in_place: bool,
     ) -> None:
         self._ops = ops
-        self._values = _Values(x, in_place=in_place)
+        self._values = _WorkingArray(x, in_place=in_place)
         self._dtype = dtype
         self._op = op
         self._operation = operation
         self._layout = layout
         self._channel: Channel = (*ops.context, operation, ops.count(operation))
         self._error: Exception | None = None
-        self._lent: list[tuple[Round, Departure]] = []
+        self._outgoing: list[tuple[Round, OutgoingTransfer]] = []
 
     def run(self, steps: Sequence[Round], divisor: int = 1) -> _Array:
         """Return the result; no stream refers to it or to the input afterwards.
@@ -111,35 +113,40 @@ class Collective:
         The result of the last round that reduces is divided by ``divisor``.
         """
         ops = self._ops
-        ahead = None
-        steps = [*map(_make_plain, steps)]
-        last = max((k for k, step in enumerate(steps) if step.reduces), default=-1)
+        sent_ahead = None
+        steps = [*map(_with_python_ints, steps)]
+        last_reduction = max((k for k, step in enumerate(steps) if step.reduces), default=-1)
         try:
             for k, step in enumerate(steps):
-                sending = ahead if ahead is not None else self._send(step) if step.dest >= 0 else []
+                sending = sent_ahead
+                if sending is None:
+                    sending = self._send(step) if step.dest >= 0 else []
                 # A partner's message shows that it is in this round, and need not store frames.
-                waits = step.dest == step.source and self._op is not None
-                for departure in sending:
-                    departure.release(_EARLY if waits and not departure.is_distant else None)
+                awaits_partner = step.dest == step.source and self._op is not None
+                for transfer in sending:
+                    is_held = awaits_partner and not transfer.is_distant
+                    transfer.release(_EAGER_BYTES if is_held else None)
                 message = None
-                ahead = None
+                sent_ahead = None
                 if step.source >= 0:
                     (message,) = ops.wait([ops.expect(step.source, self._channel)])
-                for departure in sending:
-                    departure.release()
+                for transfer in sending:
+                    transfer.release()
                     if self._is_overwritten(step.send, steps[k:]):
-                        departure.detach()
+                        transfer.detach()
                 if message is not None:
                     following = steps[k + 1] if k + 1 < len(steps) else None
-                    ahead = self._receive(message, step, following, divisor if k == last else 1)
-            for step, departure in self._lent:
-                ops.await_transfer(departure, step.dest, self._channel)
+                    sent_ahead = self._receive(
+                        message, step, following, divisor if k == last_reduction else 1
+                    )
+            for step, transfer in self._outgoing:
+                ops.await_transfer(transfer, step.dest, self._channel)
         finally:
-            for _, departure in self._lent:
+            for _, transfer in self._outgoing:
                 # An attempt among survivors fails for all. Otherwise its peer may still complete.
-                if type(self._channel[0]) is Reliable or not departure.is_released:
-                    departure.cancel()
-                departure.detach()
+                if type(self._channel[0]) is Reliable or not transfer.is_released:
+                    transfer.cancel()
+                transfer.detach()
         if self._error is not None:  # only now, so that no other rank is left waiting
             raise self._error
         return self._values.complete()
@@ -156,53 +163,55 @@ class Collective:
         size = (step.send[1] - step.send[0]) * self._values.result.itemsize
         return size >= SMALLEST and self._ops.can_stream(step.dest)
 
-    def _send(self, step: Round) -> list[Departure]:
+    def _send(self, step: Round) -> list[OutgoingTransfer]:
         """Post the message of a round; return its transfer if it is streamed."""
         segment = self._values.read(step.send)
         if not self._is_streamed(step):
             self._ops.post(Message((segment.copy(),), self._layout), step.dest, self._channel)
             return []
-        message = Lent((segment,), self._layout, is_streamed=True)
+        message = BorrowedMessage((segment,), self._layout, is_streamed=True)
         self._ops.post(message, step.dest, self._channel)
-        self._lent += [(step, transfer) for transfer in message.departures]
-        return message.departures
+        self._outgoing += [(step, transfer) for transfer in message.transfers]
+        return message.transfers
 
     def _receive(
         self, message: Message, step: Round, following: Round | None, divisor: int
-    ) -> list[Departure] | None:
+    ) -> list[OutgoingTransfer] | None:
         """Store or reduce the segment of a round; return the next round's send if it has begun."""
         ops = self._ops
         values = self._values
-        who = f"rank {ops.rank} and rank {step.source} in {self._operation}"
+        ranks = f"rank {ops.rank} and rank {step.source} in {self._operation}"
         if self._layout is not None and message.layout is not self._layout:
-            same_layout(self._layout, message.layout, who)
+            same_layout(self._layout, message.layout, ranks)
         target = values.result[slice(*step.receive)]
         if message.nbytes != target.nbytes:
-            raise ContractError(f"{who} passed arrays of different sizes")
+            raise ContractError(f"{ranks} passed arrays of different sizes")
         own = values.read(step.receive) if step.reduces and self._op is not None else None
-        sink = _Segment(target, own, self._op or "", self._dtype, step.source < ops.rank, divisor)
+        sink = _SegmentSink(
+            target, own, self._op or "", self._dtype, step.source < ops.rank, divisor
+        )
         values.mark_written(step.receive)
-        if type(message) is not Streamed:
+        if type(message) is not StreamedMessage:
             sink.take(0, target.nbytes, np.ascontiguousarray(message.buffers[0]).view(np.uint8))
             return None
-        ahead = None
+        forwarded = None
         # To another rank, the frames would compete with this round's, and be early there.
         if following and following.dest == step.dest >= 0 and self._is_streamed(following):
-            ahead = self._send(following)
-            sink.forward(ahead, (step.receive[0] - following.send[0]) * target.itemsize)
-        arrival = message.arrival
+            forwarded = self._send(following)
+            sink.forward(forwarded, (step.receive[0] - following.send[0]) * target.itemsize)
+        transfer = message.transfer
         try:
-            arrival.attach(sink)
-            if (missing := ops.await_transfer(arrival, step.source, self._channel)) is not None:
+            transfer.attach(sink)
+            if (missing := ops.await_transfer(transfer, step.source, self._channel)) is not None:
                 raise missing.error()
         finally:
-            arrival.abandon()
-        self._error = self._error or arrival.error
-        return ahead
+            transfer.abandon()
+        self._error = self._error or transfer.error
+        return forwarded
 
 
 @final
-class _Segment:
+class _SegmentSink:
     """The sink of a round.
 
     Args:
@@ -223,44 +232,51 @@ class _Segment:
         self._dtype = dtype
         self._is_left = is_left
         self._divisor = divisor
-        self._errors = np.geterr()
+        self._numpy_errstate = np.geterr()
         self._lock = threading.Lock()
-        self._taken = set[int]()
-        self._prefix = 0
-        self._ahead: Sequence[Departure] = ()
+        self._frame_starts = set[int]()
+        self._contiguous_bytes = 0
+        self._forwarded: Sequence[OutgoingTransfer] = ()
         self._offset = 0
 
-    def forward(self, ahead: Sequence[Departure], offset: int) -> None:
+    def forward(self, transfers: Sequence[OutgoingTransfer], offset: int) -> None:
         """Release the frames of transfers in which this segment starts at byte ``offset``."""
-        self._ahead = ahead
+        self._forwarded = transfers
         self._offset = offset
 
-    def find_room(self, start: int, stop: int) -> Bytes | None:
+    def find_target(self, start: int, stop: int) -> Bytes | None:
         return self._target.view(np.uint8)[start:stop] if self._own is None else None
 
     def take(self, start: int, stop: int, data: Bytes | None) -> None:
+        """Store a frame, or reduce it into the result; then release what it completes for sending.
+
+        ``start`` and ``stop`` are byte positions in the segment. ``data`` is ``None`` if the frame
+        was received in place.
+        """
         target = self._target
-        at = start // self._target.itemsize
+        position = start // self._target.itemsize
         if data is not None and self._own is None:
             target.view(np.uint8)[start:stop] = data
         elif data is not None and self._own is not None:
-            got = data.view(target.dtype)
-            with np.errstate(**self._errors):  # those of the program, in any thread
-                for own in self._own.slice(at, stop // target.itemsize):
-                    theirs = got[: len(own)]
-                    got = got[len(own) :]
+            received = data.view(target.dtype)
+            with np.errstate(**self._numpy_errstate):  # those of the program, in any thread
+                for own in self._own.slice(position, stop // target.itemsize):
+                    theirs = received[: len(own)]
+                    received = received[len(own) :]
                     left, right = (theirs, own) if self._is_left else (own, theirs)
-                    combine(self._op, left, right, self._dtype, target[at : at + len(own)])
-                    at += len(own)
+                    combine(
+                        self._op, left, right, self._dtype, target[position : position + len(own)]
+                    )
+                    position += len(own)
                 if self._divisor != 1:
-                    total = target[start // target.itemsize : at]
+                    total = target[start // target.itemsize : position]
                     if (mean := divide(total, self._divisor, self._dtype, total)) is not total:
                         total[:] = mean
-        if self._ahead:
+        if self._forwarded:
             with self._lock:
-                self._taken.add(start)
-                while self._prefix in self._taken:
-                    self._prefix += FRAME
-                ready = self._offset + min(self._prefix, target.nbytes)
-            for departure in self._ahead:
-                departure.release(ready)
+                self._frame_starts.add(start)
+                while self._contiguous_bytes in self._frame_starts:
+                    self._contiguous_bytes += FRAME
+                ready = self._offset + min(self._contiguous_bytes, target.nbytes)
+            for transfer in self._forwarded:
+                transfer.release(ready)

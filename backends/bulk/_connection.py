@@ -34,7 +34,7 @@ _LENGTH = struct.Struct("<I")
 _RECORD = (1 << 14) + 256
 """Largest TLS record [byte]; the library may have read a part of one already."""
 
-_MOST_VIEWS = 512
+_MAX_VIEWS = 512
 """Buffers in one system call; POSIX systems allow 1,024."""
 
 _IS_LINUX = sys.platform == "linux"
@@ -83,7 +83,7 @@ class Connection:
         self.deadline = math.inf
         self.round_trip = 0.0
         self._lock = threading.Lock()
-        self._least = 1
+        self._low_water = 1
         inherited.add(raw)
         raw.setblocking(False)
         if self._is_tcp:
@@ -133,7 +133,7 @@ class Connection:
         done = 0
         if not isinstance(target, ssl.SSLSocket):
             with suppress(BlockingIOError):
-                return target.sendmsg(views[:_MOST_VIEWS])
+                return target.sendmsg(views[:_MAX_VIEWS])
             return 0
         self._cork(True)  # or each record would be a packet of its own
         with suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
@@ -158,17 +158,18 @@ class Connection:
                 return
             size -= _RECORD
         # The kernel then wakes the thread once for a frame, and not for each packet.
-        if _IS_LINUX and self._is_tcp and max(size, 1) != self._least:
-            self._least = max(size, 1)
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, self._least)
+        if _IS_LINUX and self._is_tcp and max(size, 1) != self._low_water:
+            self._low_water = max(size, 1)
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, self._low_water)
         # A kernel with small buffers may never have that much.
-        self._poll(select.POLLIN, 0.05 if self._least > _LARGEST_JSON else math.inf, wake)
+        self._poll(select.POLLIN, 0.05 if self._low_water > _LARGEST_JSON else math.inf, wake)
 
-    def await_room(self) -> None:
+    def await_writable(self) -> None:
         """Sleep until the socket takes more."""
         self._poll(select.POLLOUT)
 
     def _poll(self, event: int, most: float = math.inf, wake: socket.socket | None = None) -> None:
+        """Sleep until a poll event, at most ``most`` seconds; raise after the deadline."""
         if (left := self.deadline - time.monotonic()) <= 0:
             raise TimeoutError("timed out")
         poller = select.poll()
@@ -180,15 +181,17 @@ class Connection:
     def read(self, size: int) -> bytearray:
         """Return the next ``size`` bytes."""
         left = memoryview(data := bytearray(size))
-        while left := left[self.read_some(left) :] if left else left:
-            self.await_bytes(len(left))
+        while left:
+            left = left[self.read_some(left) :]
+            if left:
+                self.await_bytes(len(left))
         return data
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """Send all bytes."""
         left = memoryview(data)
         while left := left[self.write_some([left]) :]:
-            self.await_room()
+            self.await_writable()
 
     def read_json(self, largest: int = 1 << 24) -> Any:
         """Return the value of a :meth:`write_json` of at most ``largest`` bytes."""
@@ -199,6 +202,7 @@ class Connection:
         self.write(_prefix_length(json.dumps(value).encode()))
 
     def _read_sized(self, largest: int) -> bytes:
+        """Return the next length-prefixed bytes, unless they exceed ``largest``."""
         (size,) = _LENGTH.unpack(self.read(_LENGTH.size))
         if size > largest:
             raise AuthenticationError(f"the other end announces {size} bytes")
@@ -207,6 +211,7 @@ class Connection:
     # -- handshake ---------------------------------------------------------------------------------
 
     def _encrypt(self, credentials: Credentials, *, is_server: bool) -> None:
+        """Wrap a TCP socket in TLS and do the handshake, if the credentials ask for encryption."""
         if not (credentials.encrypts and self._is_tcp):
             return
         context = credentials.server if is_server else credentials.client
@@ -219,7 +224,7 @@ class Connection:
             except ssl.SSLWantReadError:
                 self._poll(select.POLLIN)
             except ssl.SSLWantWriteError:
-                self.await_room()
+                self.await_writable()
 
     def greet(self, credentials: Credentials, name: str, hello: dict[str, Any]) -> None:
         """Do the caller's part of the handshake with the listener of a name.
@@ -229,26 +234,30 @@ class Connection:
         """
         try:
             self._encrypt(credentials, is_server=False)
-            own = os.urandom(_NONCE)
+            own_nonce = os.urandom(_NONCE)
             text = json.dumps({**hello, "to": name}).encode()
-            theirs = bytes(self.read(_NONCE))
-            self.write(own + credentials.sign(b"caller", theirs, own, text) + _prefix_length(text))
-            self._verify(self.read(32), credentials.sign(b"callee", theirs, own, text))
+            their_nonce = bytes(self.read(_NONCE))
+            self.write(
+                own_nonce
+                + credentials.sign(b"caller", their_nonce, own_nonce, text)
+                + _prefix_length(text)
+            )
+            self._verify(self.read(32), credentials.sign(b"callee", their_nonce, own_nonce, text))
         except (ssl.SSLError, ConnectionResetError) as error:
             raise AuthenticationError(f"the handshake has failed: {error}") from None
 
     def answer(self, credentials: Credentials, name: str) -> dict[str, Any]:
         """Do the part of the listener of a name, and return the hello; raises like ``greet``."""
         self._encrypt(credentials, is_server=True)
-        self.write(own := os.urandom(_NONCE))
-        theirs = self.read(_NONCE)
+        self.write(own_nonce := os.urandom(_NONCE))
+        their_nonce = self.read(_NONCE)
         proof = self.read(32)
         text = self._read_sized(_LARGEST_JSON)
-        self._verify(proof, credentials.sign(b"caller", own, bytes(theirs), text))
+        self._verify(proof, credentials.sign(b"caller", own_nonce, bytes(their_nonce), text))
         hello = _parse(text)
         if not isinstance(hello, dict) or hello.get("to") != name:
             raise AuthenticationError("the caller wants another listener")
-        self.write(credentials.sign(b"callee", own, bytes(theirs), text))
+        self.write(credentials.sign(b"callee", own_nonce, bytes(their_nonce), text))
         return hello
 
     @staticmethod
@@ -281,6 +290,7 @@ def dial(address: Address, timeout: float, patience: float) -> Connection:
 
 
 def _configure_tcp(raw: socket.socket, patience: float) -> None:
+    """Send without delay, and end the connection after ``patience`` seconds without an ACK."""
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     # Keepalives hold the entry of a NAT between two rounds, and end half-open connections.
     options = {"TCP_NODELAY": 1, "TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10}

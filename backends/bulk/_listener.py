@@ -18,7 +18,7 @@ from dectool.backends.bulk._credentials import Credentials
 Service = Callable[[Connection, dict[str, Any]], None]
 """Serves a connection, given its hello. An ``OSError`` or ``ValueError`` only ends that."""
 
-_MOST_STRANGERS = 128
+_MAX_UNAUTHENTICATED = 128
 """Connections in the handshake; a further one ends the oldest, so idle ones keep nobody out."""
 
 _HANDSHAKE = 30.0
@@ -46,7 +46,7 @@ class Listener:
         self._lock = threading.Lock()
         self._is_closed = False
         self._connections: set[Connection] = set()
-        self._strangers: dict[Connection, None] = {}
+        self._unauthenticated: dict[Connection, None] = {}
         self._threads: list[threading.Thread] = []
         self._wake_read, self._wake_write = socket.socketpair()
 
@@ -76,6 +76,7 @@ class Listener:
         self._wake_read.close()
 
     def _accept(self, server: socket.socket) -> None:
+        """Accept the connections to a listening socket until :meth:`close`."""
         poller = select.poll()
         for source in (server, self._wake_read):
             poller.register(source, select.POLLIN)
@@ -89,28 +90,30 @@ class Listener:
                     time.sleep(0.01)
 
     def _admit(self, connection: Connection) -> None:
+        """Start a thread for a new connection; if too many are in the handshake, end the oldest."""
         with self._lock:
-            if len(self._strangers) >= _MOST_STRANGERS:
-                del self._strangers[oldest := next(iter(self._strangers))]
+            if len(self._unauthenticated) >= _MAX_UNAUTHENTICATED:
+                del self._unauthenticated[oldest := next(iter(self._unauthenticated))]
                 oldest.interrupt()
             if self._is_closed:
                 connection.interrupt()
-            self._strangers[connection] = None
+            self._unauthenticated[connection] = None
             self._connections.add(connection)
         start_thread("receiver", self._serve, connection)
 
     def _serve(self, connection: Connection) -> None:
+        """Authenticate a connection, run the service that its hello names, and close it."""
         try:
             with suppress(OSError, ValueError, KeyError, TypeError):
                 connection.deadline = time.monotonic() + _HANDSHAKE
                 hello = connection.answer(self.credentials, self.name)
                 connection.deadline = math.inf
                 with self._lock:
-                    self._strangers.pop(connection, None)
+                    self._unauthenticated.pop(connection, None)
                 self.services[hello["service"]](connection, hello)
         finally:
             with self._lock:
-                self._strangers.pop(connection, None)
+                self._unauthenticated.pop(connection, None)
                 self._connections.discard(connection)
             connection.close()
 

@@ -8,9 +8,9 @@ from typing import Any, TypeGuard
 
 import numpy as np
 
-from dectool.backends.bulk._collective import Collective
+from dectool.backends.bulk._collective import StreamedCollective
 from dectool.backends.bulk._sending import Transfer
-from dectool.backends.bulk._streams import SMALLEST, Lent
+from dectool.backends.bulk._streams import SMALLEST, BorrowedMessage
 from dectool.communicator import ByMessages, Channel, NeighborPlan
 from dectool.communicator.arrays._joined import Joined, find_joined
 from dectool.communicator.arrays._packing import Buffer, Layout, Scratch, own
@@ -49,14 +49,16 @@ class StreamingOperations(ByMessages):
         """Exchange messages with the neighbors, and return the weighted sum."""
         if not is_large(buffers):
             return super().average_by_message(buffers, layout, plan, channel, number)
-        lends = all(map(self.can_stream, plan.destinations))
-        mine = Lent(buffers if lends else self.snapshot(buffers), layout, number, is_streamed=False)
+        is_zero_copy = all(map(self.can_stream, plan.destinations))
+        message = BorrowedMessage(
+            buffers if is_zero_copy else self.snapshot(buffers), layout, number, is_streamed=False
+        )
         try:
-            return self.reduce(mine, self.trade(mine, plan, channel), plan)
+            return self.reduce(message, self.trade(message, plan, channel), plan)
         finally:
             # Gossip never waits for a destination, so what a slow one still lacks is copied.
-            for departure in mine.departures if lends else ():
-                departure.detach()
+            for transfer in message.transfers if is_zero_copy else ():
+                transfer.detach()
 
     def run_rounds(
         self,
@@ -73,14 +75,16 @@ class StreamingOperations(ByMessages):
             return super().run_rounds(rounds, buffers, dtypes, op, operation, layout, cuts)
         # An all-gather passes a new array, with only this rank's row in it.
         in_place = type(buffers) is Scratch or operation == "allgather"
-        collective = Collective(self, buffers[0], dtypes[0], op, operation, layout, in_place)
+        collective = StreamedCollective(
+            self, buffers[0], dtypes[0], op, operation, layout, in_place
+        )
         own_steps = [step for (step,) in steps(rounds, self.rank, self.size, buffers, cuts)]
         # In these, a rank's last reduction completes its block, which is then still in the cache.
-        is_power = not self.size & (self.size - 1)
+        is_power_of_two = not self.size & (self.size - 1)
         if (
             op == "mean"
             and self.size > 1
-            and (rounds is ring or (rounds is rabenseifner and is_power))
+            and (rounds is ring or (rounds is rabenseifner and is_power_of_two))
         ):
             return Divided((collective.run(own_steps, divisor=self.size),))
         return (collective.run(own_steps),)

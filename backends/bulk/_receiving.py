@@ -5,7 +5,8 @@ sink to it. They are then stored. A stream stops reading while that would take m
 limit without a header, which the peer has always sent before.
 
 A stream's lock is held while it writes to memory, and never while its thread sleeps. So nothing is
-written to a sink after :meth:`Arrival.abandon`, not even by a peer that had frozen within a frame.
+written to a sink after :meth:`IncomingTransfer.abandon`, not even by a peer that had frozen within
+a frame.
 """
 
 from __future__ import annotations
@@ -34,15 +35,15 @@ Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 class Sink(Protocol):
     """Takes the frames of a transfer, in any order and from several threads at once."""
 
-    def find_room(self, start: int, stop: int) -> Bytes | None:
+    def find_target(self, start: int, stop: int) -> Bytes | None:
         """Return the memory to receive these bytes into, or ``None`` for a reused buffer."""
 
     def take(self, start: int, stop: int, data: Bytes | None) -> None:
-        """Use a frame, which is valid during the call; ``None`` if it is in its room."""
+        """Use a frame, which is valid during the call; ``None`` if it was received in place."""
 
 
 @final
-class Arrival(Transfer):
+class IncomingTransfer(Transfer):
     """An array that is being received; it is done when all frames are stored or taken.
 
     Attributes:
@@ -63,7 +64,7 @@ class Arrival(Transfer):
         self.received: set[int] = set()
         self._stored: Bytes | None = None
         self._sink: Sink | None = None
-        self._busy = 0
+        self._active_deliveries = 0
 
     @property
     def stored(self) -> Bytes:
@@ -77,15 +78,15 @@ class Arrival(Transfer):
         """Pass the stored frames to a sink now, and the others as they arrive."""
         with self._inbox.changed:
             self._sink = sink
-            early = sorted(self.received)
+            stored_starts = sorted(self.received)
             stored = self._stored
             self._stored = None
-            self._busy += 1
+            self._active_deliveries += 1
             self.is_awaited = True
-        for start in early:
+        for start in stored_starts:
             assert stored is not None
-            self._pass(sink, start, stored[start : start + FRAME], is_in_room=False)
-        self._leave()
+            self._pass_to_sink(sink, start, stored[start : start + FRAME], is_in_place=False)
+        self._end_delivery()
 
     def drop(self) -> None:
         """Free the stored frames, and drop those that follow; takes no lock."""
@@ -100,39 +101,43 @@ class Arrival(Transfer):
             with stream.writing:
                 pass
 
-    def _find_room(self, header: FrameHeader, spare: Bytes) -> tuple[Bytes, bool]:
+    def _choose_buffer(self, header: FrameHeader, spare: Bytes) -> tuple[Bytes, bool]:
         """Return the memory for a frame, and whether it is the sink's."""
         with self._inbox.changed:
             if (sink := self._sink) is None and not self.is_abandoned:
                 return self.stored[header.start : header.stop], False
-        room = None if sink is None else sink.find_room(header.start, header.stop)
-        return (spare[: header.stop - header.start], False) if room is None else (room, True)
+        target = None if sink is None else sink.find_target(header.start, header.stop)
+        return (spare[: header.stop - header.start], False) if target is None else (target, True)
 
-    def _add(self, start: int, data: Bytes, *, is_in_room: bool) -> None:
-        """Note a complete frame; :meth:`_leave` follows."""
+    def _add_frame(self, start: int, data: Bytes, *, is_in_place: bool) -> None:
+        """Note a complete frame; :meth:`_end_delivery` follows."""
         with self._inbox.changed:
             self.received.add(start)
             sink = self._sink
-            self._busy += 1
+            self._active_deliveries += 1
         if sink is not None:
-            self._pass(sink, start, data, is_in_room=is_in_room)
+            self._pass_to_sink(sink, start, data, is_in_place=is_in_place)
 
-    def _pass(self, sink: Sink, start: int, data: Bytes, *, is_in_room: bool) -> None:
+    def _pass_to_sink(self, sink: Sink, start: int, data: Bytes, *, is_in_place: bool) -> None:
+        """Hand the frame at byte ``start`` to a sink, and keep any error for the operation."""
         try:
-            sink.take(start, start + len(data), None if is_in_room else data)
+            sink.take(start, start + len(data), None if is_in_place else data)
         except Exception as error:  # such as NumPy's for an overflow; the operation raises it
             self.error = error
 
-    def _leave(self) -> None:
+    def _end_delivery(self) -> None:
+        """Note that a thread is done with the sink; the last one completes a full transfer."""
         with self._inbox.changed:
-            self._busy -= 1
-            is_complete = not self._busy and len(self.received) == count_frames(self.size)
+            self._active_deliveries -= 1
+            is_complete = not self._active_deliveries and len(self.received) == count_frames(
+                self.size
+            )
         if is_complete:
             self._finish()
 
 
 @final
-class _Stream:
+class _IncomingStream:
     """What outlives the connections of a stream.
 
     Attributes:
@@ -159,28 +164,28 @@ class Inbox:
 
     def __init__(self, limit: int) -> None:
         self.changed = threading.Condition()
-        self.streams: dict[int, _Stream] = {}
-        self._arrivals: dict[int, Arrival] = {}
-        self._room = limit
+        self.streams: dict[int, _IncomingStream] = {}
+        self._arrivals: dict[int, IncomingTransfer] = {}
+        self._unclaimed_budget = limit
         self._is_closed = False
 
-    def claim(self, number: int, size: int) -> Arrival:
+    def claim(self, number: int, size: int) -> IncomingTransfer:
         """Return the transfer that a header announces.
 
         Raises:
             ValueError: It has been claimed, or its frames have stated another size.
         """
         with self.changed:
-            if (arrival := self._arrivals.get(number)) is None:
-                arrival = self._arrivals[number] = Arrival(self, size)
-            elif arrival.is_claimed or arrival.size != size:
-                raise ValueError(f"transfer {number} has {arrival.size} bytes, not {size}")
+            if (transfer := self._arrivals.get(number)) is None:
+                transfer = self._arrivals[number] = IncomingTransfer(self, size)
+            elif transfer.is_claimed or transfer.size != size:
+                raise ValueError(f"transfer {number} has {transfer.size} bytes, not {size}")
             else:
-                self._room += size
-            arrival.is_claimed = True
-            self._forget_if_complete(number, arrival)
+                self._unclaimed_budget += size
+            transfer.is_claimed = True
+            self._forget_if_complete(number, transfer)
             self.changed.notify_all()
-        return arrival
+        return transfer
 
     @property
     def awaits_frames(self) -> bool:
@@ -191,8 +196,8 @@ class Inbox:
                 for transfer in self._arrivals.values()
             )
 
-    def _forget_if_complete(self, number: int, arrival: Arrival) -> None:
-        if arrival.is_claimed and len(arrival.received) == count_frames(arrival.size):
+    def _forget_if_complete(self, number: int, transfer: IncomingTransfer) -> None:
+        if transfer.is_claimed and len(transfer.received) == count_frames(transfer.size):
             self._arrivals.pop(number, None)
 
     def close(self) -> None:
@@ -216,7 +221,7 @@ class Inbox:
         if type(index) is not int or not 0 <= index < MOST_STREAMS:
             raise ValueError(f"stream {index!r}")
         with self.changed:
-            stream = self.streams.setdefault(index, _Stream())
+            stream = self.streams.setdefault(index, _IncomingStream())
             if stream.connection is not None:
                 stream.connection.interrupt()
             stream.connection = connection
@@ -229,37 +234,39 @@ class Inbox:
                 self._receive(stream, connection, header, spare)
 
     def _receive(
-        self, stream: _Stream, connection: Connection, header: FrameHeader, spare: Bytes
+        self, stream: _IncomingStream, connection: Connection, header: FrameHeader, spare: Bytes
     ) -> None:
-        arrival = self._await_arrival(stream, connection, header)
-        data, is_in_room = arrival._find_room(header, spare)
+        """Read the data of one frame into its transfer; ``spare`` is a reused buffer."""
+        transfer = self._await_transfer(stream, connection, header)
+        data, is_in_place = transfer._choose_buffer(header, spare)
         done = 0
         size = len(data)
         while done < size:
             connection.await_bytes(size - done)
             with stream.writing:
                 done += connection.read_some(
-                    (spare if arrival.is_abandoned else data).data[done:size]
+                    (spare if transfer.is_abandoned else data).data[done:size]
                 )
                 if done == size:
                     stream.count += 1
-                    arrival._add(header.start, data, is_in_room=is_in_room)
+                    transfer._add_frame(header.start, data, is_in_place=is_in_place)
         with self.changed:
-            self._forget_if_complete(header.number, arrival)
-        arrival._leave()
+            self._forget_if_complete(header.number, transfer)
+        transfer._end_delivery()
 
-    def _await_arrival(
-        self, stream: _Stream, connection: Connection, header: FrameHeader
-    ) -> Arrival:
+    def _await_transfer(
+        self, stream: _IncomingStream, connection: Connection, header: FrameHeader
+    ) -> IncomingTransfer:
+        """Return a frame's transfer; for a new one, block until it is claimed or may be stored."""
         number, size, start = header
         with self.changed:
-            while number not in self._arrivals and size > self._room:
+            while number not in self._arrivals and size > self._unclaimed_budget:
                 if self._is_closed or stream.connection is not connection:
                     raise ConnectionAbortedError
                 self.changed.wait()
-            if (arrival := self._arrivals.get(number)) is None:
-                arrival = self._arrivals[number] = Arrival(self, size)
-                self._room -= size
-            if arrival.size != size or start in arrival.received:
+            if (transfer := self._arrivals.get(number)) is None:
+                transfer = self._arrivals[number] = IncomingTransfer(self, size)
+                self._unclaimed_budget -= size
+            if transfer.size != size or start in transfer.received:
                 raise ValueError(f"a frame at byte {start} of {size} in transfer {number}")
-            return arrival
+            return transfer

@@ -5,7 +5,7 @@ keeps a frame until the peer has counted it. After a reset it connects again, an
 peer's count, so each frame arrives exactly once.
 
 A frame refers to the caller's memory. Its lock is held while a socket reads that, and never while
-a thread sleeps, so that :meth:`Departure.detach` can replace the memory at any time.
+a thread sleeps, so that :meth:`OutgoingTransfer.detach` can replace the memory at any time.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ _STEADY = 4
 """Time per frame [s] from which losses or a limit per flow may be what holds a stream, and the
 frames for which that must last; more streams only cost time if the peer is busy."""
 
-_SEVERAL = 4
+_WIDE_STREAMS = 4
 
 
 class Transfer:
-    """An array on its way; subclasses call :meth:`_finish` once."""
+    """An array in flight; subclasses call :meth:`_finish` once."""
 
     def __init__(self) -> None:
         self.is_done = False
@@ -52,6 +52,7 @@ class Transfer:
             self._finish()
 
     def _finish(self) -> None:
+        """Mark the transfer as done, and run each callback once, even if two threads call this."""
         self.is_done = True
         while self._callbacks:
             try:
@@ -62,18 +63,20 @@ class Transfer:
 
 
 @final
-class _Frame:
-    __slots__ = ("departure", "has_left", "lock", "views")
+class _QueuedFrame:
+    """The header and data of a frame, as views; it is sent once the kernel has all of it."""
 
-    def __init__(self, departure: Departure, views: list[memoryview]) -> None:
-        self.departure = departure
+    __slots__ = ("is_sent", "lock", "transfer", "views")
+
+    def __init__(self, transfer: OutgoingTransfer, views: list[memoryview]) -> None:
+        self.transfer = transfer
         self.views = views
         self.lock = threading.Lock()
-        self.has_left = False
+        self.is_sent = False
 
 
 @final
-class Departure(Transfer):
+class OutgoingTransfer(Transfer):
     """An array that is being sent.
 
     It is done when the peer has all frames or, if that takes a long round trip, when the kernel
@@ -91,8 +94,8 @@ class Departure(Transfer):
         self._source: Joined | None = source
         self.size = source.nbytes
         self._released = 0
-        self._left = count_frames(source.nbytes)
-        self._frames: dict[_Frame, None] = {}
+        self._unsent_frames = count_frames(source.nbytes)
+        self._frames: dict[_QueuedFrame, None] = {}
 
     @property
     def is_released(self) -> bool:
@@ -113,7 +116,7 @@ class Departure(Transfer):
                 header = FrameHeader(self.number, size, self._released)
                 self._released = header.stop
                 views = self._source.view_bytes(header.start, header.stop)
-                frame = _Frame(self, [memoryview(HEADER.pack(*header)), *views])
+                frame = _QueuedFrame(self, [memoryview(HEADER.pack(*header)), *views])
                 self._frames[frame] = None
                 self._sender.enqueue(frame)
                 if self._released == size:  # a pool reuses memory that nothing refers to
@@ -126,7 +129,7 @@ class Departure(Transfer):
         with self._sender.lock:
             self._source = None
             queue = self._sender.queue
-            for frame in [queued for queued in queue if queued.departure is self]:
+            for frame in [queued for queued in queue if queued.transfer is self]:
                 queue.remove(frame)
                 del self._frames[frame]
         self._finish()
@@ -139,15 +142,15 @@ class Departure(Transfer):
             with frame.lock:
                 if frame.views:
                     header, *views = frame.views
-                    room = empty_message((sum(map(len, views)),), np.uint8)
-                    frame.views = [header, np.concatenate(views, out=room).data]
+                    copy = empty_message((sum(map(len, views)),), np.uint8)
+                    frame.views = [header, np.concatenate(views, out=copy).data]
 
-    def _note(self, frame: _Frame, *, is_counted: bool) -> None:
+    def _mark_sent(self, frame: _QueuedFrame, *, is_counted: bool) -> None:
         """Note that the kernel has a frame, or that the peer has counted it."""
         with self._sender.lock:
-            self._left -= not frame.has_left
-            is_last = not (self._left or frame.has_left)
-            frame.has_left = True
+            self._unsent_frames -= not frame.is_sent
+            is_last = not (self._unsent_frames or frame.is_sent)
+            frame.is_sent = True
             if is_counted:
                 del self._frames[frame]
         if is_counted:
@@ -179,18 +182,18 @@ class Sender:
         self.own = own
         self.address = address
         self.on_failure = on_failure
-        self._fixed = streams
-        self._wanted = streams or 1
+        self._requested_streams = streams
+        self._max_streams = streams or 1
         self.lock = threading.Lock()
-        self.queue = deque[_Frame]()
+        self.queue = deque[_QueuedFrame]()
         self.is_closed = False
         self.is_distant = False
         self._numbers = itertools.count()
-        self._streams: list[_Stream] = []
+        self._streams: list[_OutgoingStream] = []
 
-    def begin(self, source: Joined) -> Departure:
+    def begin(self, source: Joined) -> OutgoingTransfer:
         """Return the transfer of an array that is not empty; none of it is released yet."""
-        return Departure(self, next(self._numbers), source)
+        return OutgoingTransfer(self, next(self._numbers), source)
 
     def count_frames(self) -> int:
         """Return the frames that the peer has received."""
@@ -202,28 +205,32 @@ class Sender:
         with self.lock:
             return bool(self.queue) or any(stream.unconfirmed for stream in self._streams)
 
-    def enqueue(self, frame: _Frame) -> None:
+    def enqueue(self, frame: _QueuedFrame) -> None:
         """Hand a frame to the streams; the caller holds the lock."""
         if not self.is_closed:
             self.queue.append(frame)
-            self._employ()
+            self._wake_or_open_stream()
 
-    def _employ(self) -> None:
+    def _wake_or_open_stream(self) -> None:
         """Wake a stream, or open one; the caller holds the lock."""
         if (
             idle := next((stream for stream in self._streams if stream.is_asleep), None)
         ) is not None:
             idle.wake()
-        elif len(self._streams) < self._wanted and not self.is_closed:
-            self._streams.append(_Stream(self, len(self._streams)))
+        elif len(self._streams) < self._max_streams and not self.is_closed:
+            self._streams.append(_OutgoingStream(self, len(self._streams)))
 
     def widen(self) -> None:
         """Use several streams from now on, unless their number was given."""
-        if self._fixed is None and self._wanted == 1 and self.address.port is not None:
+        if (
+            self._requested_streams is None
+            and self._max_streams == 1
+            and self.address.port is not None
+        ):
             with self.lock:
-                self._wanted = _SEVERAL
-                for _ in range(min(len(self.queue), _SEVERAL)):
-                    self._employ()
+                self._max_streams = _WIDE_STREAMS
+                for _ in range(min(len(self.queue), _WIDE_STREAMS)):
+                    self._wake_or_open_stream()
 
     def close(self) -> None:
         """End the streams, and drop all frames; their transfers are never done."""
@@ -235,7 +242,7 @@ class Sender:
 
 
 @final
-class _Stream:
+class _OutgoingStream:
     """A thread with one connection at a time.
 
     Attributes:
@@ -247,13 +254,13 @@ class _Stream:
     def __init__(self, sender: Sender, index: int) -> None:
         self._sender = sender
         self._index = index
-        self.unconfirmed = deque[_Frame]()
+        self.unconfirmed = deque[_QueuedFrame]()
         self.is_asleep = False
         self._connection: Connection | None = None
         self.counted = 0
-        self._counts = bytearray()
-        self._slow = 0.0
-        self._room = memoryview(bytearray(64 * COUNT.size))
+        self._unparsed_counts = bytearray()
+        self._slow_frames = 0.0
+        self._read_buffer = memoryview(bytearray(64 * COUNT.size))
         self._wake_read, self._wake_write = socket.socketpair()
         inherited.update((self._wake_read, self._wake_write))
         start_thread("sender", self._run)
@@ -271,6 +278,7 @@ class _Stream:
             self._connection.interrupt()
 
     def _run(self) -> None:
+        """Send frames until the sender is closed; reconnect with back-off after each error."""
         sender = self._sender
         failed_at = None
         pause = 0.0
@@ -306,6 +314,7 @@ class _Stream:
             self._wake_write.close()
 
     def _connect(self) -> Connection:
+        """Open and authenticate a connection, and confirm the frames that the peer already has."""
         sender = self._sender
         own = self._sender.own
         connection = dial(sender.address, min(own.patience, 3.0), own.patience)
@@ -319,11 +328,11 @@ class _Stream:
         # Without a time limit, since the peer's program may hold the GIL.
         hello = {"service": "stream", "from": own.name, "index": self._index}
         connection.greet(own.credentials, sender.address.name, hello)
-        self._counts.clear()
+        self._unparsed_counts.clear()
         self._confirm(*COUNT.unpack(connection.read(COUNT.size)))
         return connection
 
-    def _take(self) -> _Frame | None:
+    def _take(self) -> _QueuedFrame | None:
         """Return the next frame of the queue; without one, the stream is due to be woken."""
         with self._sender.lock:
             if self._sender.is_closed:
@@ -337,6 +346,7 @@ class _Stream:
             return frame
 
     def _serve(self, connection: Connection) -> None:
+        """Repeat the unconfirmed frames, then send queued ones and read the peer's counts."""
         for repeated in [*self.unconfirmed]:
             self._write(connection, repeated)
         while not self._sender.is_closed:
@@ -346,12 +356,16 @@ class _Stream:
                 connection.await_bytes(1, self._wake_read)
                 with suppress(BlockingIOError):
                     self._wake_read.recv(64, socket.MSG_DONTWAIT)
-            self._counts += self._room[: connection.read_some(self._room)]
-            if whole := len(self._counts) // COUNT.size * COUNT.size:
-                self._confirm(*COUNT.unpack_from(self._counts, whole - COUNT.size))
-                del self._counts[:whole]
+            self._unparsed_counts += self._read_buffer[: connection.read_some(self._read_buffer)]
+            # Counts are cumulative, so only the latest complete one matters.
+            if complete_bytes := len(self._unparsed_counts) // COUNT.size * COUNT.size:
+                self._confirm(
+                    *COUNT.unpack_from(self._unparsed_counts, complete_bytes - COUNT.size)
+                )
+                del self._unparsed_counts[:complete_bytes]
 
-    def _write(self, connection: Connection, frame: _Frame) -> None:
+    def _write(self, connection: Connection, frame: _QueuedFrame) -> None:
+        """Send one frame; ask for more streams if frames keep taking long."""
         began = time.monotonic()
         done = 0
         while True:
@@ -359,24 +373,27 @@ class _Stream:
                 done += connection.write_some(_skip(frame.views, done))
                 if done == sum(map(len, frame.views)):
                     break
-            connection.await_room()
+            connection.await_writable()
         if self._sender.is_distant:
-            frame.departure._note(frame, is_counted=False)
+            frame.transfer._mark_sent(frame, is_counted=False)
         # The kernel takes frames in bursts, so a fast one does not end a slow period at once.
-        self._slow = (
-            self._slow + 1 if time.monotonic() - began > _SLOW else max(self._slow - 0.5, 0)
+        self._slow_frames = (
+            self._slow_frames + 1
+            if time.monotonic() - began > _SLOW
+            else max(self._slow_frames - 0.5, 0)
         )
-        if self._slow >= _STEADY:
+        if self._slow_frames >= _STEADY:
             self._sender.widen()
 
     def _confirm(self, count: int) -> None:
+        """Release the frames up to ``count``, the total that the peer has got on this stream."""
         if not 0 <= count - self.counted <= len(self.unconfirmed):
             raise ConnectionError(f"the peer has counted {count} frames after {self.counted}")
         while self.counted < count:
             self.counted += 1
             with self._sender.lock:
                 frame = self.unconfirmed.popleft()
-            frame.departure._note(frame, is_counted=True)
+            frame.transfer._mark_sent(frame, is_counted=True)
 
 
 def _skip(views: Sequence[memoryview], size: int) -> list[memoryview]:

@@ -13,12 +13,12 @@ import numpy as np
 from dectool.backends.bulk._connection import Connection
 from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.bulk._listener import Listener
-from dectool.backends.bulk._receiving import Arrival, Inbox
-from dectool.backends.bulk._sending import Departure, Sender
+from dectool.backends.bulk._receiving import Inbox, IncomingTransfer
+from dectool.backends.bulk._sending import OutgoingTransfer, Sender
 from dectool.communicator import Message
 from dectool.communicator.arrays._arrays import Buffer, Phantom
 from dectool.communicator.arrays._joined import Joined
-from dectool.communicator.arrays._packing import Landed, Layout
+from dectool.communicator.arrays._packing import Layout, OwnedMessage
 
 SMALLEST = 1 << 17
 """Size from which the arrays of a message are transfers [byte]."""
@@ -29,12 +29,12 @@ Description = tuple[tuple[int, ...], np.dtype[Any] | int]
 """The shape of a buffer, and its dtype or the item size of a phantom."""
 
 
-class Shipment(NamedTuple):
+class TransferManifest(NamedTuple):
     """What the header of a message says about its transfers.
 
     Attributes:
         numbers: That of each array that is not empty.
-        is_streamed: Whether the message is delivered at once, as a :class:`Streamed`.
+        is_streamed: Whether the message is delivered at once, as a :class:`StreamedMessage`.
     """
 
     numbers: Sequence[int]
@@ -42,33 +42,33 @@ class Shipment(NamedTuple):
 
 
 @final
-class Lent(Message):
-    """A message whose arrays are free again once its departures are detached.
+class BorrowedMessage(Message):
+    """A message whose arrays are free again once its transfers are detached.
 
     Attributes:
         is_streamed: Whether the caller releases the frames of its one array.
-        departures: Its transfers to all destinations so far.
+        transfers: Its transfers to all destinations so far.
     """
 
-    __slots__ = ("departures", "is_streamed")
+    __slots__ = ("is_streamed", "transfers")
 
     def __init__(
         self, buffers: Sequence[Any], layout: Layout | None, sequence: int = 0, *, is_streamed: bool
     ) -> None:
         super().__init__(buffers, layout, sequence)
         self.is_streamed = is_streamed
-        self.departures = list[Departure]()
+        self.transfers = list[OutgoingTransfer]()
 
 
 @final
-class Streamed(Message):
+class StreamedMessage(Message):
     """A message whose one array is still arriving; a phantom stands for it."""
 
-    __slots__ = ("arrival",)
-    arrival: Arrival
+    __slots__ = ("transfer",)
+    transfer: IncomingTransfer
 
     def __del__(self) -> None:
-        self.arrival.drop()  # or a message that nobody receives would keep its frames for good
+        self.transfer.drop()  # or a message that nobody receives would keep its frames for good
 
 
 def is_bulk(message: Message) -> bool:
@@ -76,57 +76,59 @@ def is_bulk(message: Message) -> bool:
     return message.nbytes >= SMALLEST and not any(type(b) is Phantom for b in message.buffers)
 
 
-def ship(message: Message, sender: Sender) -> tuple[Shipment, list[Departure]]:
+def start_transfers(
+    message: Message, sender: Sender
+) -> tuple[TransferManifest, list[OutgoingTransfer]]:
     """Start the transfers of a message, whose header the caller sends next."""
     arrays: list[Any] = [buffer for buffer in message.buffers if buffer.size]
-    departures = [
+    transfers = [
         sender.begin(array if type(array) is Joined else Joined([array])) for array in arrays
     ]
     is_streamed = False
-    if type(message) is Lent:
-        message.departures += departures
+    if type(message) is BorrowedMessage:
+        message.transfers += transfers
         is_streamed = message.is_streamed
-    for departure in () if is_streamed else departures:
-        departure.release()
-    return Shipment([transfer.number for transfer in departures], is_streamed), departures
+    for transfer in () if is_streamed else transfers:
+        transfer.release()
+    return TransferManifest([transfer.number for transfer in transfers], is_streamed), transfers
 
 
 def claim(
     inbox: Inbox,
-    shipment: Shipment,
+    manifest: TransferManifest,
     described: Sequence[Description],
     layout: Layout | None,
     sequence: int,
-) -> tuple[Message, list[Arrival]]:
+) -> tuple[Message, list[IncomingTransfer]]:
     """Return the message of a header, and the transfers after which it may be delivered.
 
     Raises:
         ValueError: The header contradicts itself or the frames, or exceeds this machine's memory.
     """
-    kinds = [(shape, kind) for shape, kind in described if isinstance(kind, np.dtype)]
-    sizes = [math.prod(shape) * kind.itemsize for shape, kind in kinds]
-    is_valid = len(kinds) == len(described) and len(shipment.numbers) == np.count_nonzero(sizes)
+    specs = [(shape, dtype) for shape, dtype in described if isinstance(dtype, np.dtype)]
+    sizes = [math.prod(shape) * dtype.itemsize for shape, dtype in specs]
+    is_valid = len(specs) == len(described) and len(manifest.numbers) == np.count_nonzero(sizes)
     if not is_valid or sum(sizes) > MEMORY:
-        raise ValueError(f"the transfers {shipment.numbers} for arrays of {sizes} bytes")
-    arrivals = [*map(inbox.claim, shipment.numbers, filter(None, sizes))]
-    if shipment.is_streamed:
-        ((shape, kind),) = kinds
-        (arrival,) = arrivals
-        streamed = Streamed((Phantom(shape, kind.itemsize),), layout, sequence)
-        streamed.arrival = arrival
+        raise ValueError(f"the transfers {manifest.numbers} for arrays of {sizes} bytes")
+    transfers = [*map(inbox.claim, manifest.numbers, filter(None, sizes))]
+    if manifest.is_streamed:
+        ((shape, dtype),) = specs
+        (transfer,) = transfers
+        streamed = StreamedMessage((Phantom(shape, dtype.itemsize),), layout, sequence)
+        streamed.transfer = transfer
         return streamed, []
-    for arrival in arrivals:
-        arrival.is_awaited = True
-    stored = (transfer.stored for transfer in arrivals)
+    for transfer in transfers:
+        transfer.is_awaited = True
+    stored = (transfer.stored for transfer in transfers)
     buffers: list[Buffer] = [
-        next(stored).view(kind).reshape(shape) if size else np.empty(shape, kind)
-        for (shape, kind), size in zip(kinds, sizes, strict=True)
+        next(stored).view(dtype).reshape(shape) if size else np.empty(shape, dtype)
+        for (shape, dtype), size in zip(specs, sizes, strict=True)
     ]
-    return Landed(tuple(buffers), layout, sequence), arrivals
+    return OwnedMessage(tuple(buffers), layout, sequence), transfers
 
 
 @final
-class Streams:
+class StreamServer:
     """The listener of a process, and its inboxes.
 
     Args:

@@ -13,9 +13,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import final
 
-from dectool.backends.bulk._receiving import Arrival
-from dectool.backends.bulk._sending import Departure, Sender
-from dectool.backends.bulk._streams import claim, is_bulk, ship
+from dectool.backends.bulk._receiving import IncomingTransfer
+from dectool.backends.bulk._sending import OutgoingTransfer, Sender
+from dectool.backends.bulk._streams import claim, is_bulk, start_transfers
 from dectool.backends.elastic import _wire
 from dectool.backends.elastic._links import PeerAddress, PeerSocket, Sockets
 from dectool.backends.elastic._options import ElasticOptions
@@ -61,7 +61,7 @@ class Conversation:
         self._is_up = False
         self._has_ended = False
         self._kept: deque[list[_wire.Frame]] = deque()
-        self._held: deque[tuple[_wire.Packet, list[Arrival]]] = deque()
+        self._held: deque[tuple[_wire.Packet, list[IncomingTransfer]]] = deque()
         self.in_flight = 0
         self._sent = 0
         self._received = 0
@@ -100,22 +100,24 @@ class Conversation:
 
     # -- sending ---------------------------------------------------------------------------------
 
-    def send(self, kind: str, args: Sequence[object], message: Message | None) -> list[Departure]:
+    def send(
+        self, kind: str, args: Sequence[object], message: Message | None
+    ) -> list[OutgoingTransfer]:
         """Send a packet; return its transfers, which the caller takes out of ``in_flight``."""
         if self._has_ended:
             return []
-        shipment = None
-        departures = list[Departure]()
+        manifest = None
+        transfers = list[OutgoingTransfer]()
         if message is not None and is_bulk(message):
             _wire.check_layout(message.layout)  # before any frame leaves
-            shipment, departures = ship(message, self._sender or self._open_sender())
-        frames = _wire.encode(_wire.Packet(self._own, kind, args, message, self._sent, shipment))
+            manifest, transfers = start_transfers(message, self._sender or self._open_sender())
+        frames = _wire.encode(_wire.Packet(self._own, kind, args, message, self._sent, manifest))
         self._sent += 1
         self._kept.append(frames)
-        self.in_flight += sum(map(len, frames)) + sum(transfer.size for transfer in departures)
+        self.in_flight += sum(map(len, frames)) + sum(transfer.size for transfer in transfers)
         if self._is_up:
             self.link.send(frames)
-        return departures
+        return transfers
 
     def _open_sender(self) -> Sender:
         listener = self._address.locate_streams(is_near=self._sockets.is_near(self._address))
@@ -140,7 +142,7 @@ class Conversation:
         self._unreported = 0
         self._signal("confirm", self._received)
 
-    def receive(self, packet: _wire.Packet, nbytes: int) -> list[Arrival]:
+    def receive(self, packet: _wire.Packet, nbytes: int) -> list[IncomingTransfer]:
         """Keep a packet for :meth:`take` if it is the next; return the transfers that it awaits.
 
         Raises:
@@ -149,22 +151,22 @@ class Conversation:
         # A duplicate, or one behind a gap; the sender repeats both when its link comes up.
         if packet.number != self._received or self._has_ended:
             return []
-        arrivals = list[Arrival]()
+        transfers = list[IncomingTransfer]()
         about = packet.message
-        if packet.shipment is not None and isinstance(about, _wire.Announced):
+        if packet.manifest is not None and isinstance(about, _wire.Announced):
             inbox = self._sockets.streams.find_inbox(self._address.name)
-            message, arrivals = claim(
-                inbox, packet.shipment, about.described, about.layout, about.sequence
+            message, transfers = claim(
+                inbox, packet.manifest, about.described, about.layout, about.sequence
             )
             packet = packet._replace(message=message)
-        self._held.append((packet, arrivals))
+        self._held.append((packet, transfers))
         self._received += 1
         self._unreported += nbytes
         # A sender whose queue is full waits for this count, so it must leave well before that.
         most = min(_BYTES, self._options.queue_bytes // 4)
         if self._received - self._reported >= _PACKETS or self._unreported > most:
             self.send_count()
-        return arrivals
+        return transfers
 
     def take(self) -> _wire.Packet | None:
         """Return the next packet, if it is complete; only one thread at a time may ask."""

@@ -22,7 +22,7 @@ from typing import final
 from dectool.backends.bulk._connection import Address
 from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.bulk._listener import Listener
-from dectool.backends.bulk._streams import Streams
+from dectool.backends.bulk._streams import StreamServer
 from dectool.backends.elastic import _link_services as services
 from dectool.backends.elastic._appointment import POLL, Appointment, Seat
 from dectool.backends.elastic._links import (
@@ -295,7 +295,7 @@ class _Check:
         report.address = self._host
         report.encrypt = encrypts
         credentials = Credentials(derive_key(self._token, "streams"), encrypts=encrypts)
-        self._streams = stack.enter_context(closing(Streams(credentials, services.STALL, 0)))
+        self._streams = stack.enter_context(closing(StreamServer(credentials, services.STALL, 0)))
         services.offer_link_services(self._streams, options.streams)
         listener = self._streams.listener
         self._port = take_port(partial(listener.listen, self._bind), self._bind, options.ports)

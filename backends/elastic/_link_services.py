@@ -26,7 +26,7 @@ from dectool.backends.bulk._frames import FRAME, MOST_STREAMS
 from dectool.backends.bulk._listener import Listener
 from dectool.backends.bulk._receiving import Bytes
 from dectool.backends.bulk._sending import Sender
-from dectool.backends.bulk._streams import SMALLEST, Streams
+from dectool.backends.bulk._streams import SMALLEST, StreamServer
 from dectool.communicator.arrays._joined import Joined
 
 MOST_PORTS = 64
@@ -97,7 +97,7 @@ def knock(address: Address, credentials: Credentials) -> str | None:
         return describe_failure(error)
 
 
-def offer_link_services(streams: Streams, count: int | None) -> None:
+def offer_link_services(streams: StreamServer, count: int | None) -> None:
     """Let callers check their links to this process, which sends on ``count`` streams."""
     streams.listener.services.update(
         {
@@ -148,7 +148,9 @@ def _parse_address(host: object, port: object, name: object) -> Address:
 # -- latency and rates ---------------------------------------------------------------------------
 
 
-def measure_link(address: Address, own: Streams, back: Address | None, count: int | None) -> Speed:
+def measure_link(
+    address: Address, own: StreamServer, back: Address | None, count: int | None
+) -> Speed:
     """Measure the link to a process, one direction after the other.
 
     Args:
@@ -179,7 +181,7 @@ def measure_link(address: Address, own: Streams, back: Address | None, count: in
 
 
 def _serve_measurement(
-    streams: Streams, own_count: int | None, connection: Connection, hello: object
+    streams: StreamServer, own_count: int | None, connection: Connection, hello: object
 ) -> None:
     connection.deadline = time.monotonic() + STALL
     connection.write_json(own_count)
@@ -214,11 +216,11 @@ def _send_load(
         connection.write_json(own.name)
         while True:
             connection.deadline = time.monotonic() + STALL
-            departure = sender.begin(Joined([block] * (size // FRAME) + [block[: size % FRAME]]))
-            connection.write_json({"number": departure.number, "size": size})
+            transfer = sender.begin(Joined([block] * (size // FRAME) + [block[: size % FRAME]]))
+            connection.write_json({"number": transfer.number, "size": size})
             connection.read_json()
             began = time.perf_counter()
-            departure.release()
+            transfer.release()
             connection.read_json()
             seconds = time.perf_counter() - began
             # The way there and the way of the receipt are latency, in which the link is idle.
@@ -235,14 +237,14 @@ def _send_load(
 class _Drain:
     """A sink that drops its frames."""
 
-    def find_room(self, start: int, stop: int) -> None:
+    def find_target(self, start: int, stop: int) -> None:
         return None
 
     def take(self, start: int, stop: int, data: Bytes | None) -> None:
         pass
 
 
-def _receive_load(connection: Connection, streams: Streams) -> float:
+def _receive_load(connection: Connection, streams: StreamServer) -> float:
     """Do the other part of :func:`_send_load`, and return the same rate."""
     left = MOST_BYTES
     connection.deadline = time.monotonic() + STALL
@@ -250,10 +252,10 @@ def _receive_load(connection: Connection, streams: Streams) -> float:
         while "rate" not in (request := connection.read_json(1 << 12)):
             if not (type(size := request["size"]) is int and 0 < size <= left):
                 raise ValueError(f"a transfer of {size!r} bytes, when {left} are left")
-            arrival = inbox.claim(request["number"], size)
+            transfer = inbox.claim(request["number"], size)
             arrived = threading.Event()
-            arrival.attach(_Drain())
-            arrival.call_when_done(arrived.set)
+            transfer.attach(_Drain())
+            transfer.call_when_done(arrived.set)
             connection.write_json(None)
             if not arrived.wait(STALL):
                 raise TimeoutError("timed out")

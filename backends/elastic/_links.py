@@ -37,7 +37,7 @@ from zmq.utils.monitor import parse_monitor_message
 from dectool.backends.bulk._connection import Address
 from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.bulk._listener import start_thread
-from dectool.backends.bulk._streams import Streams
+from dectool.backends.bulk._streams import StreamServer
 from dectool.backends.elastic._options import (
     TOKEN,
     ElasticOptions,
@@ -158,7 +158,7 @@ class Sockets:
         _raise_descriptor_limit()
         encrypts = tcp is not None and options.encrypt
         credentials = Credentials(derive_key(token, "streams"), encrypts=encrypts)
-        self.streams = Streams(credentials, options.collective_timeout, options.queue_bytes)
+        self.streams = StreamServer(credentials, options.collective_timeout, options.queue_bytes)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, 1 << 13)
         self._context.setsockopt(zmq.LINGER, 0)  # or closing would wait for a dead peer

@@ -17,7 +17,7 @@ from typing import Any, TypeVar, final
 
 from dectool._utils._text import format_size
 from dectool.backends.bulk._sending import Transfer
-from dectool.backends.bulk._streams import Streamed
+from dectool.backends.bulk._streams import StreamedMessage
 from dectool.backends.elastic import _wire
 from dectool.backends.elastic._mesh import Mesh
 from dectool.backends.elastic._options import ElasticOptions
@@ -101,7 +101,7 @@ class WorkerMailbox(Mesh):
         self, peer: Peer, message: Message, key: str, view: str | None, number: int | None
     ) -> None:
         label = Label(key, view, number)
-        if self.recorder is not None and type(message) is not Streamed:
+        if self.recorder is not None and type(message) is not StreamedMessage:
             self.recorder.arrived(_wire.decode_channel(label.key), peer.rank)
         with self.lock:
             if label.key in peer.abandoned:  # too late: its receive has ended with a `Missing`
@@ -290,7 +290,7 @@ class WorkerMailbox(Mesh):
 
 def _measure(message: Message) -> int:
     """Return the memory of a message, with an estimate of its objects; meta tensors have none."""
-    if type(message) is Streamed:
+    if type(message) is StreamedMessage:
         return message.nbytes
     return 512 + sum(buffer.nbytes for buffer in message.buffers if hasattr(buffer, "dtype"))
 

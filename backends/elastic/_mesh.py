@@ -20,7 +20,7 @@ from typing import Unpack
 
 from dectool.backends._jobs._report import deadlock, waiting
 from dectool.backends._jobs._trace import TraceRecorder
-from dectool.backends.bulk._sending import Departure
+from dectool.backends.bulk._sending import OutgoingTransfer
 from dectool.backends.elastic import _wire
 from dectool.backends.elastic._conversation import Conversation
 from dectool.backends.elastic._events import logger
@@ -276,14 +276,14 @@ class Mesh:
                 return
             if message is not None:
                 self.mark_needed(peer)
-            for departure in peer.conversation.send(kind, args, message):
-                departure.call_when_done(partial(self._on_departed, peer.conversation, departure))
+            for transfer in peer.conversation.send(kind, args, message):
+                transfer.call_when_done(partial(self._on_departed, peer.conversation, transfer))
 
-    def _on_departed(self, conversation: Conversation, departure: Departure) -> None:
+    def _on_departed(self, conversation: Conversation, transfer: OutgoingTransfer) -> None:
         with self.lock:
             if conversation.is_full:
                 self.wake_all()
-            conversation.in_flight -= departure.size
+            conversation.in_flight -= transfer.size
 
     def broadcast(self, kind: str, *args: object) -> None:
         """Send a packet to all other workers."""
@@ -316,12 +316,12 @@ class Mesh:
                 if not (peer and peer.conversation and peer.start == start) or peer.lost:
                     return  # from a worker that was replaced or lost with packets still queued
                 self.mark_needed(peer)  # it talks, and gets no answer
-                arrivals = peer.conversation.receive(packet, sum(map(len, frames)))
-            for arrival in arrivals:
-                arrival.call_when_done(partial(self._dispatch, peer))
+                transfers = peer.conversation.receive(packet, sum(map(len, frames)))
+            for transfer in transfers:
+                transfer.call_when_done(partial(self._dispatch, peer))
             if packet.number < 0:  # a signal, which does not wait for earlier packets
                 self.handlers[packet.kind](peer, None, *packet.args)
-            elif not arrivals:
+            elif not transfers:
                 self._dispatch(peer)
 
     def _dispatch(self, peer: Peer) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, cast, final
 from dectool.backends._jobs._records import WallClock
 from dectool.backends._jobs._report import deadlock
 from dectool.backends.bulk._operations import StreamingOperations
-from dectool.backends.bulk._receiving import Arrival
+from dectool.backends.bulk._receiving import IncomingTransfer
 from dectool.backends.bulk._sending import Transfer
 from dectool.backends.devices._device import Collective
 from dectool.backends.elastic._devices import run_collective
@@ -178,7 +178,7 @@ class ElasticOperations(StreamingOperations):
         missing: Missing | None = None
         if not transfer.is_done:
             (missing,) = self.wait([mailbox.expect_transfer(transfer, rank, channel)])
-        if mailbox.recorder is not None and type(transfer) is Arrival:
+        if mailbox.recorder is not None and type(transfer) is IncomingTransfer:
             mailbox.recorder.arrived(decode_channel(encode_channel(channel)), rank)
         return missing
 

@@ -195,9 +195,9 @@ def check_addresses(options: ElasticOptions) -> tuple[str | None, str | None]:
         for _, interface in list_interfaces():
             if ipaddress.ip_address(address) in interface.network:
                 raise ArgumentError(
-                    f"address={options.address!r} is not this machine's, which has {interface.ip} in the "
-                    f"same subnet {interface.network}; pass address={interface.ip}, or add bind={interface.ip} if "
-                    f"{address} is forwarded to it"
+                    f"address={options.address!r} is not this machine's, which has {interface.ip} "
+                    f"in the same subnet {interface.network}; pass address={interface.ip}, or add "
+                    f"bind={interface.ip} if {address} is forwarded to it"
                 )
     return address, bind
 

@@ -22,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dectool._io._json import from_json, to_json
-from dectool.backends.bulk._streams import Description, Shipment
+from dectool.backends.bulk._streams import Description, TransferManifest
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom
 from dectool.communicator.arrays._bucket import Bucket
@@ -62,7 +62,7 @@ class Packet(NamedTuple):
         args: JSON values for the handler.
         message: Arrays, if any.
         number: Number of the sender's earlier packets to this worker; -1 if it is never repeated.
-        shipment: The transfers of the message, if it has any.
+        manifest: The transfers of the message, if it has any.
     """
 
     sender: tuple[int, int]
@@ -70,7 +70,7 @@ class Packet(NamedTuple):
     args: Sequence[Any]
     message: Message | None = None
     number: int = -1
-    shipment: Shipment | None = None
+    manifest: TransferManifest | None = None
 
 
 class Announced(Message):
@@ -89,13 +89,13 @@ def encode(packet: Packet) -> list[Frame]:
     arrays = []
     about = None
     if message is not None:
-        if packet.shipment is None:
+        if packet.manifest is None:
             arrays = [
                 _view_bytes(buffer) for buffer in message.buffers if isinstance(buffer, np.ndarray)
             ]
         layout = message.layout and _encode_layout(message.layout)
         about = [int(message.sequence), layout, [*map(describe_buffer, message.buffers)]]
-    fields = [*packet.sender, packet.kind, packet.args, about, packet.number, packet.shipment]
+    fields = [*packet.sender, packet.kind, packet.args, about, packet.number, packet.manifest]
     header = json.dumps(fields).encode()
     parts: list[Frame] = [len(header).to_bytes(4, "little") + header, *arrays]
     if sum(map(len, parts)) <= FRAME:
@@ -140,9 +140,9 @@ def _decode(reader: _Reader) -> Packet:
     pairs = [*map(parse_buffer, specs)]
     known = None if layout is None else _decode_layout(layout)
     if shipped is not None:
-        shipment = Shipment([*map(operator.index, shipped[0])], bool(shipped[1]))
+        manifest = TransferManifest([*map(operator.index, shipped[0])], bool(shipped[1]))
         return Packet(
-            (rank, start), kind, args, Announced(pairs, known, sequence), number, shipment
+            (rank, start), kind, args, Announced(pairs, known, sequence), number, manifest
         )
     size = sum(
         math.prod(shape) * dtype.itemsize for shape, dtype in pairs if isinstance(dtype, np.dtype)

@@ -19,7 +19,7 @@ from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.bulk._frames import COUNT, FRAME, HEADER, parse_header
 from dectool.backends.bulk._receiving import Inbox
 from dectool.backends.bulk._sending import Sender
-from dectool.backends.bulk._streams import Shipment, Streams, claim
+from dectool.backends.bulk._streams import StreamServer, TransferManifest, claim
 from dectool.communicator.arrays._joined import Joined
 
 SECRET = bytes(range(32))
@@ -31,7 +31,10 @@ class Pair:
 
     def __init__(self, encrypts=False, streams=1, limit=1 << 30, cuts=(), hold=None):
         credentials = Credentials(SECRET, encrypts=encrypts)
-        self.own, self.peer = Streams(credentials, 5.0, limit), Streams(credentials, 5.0, limit)
+        self.own, self.peer = (
+            StreamServer(credentials, 5.0, limit),
+            StreamServer(credentials, 5.0, limit),
+        )
         listener = self.peer.listener
         self.address = Address("127.0.0.1", listener.listen("127.0.0.1", 0), listener.name)
         self.inbox = self.peer.find_inbox(self.own.listener.name)
@@ -96,7 +99,7 @@ class Counter:
     def __init__(self, size):
         self.total = np.zeros(size, np.int16)
 
-    def find_room(self, start, stop):
+    def find_target(self, start, stop):
         return None
 
     def take(self, start, stop, data):
@@ -141,7 +144,7 @@ def test_an_abandoned_result_is_never_written_again():
     result = np.zeros(FRAME, np.uint8)
 
     class InPlace(Counter):
-        def find_room(self, start, stop):
+        def find_target(self, start, stop):
             return result[start:stop]
 
     with Pair(hold=FRAME // 2) as pair:
@@ -263,4 +266,4 @@ def test_a_frame_lies_within_its_transfer_and_is_never_larger_than_the_format_al
 )
 def test_a_header_is_checked_before_its_arrays_are_allocated(numbers, described):
     with pytest.raises(ValueError, match="the transfers"):
-        claim(Inbox(0), Shipment(numbers, False), described, None, 0)
+        claim(Inbox(0), TransferManifest(numbers, False), described, None, 0)

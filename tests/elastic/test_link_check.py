@@ -11,7 +11,7 @@ import pytest
 import dectool
 from dectool.backends.bulk._connection import Address
 from dectool.backends.bulk._credentials import Credentials
-from dectool.backends.bulk._streams import Streams
+from dectool.backends.bulk._streams import StreamServer
 from dectool.backends.elastic import _link_services as services, _run_reader
 from dectool.backends.elastic._link_check import check_links
 from dectool.backends.elastic._options import parse_join
@@ -58,7 +58,7 @@ def ends():
     with ExitStack() as stack:
         found = []
         for _ in range(2):
-            streams = stack.enter_context(closing(Streams(CREDENTIALS, 60.0, 0)))
+            streams = stack.enter_context(closing(StreamServer(CREDENTIALS, 60.0, 0)))
             services.offer_link_services(streams, 3)
             port = streams.listener.listen("127.0.0.1", 0)
             found += [streams, Address("127.0.0.1", port, streams.listener.name)]
@@ -184,7 +184,10 @@ def test_only_a_valid_request_with_the_secret_is_called_back(ends, tmp_path):
             (CREDENTIALS, "127.0.0.1", [port] * (services.MOST_PORTS + 1)),
             (CREDENTIALS, path, [None]),
         ):
-            with closing(Streams(credentials, 60.0, 0)) as caller, pytest.raises(ConnectionError):
+            with (
+                closing(StreamServer(credentials, 60.0, 0)) as caller,
+                pytest.raises(ConnectionError),
+            ):
                 services.request_call_back(address, caller.listener, host, ports)
         for server in (by_port, by_path):
             server.setblocking(False)

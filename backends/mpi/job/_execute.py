@@ -98,7 +98,7 @@ def execute(
         terms: Timeouts [s], and the number of ranks per node if it was given.
         world: A dedicated MPI communicator.
         tell: Prints the report of a stall.
-        failed: Called with this rank's exception, or :class:`PeerFailed`, before the others have ended.
+        failed: Called with this rank's exception, or :class:`PeerFailed`, before the others end.
         reached: Called on rank 0 with each recorded step.
 
     Returns:

@@ -33,7 +33,7 @@ from dectool.backends._jobs._endings import (
 )
 from dectool.backends._jobs._report import waiting
 from dectool.backends.bulk._sending import Transfer
-from dectool.backends.bulk._streams import Streamed
+from dectool.backends.bulk._streams import StreamedMessage
 from dectool.backends.mpi.memory._rendezvous import GIVES_WAY, Rendezvous
 from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
 from dectool.backends.mpi.messages import _wire
@@ -156,8 +156,8 @@ class MPIEngine:
         near = dest in self.shared_buffers.near
         size = _wire.CUT if near else _wire.PIECE
         if box is None or not near:
-            shipment = self.streams and self.streams.ship(message, dest)[0]
-            first, rest = _wire.encode(message, channel, size, shipment=shipment)
+            manifest = self.streams and self.streams.start_transfers(message, dest)[0]
+            first, rest = _wire.encode(message, channel, size, manifest=manifest)
         elif box.put(message, dest):
             return
         else:
@@ -252,7 +252,7 @@ class MPIEngine:
                 self._transfers -= 1
 
     def _deliver(self, source: int, channel: Channel, message: Message) -> None:
-        if self.recorder is not None and type(message) is not Streamed:
+        if self.recorder is not None and type(message) is not StreamedMessage:
             self.recorder.arrived(channel, source)
         key = (source, channel)
         expected = self._expected.get(key)
@@ -292,9 +292,9 @@ class MPIEngine:
     def _take_message(self, source: int, first: np.ndarray[Any, Any]) -> None:
         """Deliver a message, or start receiving its data packets, in the order of its source."""
         incoming = begin(self.comm, source, first, self.streams)
-        for arrival in incoming.arrivals:
-            arrival.call_when_done(self.wake.set)
-        if incoming.requests or incoming.arrivals or source in self._incoming:
+        for transfer in incoming.transfers:
+            transfer.call_when_done(self.wake.set)
+        if incoming.requests or incoming.transfers or source in self._incoming:
             self._incoming.setdefault(source, deque()).append(incoming)
         else:
             self._arrive(source, incoming.header, incoming.message)

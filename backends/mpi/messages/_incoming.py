@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool.backends.bulk._receiving import Arrival
+from dectool.backends.bulk._receiving import IncomingTransfer
 from dectool.backends.bulk._streams import claim
 from dectool.backends.mpi.messages import _wire
 from dectool.communicator import Message
@@ -26,19 +26,19 @@ class Incoming:
 
     Attributes:
         requests: The receives of its packets that are not complete.
-        arrivals: Its transfers.
+        transfers: Its transfers.
     """
 
     header: _wire.Header
     message: Message
     requests: deque[Any]
-    arrivals: Sequence[Arrival] = ()
+    transfers: Sequence[IncomingTransfer] = ()
 
     def advance(self) -> bool:
         """Complete the receives of packets that have arrived; return whether all data have."""
         while self.requests and self.requests[0].Test():
             self.requests.popleft()
-        return not self.requests and all(transfer.is_done for transfer in self.arrivals)
+        return not self.requests and all(transfer.is_done for transfer in self.transfers)
 
 
 def begin(
@@ -53,12 +53,12 @@ def begin(
     header, data = _wire.decode(first)
     layout = _wire.layout_of(header.layout)
     requests = deque[Any]()
-    if header.shipment is not None:
+    if header.manifest is not None:
         assert streams is not None
         described = [(shape, np.dtype(dtype)) for dtype, shape, _ in header.buffers]
         inbox = streams.find_inbox(source)
-        message, arrivals = claim(inbox, header.shipment, described, layout, header.sequence)
-        return Incoming(header, message, requests, arrivals)
+        message, transfers = claim(inbox, header.manifest, described, layout, header.sequence)
+        return Incoming(header, message, requests, transfers)
     buffers = _wire.empty_buffers(header)
     if header.inline:
         _wire.fill(buffers, data)

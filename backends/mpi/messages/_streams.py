@@ -21,8 +21,14 @@ from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.bulk._frames import MOST_STREAMS
 from dectool.backends.bulk._listener import Listener
 from dectool.backends.bulk._receiving import Inbox
-from dectool.backends.bulk._sending import Departure, Sender
-from dectool.backends.bulk._streams import MEMORY, Shipment, Streams, is_bulk, ship
+from dectool.backends.bulk._sending import OutgoingTransfer, Sender
+from dectool.backends.bulk._streams import (
+    MEMORY,
+    StreamServer,
+    TransferManifest,
+    is_bulk,
+    start_transfers,
+)
 from dectool.communicator import Message
 from dectool.errors import ArgumentError
 
@@ -81,7 +87,7 @@ def open_streams(
     addresses = {host: find_host(host) for host in dict.fromkeys(hosts)}
     found_at: list[str | None] = world.alltoall([addresses[host] for host in hosts])
     credentials = Credentials(world.bcast(os.urandom(32)), encrypts=False)
-    streams = Streams(credentials, _PATIENCE, MEMORY // 4)
+    streams = StreamServer(credentials, _PATIENCE, MEMORY // 4)
     streams.listener.services["ping"] = lambda connection, hello: None
     remote = [address for rank, address in enumerate(found_at) if rank not in near]
     answers: list[Address | str] = world.allgather(_listen(streams.listener, remote))
@@ -129,7 +135,7 @@ class HostStreams:
 
     def __init__(
         self,
-        streams: Streams,
+        streams: StreamServer,
         cards: Sequence[_Card],
         rank: int,
         near: Collection[int],
@@ -175,10 +181,12 @@ class HostStreams:
             return None
         return Sender(own, address, self._count)
 
-    def ship(self, message: Message, dest: int) -> tuple[Shipment | None, list[Departure]]:
+    def start_transfers(
+        self, message: Message, dest: int
+    ) -> tuple[TransferManifest | None, list[OutgoingTransfer]]:
         """Start the transfers of a message, if it is large and the rank has streams."""
         sender = self.find_sender(dest) if is_bulk(message) else None
-        return (None, []) if sender is None else ship(message, sender)
+        return (None, []) if sender is None else start_transfers(message, sender)
 
     def find_inbox(self, source: int) -> Inbox:
         """Return the streams from a rank."""

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dectool._utils._unpickling import unpickle
-from dectool.backends.bulk._streams import Shipment
+from dectool.backends.bulk._streams import TransferManifest
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom
 from dectool.communicator.arrays._packing import Layout
@@ -62,7 +62,7 @@ class Header(NamedTuple):
         number: This message's position among all sent to that rank on the channel, if some of these
             go through shared memory; else -1.
         ticket: Where the receiver can map the sender's shared buffer, or ``None``.
-        shipment: The transfers that have the data, if no packets do.
+        manifest: The transfers that have the data, if no packets do.
     """
 
     channel: Channel
@@ -73,7 +73,7 @@ class Header(NamedTuple):
     piece: int
     number: int = -1
     ticket: Any = None
-    shipment: Shipment | None = None
+    manifest: TransferManifest | None = None
 
 
 def encode(
@@ -82,18 +82,18 @@ def encode(
     piece: int,
     number: int = -1,
     ticket: Any = None,
-    shipment: Shipment | None = None,
+    manifest: TransferManifest | None = None,
 ) -> tuple[_Bytes, list[_Bytes]]:
     """Return the first packet of a message, and the data packets that follow it."""
     inline = message.nbytes <= INLINE
     specs = tuple(_spec(buffer) for buffer in message.buffers)
     layout = _layout_bytes(message.layout)
     header = pickle.dumps(
-        Header(channel, message.sequence, layout, specs, inline, piece, number, ticket, shipment),
+        Header(channel, message.sequence, layout, specs, inline, piece, number, ticket, manifest),
         pickle.HIGHEST_PROTOCOL,
     )
     head = np.frombuffer(len(header).to_bytes(8, "little") + header, np.uint8)
-    if shipment is not None:
+    if manifest is not None:
         return head, []
     if not inline:
         return head, [*raw(message.buffers, piece)]

@@ -15,7 +15,7 @@ import numpy as np
 
 from dectool.backends._jobs._records import WallClock
 from dectool.backends.bulk._operations import StreamingOperations, is_large
-from dectool.backends.bulk._receiving import Arrival
+from dectool.backends.bulk._receiving import IncomingTransfer
 from dectool.backends.bulk._sending import Transfer
 from dectool.backends.devices._device import Collective
 from dectool.backends.devices._links import NCCL
@@ -162,7 +162,7 @@ class MPIOperations(StreamingOperations):
     def await_transfer(self, transfer: Transfer, peer: int, channel: Channel) -> None:
         """Block until a transfer to or from a rank is done."""
         self.engine.await_transfer(transfer, self.world(peer), channel)
-        if self.engine.recorder is not None and type(transfer) is Arrival:
+        if self.engine.recorder is not None and type(transfer) is IncomingTransfer:
             self.engine.recorder.arrived(channel, self.world(peer))
 
     # -- buffers on devices ----------------------------------------------------------------------

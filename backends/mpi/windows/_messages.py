@@ -19,7 +19,7 @@ from dectool.errors import WindowError
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from dectool.backends.bulk._sending import Departure
+    from dectool.backends.bulk._sending import OutgoingTransfer
     from dectool.backends.mpi.messages._streams import HostStreams
 
 _AHEAD = 3
@@ -97,7 +97,7 @@ class Post:
         self._comm = comm
         self._near = near
         self._streams = streams
-        self._departures: list[Departure] = []
+        self._departures: list[OutgoingTransfer] = []
         self._status = MPI.Status()
         self._incoming: dict[int, deque[Incoming]] = {}
         self._under_way: deque[tuple[Any, Any]] = deque()
@@ -118,9 +118,11 @@ class Post:
     def send(self, dest: int, order: Order, message: Message) -> None:
         """Send without blocking; the message must not be modified afterwards."""
         size = _wire.CUT if dest in self._near else _wire.PIECE
-        shipment, departures = self._streams.ship(message, dest) if self._streams else (None, [])
-        self._departures += departures
-        first, rest = _wire.encode(message, tuple(order), size, shipment=shipment)
+        manifest, transfers = (
+            self._streams.start_transfers(message, dest) if self._streams else (None, [])
+        )
+        self._departures += transfers
+        first, rest = _wire.encode(message, tuple(order), size, manifest=manifest)
         if order.kind != "read":
             self._release(dest)
         holds = order.kind == "done" and len(rest) > _AHEAD and dest not in self._reading

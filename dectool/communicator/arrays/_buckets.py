@@ -28,7 +28,7 @@ from dectool.errors import ArgumentError, ContractError
 
 
 @final
-class Buckets(_tree.Several, Sequence[Bucket]):
+class Buckets(_tree.ArrayGroup, Sequence[Bucket]):
     r"""Arrays laid out in flat buffers of one dtype each: few messages, without copies.
 
     The arrays are taken in their order (a dict's by its keys, sorted by their ``repr``). Each goes

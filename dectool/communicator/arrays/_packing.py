@@ -201,7 +201,7 @@ class Message:
         )
 
 
-class Landed(Message):
+class OwnedMessage(Message):
     """A received message whose buffers nobody else has, so that a result may overwrite them."""
 
     __slots__ = ()

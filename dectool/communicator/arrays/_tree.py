@@ -9,7 +9,7 @@ from typing import Any
 from dectool.communicator.arrays._arrays import open_array
 
 
-class Several(abc.ABC):
+class ArrayGroup(abc.ABC):
     """Base class of objects that stand for several arrays in a container, such as buckets."""
 
     @property
@@ -19,11 +19,11 @@ class Several(abc.ABC):
 
     @property
     @abc.abstractmethod
-    def hollow(self) -> Several:
+    def hollow(self) -> ArrayGroup:
         """The same without data, from which :meth:`of` makes another."""
 
     @abc.abstractmethod
-    def of(self, flats: Sequence[Any]) -> Several:
+    def of(self, flats: Sequence[Any]) -> ArrayGroup:
         """Return an object like this of other arrays."""
 
 
@@ -51,7 +51,7 @@ def flatten(
         return (dict, children, tuple(x))
     if isinstance(x, (list, tuple)):
         return (type(x), [flatten(item, leaves, lead, opener) for item in x], ())
-    if isinstance(x, Several):
+    if isinstance(x, ArrayGroup):
         return (x.hollow, [flatten(flat, leaves, lead, opener) for flat in x.flats], ())
     leaves.append(opener(x, lead))
     return None
@@ -66,7 +66,7 @@ def unflatten(structure: Any, pieces: Iterator[Any]) -> Any:
         rebuilt = {key: unflatten(child, pieces) for key, child in children.items()}
         return {key: rebuilt[key] for key in order}
     items = [unflatten(child, pieces) for child in children]
-    if isinstance(kind, Several):
+    if isinstance(kind, ArrayGroup):
         return kind.of(items)
     return kind(*items) if hasattr(kind, "_fields") else kind(items)
 
@@ -78,7 +78,7 @@ def shape_of(structure: Any) -> Any:
     kind, children, _ = structure
     if kind is dict:
         return ("dict", *((key, shape_of(child)) for key, child in children.items()))
-    if isinstance(kind, Several):
+    if isinstance(kind, ArrayGroup):
         return ("several", *(shape_of(child) for child in children))
     name = "list" if issubclass(kind, list) else "tuple"
     return (name, *(shape_of(child) for child in children))

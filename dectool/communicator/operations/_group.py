@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from dectool.communicator.arrays._packing import (
     Buffer,
-    Landed,
     Layout,
     Message,
+    OwnedMessage,
     Phantom,
     average,
     own,
@@ -245,7 +245,7 @@ class GroupMember(Operations):
         if not terms:
             terms, weights = [message.buffers], (0.0,)
         reduced = []
-        out = received[0].buffers if received and type(received[0]) is Landed else None
+        out = received[0].buffers if received and type(received[0]) is OwnedMessage else None
         for index, dtype in enumerate(layout.dtypes if layout is not None else ("float64",)):
             column = []
             for buffers in terms:  # a comprehension is slower here
