@@ -84,7 +84,7 @@ class Arrays(DeviceArrays):
     # -- copies ------------------------------------------------------------------------------------
 
     def fetch(self, x: OnDevice) -> _Array:
-        with self.streams.beside(x.package):
+        with self.streams.on_side_stream(x.package):
             if x.nbytes > SLOTS * SLOT:
                 self._copy_by_ring(x, values := empty_message(x.shape, stored_as(x.dtype)), False)
                 self.fetched += x.nbytes
@@ -125,7 +125,7 @@ class Arrays(DeviceArrays):
             complete_oldest()
 
     def start_fetch(self, x: OnDevice) -> Callable[[], _Array | None]:
-        with self.streams.beside(x.package) as branch:
+        with self.streams.on_side_stream(x.package) as branch:
             values = self._fetching(x)
             branch.pinned.append(values)
         branch.join()
@@ -148,14 +148,14 @@ class Arrays(DeviceArrays):
         self.streams.refuse_capture(into.package)
         self.uploaded += into.nbytes
         # Within a branch the host must not block, since its work may wait for other ranks.
-        if into.nbytes > SLOTS * SLOT and not self.streams.is_beside:
-            with self.streams.beside(into.package) as branch:
+        if into.nbytes > SLOTS * SLOT and not self.streams.is_on_side_stream:
+            with self.streams.on_side_stream(into.package) as branch:
                 self._copy_by_ring(into, np.ascontiguousarray(values), True)
             branch.join()
             return
         host = self.device.pinned(into.nbytes)
         host[:] = np.ascontiguousarray(values).reshape(-1).view(np.uint8)
-        with self.streams.beside(into.package) as branch:
+        with self.streams.on_side_stream(into.package) as branch:
             branch.pinned.append(host)
             self.device.copy(self.memory(into), self.device.memory(host), self._stream(into))
         branch.join()

@@ -138,7 +138,7 @@ class IpcMailbox:
         streams.refuse_capture(library)
         slot = self._free(room_for(buffers))
         slot.readers = [self._ranks.listen(rank, slot.handle) for rank in readers]
-        with streams.beside(library):
+        with streams.on_side_stream(library):
             room = self._sharing.buffers(slot.handle, buffers)
             for into, buffer in zip(room, buffers, strict=True):
                 into[...] = buffer

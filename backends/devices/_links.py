@@ -178,7 +178,9 @@ class Links:
         streams = session.arrays.streams
         assert self._connection is not None
         # A step of a background operation stays on the stream of that operation.
-        with streams.beside(library, None if streams.is_beside else self.stream) as branch:
+        with streams.on_side_stream(
+            library, None if streams.is_on_side_stream else self.stream
+        ) as branch:
             stream = streams.current(library, *used)
             with session.watchdog.calling(what, None if branch.is_captured else stream):
                 yield self._connection, branch

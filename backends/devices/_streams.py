@@ -1,7 +1,7 @@
 """Stream selection, dependencies between streams, and the lifetime of memory in use.
 
 By default, work runs on the program's stream, which needs no synchronization or extra references
-because memory pools are stream-ordered. Inside :meth:`Streams.beside`, it runs on a side stream.
+because memory pools are stream-ordered. :meth:`Streams.on_side_stream` moves it to another.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class Streams:
         return self._thread.copies
 
     @property
-    def is_beside(self) -> bool:
+    def is_on_side_stream(self) -> bool:
         """Whether work is currently enqueued on a side stream."""
         return _branch.get() is not None
 
@@ -109,7 +109,7 @@ class Streams:
             branch.behind = True
 
     @contextmanager
-    def beside(self, library: str, stream: Any = None) -> Iterator[Branch]:
+    def on_side_stream(self, library: str, stream: Any = None) -> Iterator[Branch]:
         """Run the block on a side stream; default: the current branch, else :attr:`copies`."""
         outer = _branch.get()
         if outer is not None and (stream is None or stream is outer.stream):

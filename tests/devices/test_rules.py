@@ -86,7 +86,7 @@ def into_a_window(session: Session, x: Any) -> Any:
     memory = bytearray(values.tail)
     values.allocate(memory, 1)
     (cell,) = values.buffers(memory, 0)
-    with session.arrays.streams.beside("array"), values.holding(nullcontext()):
+    with session.arrays.streams.on_side_stream("array"), values.holding(nullcontext()):
         cell[...] = x
     return cell
 

@@ -76,7 +76,7 @@ def test_nccl_sends_to_its_own_rank(cuda):
     """All of NCCL that one GPU can show."""
     arrays, x = Arrays(cuda), torch.arange(1000.0, device="cuda")
     y, connection = torch.zeros_like(x), cuda.connect(SimpleNamespace(rank=0), [0])
-    with arrays.streams.beside("torch") as branch, connection.group():
+    with arrays.streams.on_side_stream("torch") as branch, connection.group():
         connection.send(cuda.memory(x), 0, branch.stream)
         connection.receive(cuda.memory(y), 0, branch.stream)
     branch.join()

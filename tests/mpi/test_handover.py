@@ -29,11 +29,11 @@ def test_large_values_come_home(monkeypatch, way):
     found = []
 
     def looking(place):
-        found.append(look(place) if way == "memory" else None)
+        found.append(map_result(place) if way == "memory" else None)
         return found[-1]
 
-    look = _handover.look
-    monkeypatch.setattr(_processes, "look", looking)
+    map_result = _handover.map_result
+    monkeypatch.setattr(_processes, "map_result", looking)
     with dectool.Cluster(2) as cluster:
         for _ in range(3):
             checked(cluster.run(large))
@@ -43,10 +43,10 @@ def test_large_values_come_home(monkeypatch, way):
 
 
 def test_what_lies_elsewhere_is_not_taken_for_it():
-    with _handover.laid_out(b"content") as place:
-        assert bytes(_handover.look(place)) == b"content"
-        assert _handover.look(place[:-1] + bytes([place[-1] ^ 1])) is None
-    assert _handover.look(place) is None
+    with _handover.share_result(b"content") as place:
+        assert bytes(_handover.map_result(place)) == b"content"
+        assert _handover.map_result(place[:-1] + bytes([place[-1] ^ 1])) is None
+    assert _handover.map_result(place) is None
 
 
 def test_without_such_memory_there_is_no_place(monkeypatch):
@@ -54,7 +54,7 @@ def test_without_such_memory_there_is_no_place(monkeypatch):
         raise OSError("there is no memory without a name")
 
     monkeypatch.setattr(_handover, "SharedMemory", refuse)
-    with _handover.laid_out(b"content") as place:
+    with _handover.share_result(b"content") as place:
         assert place is None
 
 

@@ -11,7 +11,7 @@ import pytest
 
 import dectool
 from dectool.backends.mpi.job._pipes import ERR, OUT
-from dectool.backends.mpi.job._screen import Screen
+from dectool.backends.mpi.job._screen import OutputPrinter
 
 RANKS = {"0": (0, OUT), "1": (1, OUT), "e": (0, ERR)}
 
@@ -37,7 +37,7 @@ def test_what_is_shown(
     pieces: list[str], shown: str, capsys: pytest.CaptureFixture[str], monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(sys, "stderr", sys.stdout)
-    screen = Screen()
+    screen = OutputPrinter()
     for piece in pieces:
         screen.show(RANKS[piece[0]], piece[2:].encode())
     screen.flush()
@@ -45,7 +45,7 @@ def test_what_is_shown(
 
 
 def test_a_letter_that_comes_in_two_pieces(capsys: pytest.CaptureFixture[str]) -> None:
-    screen = Screen()
+    screen = OutputPrinter()
     for piece in ("\r█".encode()[:2], "\r█".encode()[2:], b"\n"):
         screen.show((3, OUT), piece)
     assert capsys.readouterr().out == "\r[3] █\n"

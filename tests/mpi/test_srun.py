@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from dectool.backends.mpi.job import _invitations, _libfabric, _srun
-from dectool.backends.mpi.job._hub import Hub, Invitation, Member
+from dectool.backends.mpi.job._hub import Hub, HubClient, Invitation
 
 TRAIN = """
 import os, dectool
@@ -126,11 +126,11 @@ def test_only_this_user_reads_or_supplies_an_invitation(tmp_path, monkeypatch):
 def test_a_hub_gathers_for_members_with_its_secret():
     hub = Hub("127.0.0.1", 2)
     with pytest.raises(ConnectionError):
-        Member(hub.invitation._replace(secret="00" * 32), 0)
+        HubClient(hub.invitation._replace(secret="00" * 32), 0)
     results = {}
 
     def take_part(rank):
-        member = Member(hub.invitation, rank)
+        member = HubClient(hub.invitation, rank)
         results[rank] = member.allgather(rank), member.allgather({"to": rank}, is_last=True)
         member.close()
 

@@ -154,7 +154,7 @@ def test_a_neighbor_that_returned_is_no_hope(cluster: dectool.Cluster, way: str)
             ended = engine.finish
 
             def finish(how: int) -> Any:
-                assert not engine.windows._asked, "it ends before what it wrote is there"
+                assert not engine.windows._pending, "it ends before what it wrote is there"
                 return ended(how)
 
             engine.finish = finish

@@ -49,16 +49,16 @@ def starts_here(n: int) -> bool:
     job = allocation(os.environ)
     if job is None:
         return False
-    reaches = shutil.which(job.command) is not None
+    has_launcher = shutil.which(job.command) is not None
     if len(job.slots) == 1:
-        return job.place is not None or not reaches
-    if reaches:
+        return job.place is not None or not has_launcher
+    if has_launcher:
         return False
-    here = job.slots[job.place or 0]
-    if n <= here:
+    local_slots = job.slots[job.place or 0]
+    if n <= local_slots:
         return True
     raise BackendError(
-        f"{n} ranks do not fit on this node, which has {here} slots in {job.name}, and "
+        f"{n} ranks do not fit on this node, which has {local_slots} slots in {job.name}, and "
         f"{job.command} is not available to launch ranks on the other nodes ({job.nodes}). Run "
         f"where {job.command} is available, or list the hosts to launch over ssh: "
         "hosts=['first:2', 'second:2']"
@@ -77,7 +77,7 @@ def allocation(variables: Mapping[str, str]) -> Allocation | None:
     if number is not None:
         return _slurm(variables, number)
     for system, identity, names, command in (
-        ("PBS", "PBS_JOBID", _lines(variables.get("PBS_NODEFILE")), "ssh"),
+        ("PBS", "PBS_JOBID", _read_node_file(variables.get("PBS_NODEFILE")), "ssh"),
         ("LSF", "LSB_JOBID", variables.get("LSB_HOSTS", "").split(), "blaunch"),
     ):
         if identity in variables:
@@ -91,6 +91,7 @@ def allocation(variables: Mapping[str, str]) -> Allocation | None:
 
 
 def _slurm(variables: Mapping[str, str], number: str) -> Allocation:
+    """Return the allocation of the Slurm job ``number``, from its environment variables."""
     names = variables.get("SLURM_JOB_NODELIST", variables.get("SLURM_NODELIST", ""))
     count = int(variables.get("SLURM_JOB_NUM_NODES", variables.get("SLURM_NNODES", "1")))
     tasks = variables.get("SLURM_TASKS_PER_NODE", "")
@@ -100,18 +101,19 @@ def _slurm(variables: Mapping[str, str], number: str) -> Allocation:
         names = socket.gethostname()
         count = 1
         tasks = ""
+    # "4(x2),1" means two nodes with four tasks each, and then a node with one.
     slots = [
         int(match[1])
         for match in re.finditer(r"(\d+)(?:\(x(\d+)\))?", tasks)
         for _ in range(int(match[2] or 1))
     ]
     slots = (slots + [1] * count)[:count]
-    here = "SLURMD_NODENAME" in variables or any(map(_is_here, names.split(",")))
-    place = min(int(variables.get("SLURM_NODEID", "0")), count - 1) if here else None
+    is_in_allocation = "SLURMD_NODENAME" in variables or any(map(_is_here, names.split(",")))
+    place = min(int(variables.get("SLURM_NODEID", "0")), count - 1) if is_in_allocation else None
     return Allocation(f"job {number} of Slurm", names, slots, place, "srun")
 
 
-def _lines(file: str | None) -> list[str]:
+def _read_node_file(file: str | None) -> list[str]:
     try:
         return Path(file).read_text().split() if file else []
     except OSError:

@@ -58,20 +58,20 @@ except BaseException as error:
 sys.path.remove(sys.argv[2])
 main(channel)
 """
-_UNDER_WAY = 1 << 17
-_UNDER_WAY_TO_HOSTS = 1 << 12
+_IN_FLIGHT = 1 << 17
+_IN_FLIGHT_TO_HOSTS = 1 << 12
 """Maximum bytes in flight for Open MPI with hosts, which hangs if a second chunk follows."""
 
-_HERE = {
+_IGNORE_SCHEDULER = {
     "MPICH": ["-launcher", "fork", "-rmk", "user"],
     "Open MPI": ["--prtemca", "ras", "^slurm,pbs,lsf,gridengine", "--prtemca", "plm", "ssh"],
     "Open MPI 4": ["--mca", "ras", "^slurm,tm,gridengine,loadleveler", "--mca", "plm", "rsh"],
 }
 """Options that make a launcher ignore the job scheduler and use this machine or the given hosts."""
 
-_PLACE = str(Path(str(sys.modules["dectool"].__file__)).parents[1])
+_PACKAGE_PARENT = str(Path(str(sys.modules["dectool"].__file__)).parents[1])
 _SSH = ("ssh",)
-_PATIENCE = 20.0
+_HOST_CHECK_TIMEOUT = 20.0
 
 
 class Command(NamedTuple):
@@ -80,16 +80,16 @@ class Command(NamedTuple):
     Attributes:
         words: The argument list.
         environment: All environment variables of its process.
-        under_way: Maximum bytes in flight from its standard input to rank 0.
+        max_in_flight: Maximum bytes in flight from its standard input to rank 0.
     """
 
     words: list[str]
     environment: dict[str, str]
-    under_way: int
+    max_in_flight: int
 
 
 def command(
-    n: int, hosts: Sequence[Host], launcher: Sequence[str], more: Mapping[str, str]
+    n: int, hosts: Sequence[Host], launcher: Sequence[str], extra_env: Mapping[str, str]
 ) -> Command:
     """Return the command that starts ``n`` ranks.
 
@@ -98,42 +98,43 @@ def command(
         hosts: Hosts, filled in order; if empty, ranks start on this machine or on the nodes that
             the job scheduler has allocated.
         launcher: Remote shell command, as an argument list; default: ssh.
-        more: Additional environment variables.
+        extra_env: Additional environment variables.
 
     Raises:
         BackendError: ``mpiexec`` is missing or is neither MPICH's nor Open MPI's, or the nodes of
             the job scheduler cannot be reached.
         ArgumentError: The launcher is missing.
     """
-    variables = environment(more)
+    variables = environment(extra_env)
     words = [mpiexec(), "-n", str(n)]
-    under_way = _UNDER_WAY
+    max_in_flight = _IN_FLIGHT
     if hosts:
-        agent = _agent(hosts, launcher)
+        agent = _resolve_launcher(hosts, launcher)
         vendor = _vendor(words[0])
         if vendor == "MPICH":
-            words += _mpich(hosts, agent[0])
+            words += _mpich_host_options(hosts, agent[0])
             if agent[1:]:
                 variables["HYDRA_LAUNCHER_EXTRA_ARGS"] = " ".join(agent[1:])
         else:
-            words += _open_mpi(vendor, hosts, agent)
+            words += _open_mpi_host_options(vendor, hosts, agent)
             if launcher or shutil.which("srun") is None:
-                words += _HERE[vendor]
-            under_way = _UNDER_WAY_TO_HOSTS
+                words += _IGNORE_SCHEDULER[vendor]
+            max_in_flight = _IN_FLIGHT_TO_HOSTS
     elif starts_here(n):
-        words += _HERE.get(_vendor(words[0]), [])
+        words += _IGNORE_SCHEDULER.get(_vendor(words[0]), [])
     if hosts or allocation(variables):
         if _vendor(words[0]) == "MPICH":
             # It starts its proxies with srun, and MPICH aborts if it also finds Slurm's PMIx.
             variables["SLURM_MPI_TYPE"] = "none"
         else:
-            words += _export_options(variables, more)
+            words += _export_options(variables, extra_env)
     # mpiexec fails on hosts that lack the driver's working directory, so ranks start in "/" and
     # change to that directory if it exists.
     words += ["-wdir", "/", "/bin/sh", "-c", _SHELL]
-    # -P keeps files in the working directory from shadowing modules; _PLACE locates this dectool.
-    words += [sys.executable, "-P", "-u", "-c", _PYTHON, str(Path.cwd()), _PLACE]
-    return Command(words, variables, under_way)
+    # -P keeps files in the working directory from shadowing modules. The last argument locates
+    # this dectool.
+    words += [sys.executable, "-P", "-u", "-c", _PYTHON, str(Path.cwd()), _PACKAGE_PARENT]
+    return Command(words, variables, max_in_flight)
 
 
 def sigterm_relay() -> int:
@@ -166,23 +167,25 @@ def check_hosts(names: Sequence[str], launcher: Sequence[str]) -> str:
         )
         for name in names
     }
-    limit = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + _HOST_CHECK_TIMEOUT
     errors = []
     for name, trial in trials.items():
         try:
-            said, _ = trial.communicate(timeout=max(0.0, limit - time.monotonic()))
+            output, _ = trial.communicate(timeout=max(0.0, deadline - time.monotonic()))
         except subprocess.TimeoutExpired:
             trial.kill()
             trial.communicate()
-            errors.append(f"host {name} did not respond to {agent[0]} within {_PATIENCE:.0f} s")
+            errors.append(
+                f"host {name} did not respond to {agent[0]} within {_HOST_CHECK_TIMEOUT:.0f} s"
+            )
         else:
             if trial.returncode:
-                words = said.strip() or f"status {trial.returncode}"
-                errors.append(f"cannot launch on host {name}: {words}")
+                reason = output.strip() or f"status {trial.returncode}"
+                errors.append(f"cannot launch on host {name}: {reason}")
     return "; ".join(errors)
 
 
-def _agent(hosts: Sequence[Host], launcher: Sequence[str]) -> list[str]:
+def _resolve_launcher(hosts: Sequence[Host], launcher: Sequence[str]) -> list[str]:
     """Return the launcher with the absolute path that ``mpiexec`` needs."""
     words = list(launcher or _SSH)
     path = shutil.which(words[0])
@@ -196,23 +199,25 @@ def _agent(hosts: Sequence[Host], launcher: Sequence[str]) -> list[str]:
     )
 
 
-def _mpich(hosts: Sequence[Host], agent: str) -> list[str]:
+def _mpich_host_options(hosts: Sequence[Host], agent: str) -> list[str]:
     words = ["-launcher", "ssh", "-launcher-exec", agent, "-hosts", ",".join(map(str, hosts))]
     address = _own_address([host.name for host in hosts])
     return words if address is None else ["-localhost", address, *words]
 
 
-def _open_mpi(vendor: str, hosts: Sequence[Host], agent: Sequence[str]) -> list[str]:
+def _open_mpi_host_options(vendor: str, hosts: Sequence[Host], agent: Sequence[str]) -> list[str]:
     words = ["--host", ",".join(map(str, hosts)), "--map-by", "slot:oversubscribe"]
     named = ["--mca", "plm_rsh_agent"] if vendor == "Open MPI 4" else ["--prtemca", "plm_ssh_agent"]
     return [*words, *named, " ".join(agent)]
 
 
-def _export_options(variables: Mapping[str, str], more: Mapping[str, str]) -> list[str]:
+def _export_options(variables: Mapping[str, str], extra_env: Mapping[str, str]) -> list[str]:
     """Return the Open MPI options that export environment variables; MPICH exports all of them."""
     settings = (name for name in variables if name.startswith(("NCCL_", "DECTOOL_")))
     return [
-        word for name in dict.fromkeys([*defaults(), *more, *settings]) for word in ("-x", name)
+        word
+        for name in dict.fromkeys([*defaults(), *extra_env, *settings])
+        for word in ("-x", name)
     ]
 
 
@@ -223,18 +228,18 @@ def _vendor(launcher: str) -> str:
     Raises:
         BackendError: It is neither MPICH nor Open MPI.
     """
-    said = subprocess.run(
+    output = subprocess.run(
         [launcher, "--version"], capture_output=True, text=True, check=False, timeout=30.0
     ).stdout
-    if "HYDRA" in said:
+    if "HYDRA" in output:
         return "MPICH"
-    if "OpenRTE" in said:
+    if "OpenRTE" in output:
         return "Open MPI 4"
-    if any(name in said for name in ("Open MPI", "PRRTE", "prterun")):
+    if any(name in output for name in ("Open MPI", "PRRTE", "prterun")):
         return "Open MPI"
     raise BackendError(
         "hosts= and runs under a job scheduler require the launcher of MPICH or Open MPI, but "
-        f"{launcher} reports: {said.strip()[:200] or 'nothing'}"
+        f"{launcher} reports: {output.strip()[:200] or 'nothing'}"
     )
 
 

@@ -20,14 +20,15 @@ from dectool.backends.mpi.job._trace import start_recording
 from dectool.backends.mpi.job._variables import node_local_rank
 from dectool.backends.mpi.memory._rendezvous import open_rendezvous
 from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
-from dectool.backends.mpi.messages._beside import Beside, threads_may_call
-from dectool.backends.mpi.messages._courier import Courier
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._objects import gather, post_object, receive_objects
-from dectool.backends.mpi.messages._records import Records
+from dectool.backends.mpi.messages._progress_thread import ProgressThread, threads_may_call
+from dectool.backends.mpi.messages._records import StepRecorder
+from dectool.backends.mpi.messages._send_flusher import SendFlusher
 from dectool.backends.mpi.messages._streams import open_streams
+from dectool.backends.mpi.operations._clock import MPIClock
 from dectool.backends.mpi.operations._ledger import mismatches
-from dectool.backends.mpi.operations._operations import MPIClock, MPIOperations
+from dectool.backends.mpi.operations._operations import MPIOperations
 from dectool.backends.mpi.windows._service import WindowService
 from dectool.communicator import Communicator, Outcome, Settings, StopRun, _ambient, seeded_process
 from dectool.communicator.arrays._devices import install
@@ -56,7 +57,7 @@ def check_outermost() -> None:
         )
 
 
-class Share(NamedTuple):
+class RankOutcome(NamedTuple):
     """One rank's contribution to the outcome; the value is pickled."""
 
     value: bytes
@@ -70,7 +71,7 @@ class Share(NamedTuple):
     recorder: TraceRecorder | None
 
 
-class Terms(NamedTuple):
+class RankOptions(NamedTuple):
     """The settings that every rank needs before it unpickles the job.
 
     See :class:`dectool.communicator.Settings`; ``seeds`` is whether to seed the global RNGs.
@@ -82,9 +83,30 @@ class Terms(NamedTuple):
     seeds: bool = True
 
 
+class JobSpec(NamedTuple):
+    """What the driver sends to the ranks for one run.
+
+    Attributes:
+        paths: The driver's ``sys.path``.
+        sources: The lines of a program that has no file, by file name.
+        options: The settings that a rank needs first.
+        changes: Module-level values that differ from their files, each pickled with its name.
+        modules: Names of the user's own modules.
+        job: The pickled program, arguments and settings. A rank loads them inside the run, which
+            reports an error in that like any other.
+    """
+
+    paths: list[str]
+    sources: dict[str, list[str]]
+    options: RankOptions
+    changes: list[bytes]
+    modules: set[str]
+    job: bytes
+
+
 def execute(
     job: Job,
-    terms: Terms,
+    options: RankOptions,
     world: MPI.Intracomm,
     *,
     tell: Callable[[str], None],
@@ -95,7 +117,7 @@ def execute(
 
     Args:
         job: Returns program, arguments and settings.
-        terms: Timeouts [s], and the number of ranks per node if it was given.
+        options: Timeouts [s], and the number of ranks per node if it was given.
         world: A dedicated MPI communicator.
         tell: Prints the report of a stall.
         failed: Called with this rank's exception, or :class:`PeerFailed`, before the others end.
@@ -110,61 +132,63 @@ def execute(
     global _running
     _running = True
     nodes = _find_nodes(world)
-    node = nodes.local_ranks
+    local_ranks = nodes.local_ranks
     # Cores are counted over all ranks of the node, since each rank may be bound to its own cores.
     cores = len(frozenset().union(*nodes.local_comm.allgather(core_numbers())))
-    rendezvous = open_rendezvous(nodes.local_comm, node, cores)
-    assign_gpu(local_rank := node_local_rank(node.index(world.rank)))
-    session = Session(own_device(local_rank), everywhere=nodes.have_devices, timeout=terms.timeout)
-    arrays = install(session.arrays)
+    rendezvous = open_rendezvous(nodes.local_comm, local_ranks, cores)
+    assign_gpu(local_rank := node_local_rank(local_ranks.index(world.rank)))
+    session = Session(
+        own_device(local_rank), everywhere=nodes.have_devices, timeout=options.timeout
+    )
+    previous_arrays = install(session.arrays)
     engine = MPIEngine(
         world,
-        terms.stall_timeout,
-        terms.timeout,
+        options.stall_timeout,
+        options.timeout,
         tell,
-        SharedBuffers({rank: number for number, rank in enumerate(node)}, cores),
+        SharedBuffers({rank: number for number, rank in enumerate(local_ranks)}, cores),
         rendezvous,
     )
     engine.devices = session
-    if len(node) < world.size and threads_may_call():
-        engine.beside = Beside(engine.another(world.Dup()), engine)
+    if len(local_ranks) < world.size and threads_may_call():
+        engine.progress_thread = ProgressThread(engine.create_sibling(world.Dup()), engine)
     elif threads_may_call():
-        engine.courier = Courier(engine.forget_sent)
+        engine.send_flusher = SendFlusher(engine.release_sent)
     windows = engine.windows = WindowService(engine, world.Dup())
-    local_size = terms.local_size or nodes.common_size
+    local_size = options.local_size or nodes.common_size
     settings: Settings | None = None
-    share: Share | None = None
+    outcome: RankOutcome | None = None
     settled = False
     try:
         try:
-            if len(node) < world.size:
-                engine.use_streams(open_streams(world, node, tell))
+            if len(local_ranks) < world.size:
+                engine.use_streams(open_streams(world, local_ranks, tell))
             program, args, settings = job()
-            if terms.local_size is None:
+            if options.local_size is None:
                 settings = settings._replace(node_sizes=nodes.sizes)
             session.deterministic = settings.deterministic
-            records = Records(engine, settings.observer, reached)
-            with seeded_process(settings.seed, world.rank) if terms.seeds else nullcontext():
-                share = _run(program, args, settings, engine, local_size, node, records)
-            how = RETURNED
+            records = StepRecorder(engine, settings.observer, reached)
+            with seeded_process(settings.seed, world.rank) if options.seeds else nullcontext():
+                outcome = _run(program, args, settings, engine, local_size, local_ranks, records)
+            ending = RETURNED
         except BaseException as error:
-            how = STOPPED if isinstance(error, PeerFailed) else FAILED
+            ending = STOPPED if isinstance(error, PeerFailed) else FAILED
             failed(error)
-        unreceived = [(source, world.rank, channel) for source, channel in engine.finish(how)]
+        unreceived = [(source, world.rank, channel) for source, channel in engine.finish(ending)]
         settled = True
     finally:
         _running = False
-        if engine.courier is not None:
-            engine.courier.stop()
+        if engine.send_flusher is not None:
+            engine.send_flusher.stop()
         try:
             session.disconnect()
             windows.close(settled=settled)
             if settled:
                 session.free()
         finally:
-            install(arrays)
-        if engine.beside is not None:
-            engine.beside.close(settled=settled)
+            install(previous_arrays)
+        if engine.progress_thread is not None:
+            engine.progress_thread.close(settled=settled)
         if engine.streams is not None:
             if settled:  # a rank may still be receiving a message that its program has left
                 world.Barrier()
@@ -173,10 +197,10 @@ def execute(
         engine.rendezvous = None
     if not engine.all_returned:
         return None
-    assert share is not None
+    assert outcome is not None
     assert settings is not None
-    shares = gather(world, share._replace(unreceived=unreceived))
-    return None if shares is None else _outcome(shares, settings)
+    outcomes = gather(world, outcome._replace(unreceived=unreceived))
+    return None if outcomes is None else _merge_outcomes(outcomes, settings)
 
 
 def _run(
@@ -186,8 +210,9 @@ def _run(
     engine: MPIEngine,
     local_size: int,
     node: Sequence[int],
-    records: Records,
-) -> Share:
+    records: StepRecorder,
+) -> RankOutcome:
+    """Run the program, complete what it has left pending, and return this rank's outcome."""
     rank = engine.comm.rank
     clock = MPIClock(engine, settings, records)
     comm = Communicator(MPIOperations(engine, clock, local_size=local_size), settings)
@@ -208,8 +233,18 @@ def _run(
     if engine.windows is not None:
         engine.windows.drain()
     packed = pack_value(value, rank)
-    devices = engine.devices.transports, engine.ledger.checksums if engine.ledger else {}
-    return Share(packed, spent, *engine.sent, (), records.kept, *devices, engine.recorder)
+    messages, nbytes = engine.sent
+    return RankOutcome(
+        value=packed,
+        seconds=spent,
+        messages=messages,
+        bytes=nbytes,
+        unreceived=(),  # known only once all ranks have ended
+        records=records.kept,
+        transports=engine.devices.transports,
+        checksums=engine.ledger.checksums if engine.ledger else {},
+        recorder=engine.recorder,
+    )
 
 
 def _common_start(engine: MPIEngine, node: Sequence[int]) -> float:
@@ -228,34 +263,35 @@ def _common_start(engine: MPIEngine, node: Sequence[int]) -> float:
         readings = [mine, *receive_objects(engine, others, _START)]
         for other in others:
             post_object(engine, readings, other, _START)
-    return float(max(readings[near] for near in node))
+    return float(max(readings[member] for member in node))
 
 
-def _outcome(shares: Sequence[Share], settings: Settings) -> Outcome:
+def _merge_outcomes(outcomes: Sequence[RankOutcome], settings: Settings) -> Outcome:
+    """Combine the outcomes of all ranks, and replay their records to the observer."""
     observer = settings.observer
     if observer is not None and not observer.live:
-        for records in zip(*(share.records for share in shares), strict=True):
+        for records in zip(*(outcome.records for outcome in outcomes), strict=True):
             if observer.collect(observation(records)):
                 break
-    recorders = [share.recorder for share in shares if share.recorder is not None]
+    recorders = [outcome.recorder for outcome in outcomes if outcome.recorder is not None]
     return Outcome(
-        values=[share.value for share in shares],
-        times=[share.seconds for share in shares],
-        messages=sum(share.messages for share in shares),
-        bytes=sum(share.bytes for share in shares),
+        values=[outcome.value for outcome in outcomes],
+        times=[outcome.seconds for outcome in outcomes],
+        messages=sum(outcome.messages for outcome in outcomes),
+        bytes=sum(outcome.bytes for outcome in outcomes),
         trace=merged_trace(recorders) if recorders else None,
-        unreceived=mismatches([share.checksums for share in shares])
-        or [lost for share in shares for lost in share.unreceived],
+        unreceived=mismatches([outcome.checksums for outcome in outcomes])
+        or [lost for outcome in outcomes for lost in outcome.unreceived],
         observer=observer,
         transports={
             (rank, other): transport
-            for rank, share in enumerate(shares)
-            for other, transport in sorted(share.transports.items())
+            for rank, outcome in enumerate(outcomes)
+            for other, transport in sorted(outcome.transports.items())
         },
     )
 
 
-class _Nodes(NamedTuple):
+class _NodeLayout(NamedTuple):
     """The nodes that MPI reports.
 
     Attributes:
@@ -273,23 +309,25 @@ class _Nodes(NamedTuple):
     have_devices: bool
 
 
-def _find_nodes(world: MPI.Intracomm) -> _Nodes:
+def _find_nodes(world: MPI.Intracomm) -> _NodeLayout:
     """Return the nodes of a job.
 
     The result is cached on ``world``: computing it takes as long as the rest of a short run.
     """
     from mpi4py import MPI
 
-    kept: object = world.Get_attr(_node_key())
-    if not isinstance(kept, _Nodes):
+    layout: object = world.Get_attr(_node_key())
+    if not isinstance(layout, _NodeLayout):
         node = world.Split_type(MPI.COMM_TYPE_SHARED)
         ranks = node.allgather(world.rank)
         everyone = world.allgather((len(ranks), min(ranks), has_device()))
         sizes, leaders, devices = zip(*everyone, strict=True)
         runs = tuple(len(list(run)) for _, run in itertools.groupby(leaders))
-        kept = _Nodes(node, ranks, sizes[0] if len(set(sizes)) == 1 else 1, runs, all(devices))
-        world.Set_attr(_node_key(), kept)
-    return kept
+        layout = _NodeLayout(
+            node, ranks, sizes[0] if len(set(sizes)) == 1 else 1, runs, all(devices)
+        )
+        world.Set_attr(_node_key(), layout)
+    return layout
 
 
 @cache

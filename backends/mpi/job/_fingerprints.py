@@ -38,7 +38,9 @@ def fingerprint(value: Any, modules: Container[str] = ()) -> str:
 
 
 def _summary(value: Any, modules: Container[str], budget: list[int], depth: int) -> str:
-    def of(item: Any) -> str:
+    """Return the fingerprint of a value; ``budget[0]`` counts the items that may still be read."""
+
+    def summarize(item: Any) -> str:
         return _summary(item, modules, budget, depth + 1)
 
     kind = type(value)
@@ -48,21 +50,25 @@ def _summary(value: Any, modules: Container[str], budget: list[int], depth: int)
     if issubclass(kind, (type, FunctionType)):
         return str(value.__qualname__)
     if name in ("numpy.ndarray", "torch.Tensor"):
-        small = math.prod(value.shape) <= _MAX_ITEMS
-        return of(value.tolist()) if small else f"<array {tuple(value.shape)}>"
+        is_small = math.prod(value.shape) <= _MAX_ITEMS
+        return summarize(value.tolist()) if is_small else f"<array {tuple(value.shape)}>"
     if dataclasses.is_dataclass(kind):
-        return of({f.name: getattr(value, f.name, None) for f in dataclasses.fields(kind)})
+        return summarize({f.name: getattr(value, f.name, None) for f in dataclasses.fields(kind)})
     if kind in (SimpleNamespace, argparse.Namespace) or (
         kind.__module__ in modules and not issubclass(kind, (dict, list, tuple))
     ):
         state = getattr(value, "__dict__", {})
-        return of({key: item for key, item in state.items() if not key.startswith("_")})
+        return summarize({key: item for key, item in state.items() if not key.startswith("_")})
     if not issubclass(kind, (dict, list, tuple, deque, set, frozenset)):
         return f"<{kind.__name__}>"
     budget[0] -= len(value)
     if budget[0] < 0 or depth > 20:
         return f"<{len(value)} items>"
     if isinstance(value, dict):
-        return "{" + ", ".join(sorted(f"{of(k)}: {of(v)}" for k, v in value.items())) + "}"
-    items = [of(item) for item in value]
+        return (
+            "{"
+            + ", ".join(sorted(f"{summarize(k)}: {summarize(v)}" for k, v in value.items()))
+            + "}"
+        )
+    items = [summarize(item) for item in value]
     return "[" + ", ".join(sorted(items) if isinstance(value, (set, frozenset)) else items) + "]"

@@ -40,8 +40,8 @@ terminate the rank, and SIGCHLD reports its exit.
 """
 
 _BUFFER_BYTES = 1 << 20
-_LOOKS = 5.0
-_PRINTED = 8e6
+_PARENT_CHECK_INTERVAL = 5.0
+_OUTPUT_RATE = 8e6
 """Rate limit on the combined output of all ranks [byte/s]; results are exempt.
 
 Open MPI's launcher gives reading priority over writing. If ranks print faster than it reads, its
@@ -74,18 +74,18 @@ class Guard:
         self._channel = channel
         self._jobs = bytearray()
         self._outgoing = bytearray()
-        self._seconds_per_byte = told_size() / _PRINTED
-        self._prints_from = 0.0
-        self._listens = rank == 0
-        self._leaving = False
+        self._seconds_per_byte = told_size() / _OUTPUT_RATE
+        self._next_print_at = 0.0
+        self._reads_jobs = rank == 0
+        self._is_exiting = False
         self._kill_at = math.inf
-        self._code: int | None = None
+        self._exit_code: int | None = None
         for pipe in (0, channel, jobs, *inputs):
             os.set_blocking(pipe, False)
-        self._alarm, wakes = os.pipe()
-        for pipe in (self._alarm, wakes):
+        self._signal_pipe, signal_sink = os.pipe()
+        for pipe in (self._signal_pipe, signal_sink):
             os.set_blocking(pipe, False)
-        signal.set_wakeup_fd(wakes)
+        signal.set_wakeup_fd(signal_sink)
         for number in SIGNALS:
             signal.signal(number, _ignore_signal)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
@@ -94,107 +94,117 @@ class Guard:
         """Run the event loop until the rank has returned or the job is terminated; then exit."""
         # A launcher's writes may fill only half of each page of the pipe.
         about = {"pid": self._child, "host": socket.gethostname(), "room": widen(0) // 2}
-        self._say("here", json.dumps(about).encode())
-        self._look_after_child()
-        while self._code is None or not self._leaving or self._outgoing:
-            full = len(self._outgoing) > _BUFFER_BYTES
-            rests = self._prints_from - time.monotonic()
-            readable = [self._alarm, *(() if full else self._open_inputs(rests > 0.0))]
-            if self._listens and len(self._jobs) < _BUFFER_BYTES:
+        self._send_frame("here", json.dumps(about).encode())
+        self._reap_child()
+        while self._exit_code is None or not self._is_exiting or self._outgoing:
+            is_full = len(self._outgoing) > _BUFFER_BYTES
+            throttled_for = self._next_print_at - time.monotonic()
+            readable = [
+                self._signal_pipe,
+                *(() if is_full else self._open_inputs(throttled_for > 0.0)),
+            ]
+            if self._reads_jobs and len(self._jobs) < _BUFFER_BYTES:
                 readable.append(0)
             writable = [pipe for pipe, data in self._writes() if data]
-            pause = rests if rests > 0.0 else _LOOKS
-            left = self._kill_at - time.monotonic()
-            if left <= 0.0:
-                self._end_child()
-            read, written = ready(readable, writable, left if 0.0 < left < pause else pause)
-            if self._alarm in read:
-                self._obey()
+            pause = throttled_for if throttled_for > 0.0 else _PARENT_CHECK_INTERVAL
+            until_kill = self._kill_at - time.monotonic()
+            if until_kill <= 0.0:
+                self._kill_child()
+            read, written = ready(
+                readable, writable, until_kill if 0.0 < until_kill < pause else pause
+            )
+            if self._signal_pipe in read:
+                self._handle_signals()
             if 0 in read:
-                self._listen()
+                self._read_job()
             for pipe, data in self._writes():
                 if pipe in written:
                     self._write(pipe, data)
             for pipe in read & self._inputs.keys():
-                self._pass_on(pipe)
+                self._forward_pipe(pipe)
+            # The launcher has died, so nobody would read the rank's output or end it.
             if os.getppid() != self._parent:
-                self._end_child()
+                self._kill_child()
                 os._exit(1)
         os._exit(0)
 
-    def _open_inputs(self, resting: bool) -> list[int]:
+    def _open_inputs(self, is_throttled: bool) -> list[int]:
         """Return the rank's pipes to read, without its output while the rate limit applies."""
         return [
-            pipe for pipe, stream in self._inputs.items() if not resting or stream not in (OUT, ERR)
+            pipe
+            for pipe, stream in self._inputs.items()
+            if not is_throttled or stream not in (OUT, ERR)
         ]
 
     def _writes(self) -> list[tuple[int, bytearray]]:
         return [(self._channel, self._outgoing), (self._jobs_pipe, self._jobs)]
 
     def _write(self, pipe: int, data: bytearray) -> None:
+        """Write what fits into a pipe; exit if the channel to the driver is broken."""
         try:
             write_some(pipe, data)
         except OSError:
             data.clear()
             if pipe == self._channel:
-                self._end_child()
+                self._kill_child()
                 os._exit(1)
 
-    def _say(self, kind: str, content: bytes = b"") -> None:
+    def _send_frame(self, kind: str, content: bytes = b"") -> None:
         self._outgoing += packets(self._rank, GUARD, encode_frame(kind, content))
 
-    def _pass_on(self, pipe: int) -> None:
+    def _forward_pipe(self, pipe: int) -> None:
         """Forward the content of a pipe; output printed before a frame goes first."""
         data = read_some(pipe)
         stream = self._inputs.get(pipe)
         if data and stream == REPORT:
             for text in (OUT, ERR):
                 if self._pipes[text] in self._inputs:
-                    self._pass_on(self._pipes[text])
+                    self._forward_pipe(self._pipes[text])
         if data and stream in (OUT, ERR):
-            since = max(self._prints_from, time.monotonic())
-            self._prints_from = since + len(data) * self._seconds_per_byte
+            since = max(self._next_print_at, time.monotonic())
+            self._next_print_at = since + len(data) * self._seconds_per_byte
         if data and stream is not None:
             self._outgoing += packets(self._rank, stream, data)
         elif data is not None:
             self._inputs.pop(pipe, None)
 
-    def _listen(self) -> None:
+    def _read_job(self) -> None:
         """Read a chunk of a job and acknowledge it; the driver never sends more than fits."""
         data = read_some(0)
         if data:
             self._jobs += data
-            self._say("read", str(len(data)).encode())
+            self._send_frame("read", str(len(data)).encode())
         elif data is not None:
-            self._listens = False
+            self._reads_jobs = False
 
-    def _obey(self) -> None:
-        for number in os.read(self._alarm, CHUNK):
-            if number == signal.SIGUSR1 and self._code is None:
+    def _handle_signals(self) -> None:
+        """Forward pending signals to the rank; after SIGTERM, start the timer for SIGKILL."""
+        for number in os.read(self._signal_pipe, CHUNK):
+            if number == signal.SIGUSR1 and self._exit_code is None:
                 os.kill(self._child, signal.SIGUSR1)
             elif number == signal.SIGTERM or number in RELAYS.values():
-                self._leaving = self._leaving or number == signal.SIGTERM
-                if self._code is None and self._kill_at == math.inf:
+                self._is_exiting = self._is_exiting or number == signal.SIGTERM
+                if self._exit_code is None and self._kill_at == math.inf:
                     self._kill_at = time.monotonic() + SAVE_TIMEOUT
                     os.kill(self._child, signal.SIGTERM)
-        self._look_after_child()
+        self._reap_child()
 
-    def _look_after_child(self) -> None:
+    def _reap_child(self) -> None:
         """If the rank has exited, forward its remaining output and then report the exit."""
-        if self._code is not None:
+        if self._exit_code is not None:
             return
         pid, status = os.waitpid(self._child, os.WNOHANG)
         if pid:
-            self._code = os.waitstatus_to_exitcode(status)
+            self._exit_code = os.waitstatus_to_exitcode(status)
             for pipe in list(self._inputs):
-                self._pass_on(pipe)
-            self._say("ended", str(self._code).encode())
+                self._forward_pipe(pipe)
+            self._send_frame("ended", str(self._exit_code).encode())
             # After a failure the guard stays alive, because mpiexec may not forward signals to a
             # host that has no processes left.
-            self._leaving = self._leaving or self._code == 0
+            self._is_exiting = self._is_exiting or self._exit_code == 0
 
-    def _end_child(self) -> None:
-        if self._code is None:
+    def _kill_child(self) -> None:
+        if self._exit_code is None:
             os.kill(self._child, signal.SIGKILL)
 
 

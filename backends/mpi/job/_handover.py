@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from dectool.backends.mpi.memory._shared_memory import Place, SharedMemory, attach
+from dectool.backends.mpi.memory._shared_memory import MemoryHandle, SharedMemory, attach
 
 LARGE = 1 << 20
 """Minimum size of a result that is passed through shared memory [byte]."""
@@ -22,7 +22,7 @@ _PLACE = struct.Struct("<3q16s")
 
 
 @contextmanager
-def laid_out(content: bytes) -> Iterator[bytes | None]:
+def share_result(content: bytes) -> Iterator[bytes | None]:
     """Copy bytes to shared memory for the duration of the block; yield its packed location.
 
     Yields ``None`` if shared memory is unavailable.
@@ -36,9 +36,9 @@ def laid_out(content: bytes) -> Iterator[bytes | None]:
     yield _PLACE.pack(*memory.place)
 
 
-def look(place: bytes) -> memoryview | None:
+def map_result(place: bytes) -> memoryview | None:
     """Map the memory at a packed location; ``None`` if this process cannot access it."""
     try:
-        return np.frombuffer(attach(Place(*_PLACE.unpack(place))), np.uint8).data
+        return np.frombuffer(attach(MemoryHandle(*_PLACE.unpack(place))), np.uint8).data
     except OSError:
         return None

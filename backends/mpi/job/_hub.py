@@ -65,8 +65,8 @@ class Hub:
         secret = os.urandom(32)
         self._values: list[Any] = [None] * size
         self._result: list[Any] = []
-        self._arrived = threading.Barrier(size, self._complete_round)
-        self._left = threading.Semaphore(0)
+        self._barrier = threading.Barrier(size, self._complete_round)
+        self._members_gone = threading.Semaphore(0)
         self._has_ended = threading.Event()
         self._listener = Listener(Credentials(secret, encrypts=False), _PATIENCE)
         self._listener.services["gather"] = self._serve
@@ -80,17 +80,18 @@ class Hub:
         self._result = self._values.copy()
 
     def _serve(self, connection: Connection, hello: dict[str, Any]) -> None:
+        """Answer one member's all-gathers; if it leaves before the last, end the hub for all."""
         try:
             is_last = False
             while not is_last:
                 self._values[hello["rank"]], is_last = connection.read_json()
-                self._arrived.wait()
+                self._barrier.wait()
                 connection.write_json(self._result)
         except (OSError, threading.BrokenBarrierError):
-            self._arrived.abort()
+            self._barrier.abort()
             self._has_ended.set()
         finally:
-            self._left.release()
+            self._members_gone.release()
 
     def _hold(self, connection: Connection, hello: dict[str, Any]) -> None:
         """Keep a connection open until the hub ends."""
@@ -99,13 +100,13 @@ class Hub:
     def close(self) -> None:
         """Wait until every member has been sent the result of its last all-gather, and end."""
         for _ in self._values:
-            self._left.acquire()
+            self._members_gone.acquire()
         self._has_ended.set()
         self._listener.close()
 
 
 @final
-class Member:
+class HubClient:
     """A process's connections to a hub.
 
     Raises:
@@ -118,6 +119,7 @@ class Member:
         self._watch = self._connect({"service": "watch"})
 
     def _connect(self, hello: dict[str, Any]) -> Connection:
+        """Return an authenticated connection to the service that ``hello`` names."""
         host, port, name, secret = self._invitation
         connection = dial(Address(host, port, name), _PATIENCE, _PATIENCE)
         try:

@@ -13,9 +13,9 @@ from dectool._utils._unpickling import unpickle, unpickle_result
 from dectool.backends._jobs._endings import GraceExpired, StalledError
 from dectool.backends._jobs._failure import Failure, error_of, failure_of
 from dectool.backends._jobs._pack import dumps, values_on_demand
-from dectool.backends.mpi.job._execute import Terms, execute
+from dectool.backends.mpi.job._execute import RankOptions, execute
 from dectool.backends.mpi.job._variables import mpiexec, told_size
-from dectool.backends.mpi.job._watch import Witness
+from dectool.backends.mpi.job._watch import DeathReporter
 from dectool.backends.mpi.messages._objects import broadcast
 from dectool.communicator import Outcome, Settings
 from dectool.errors import ArgumentError, BackendError
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 
-_READING = 1.0
+_OUTPUT_DELAY = 1.0
 """Time allowed for the launcher to forward the last output of a job [s]."""
 
 _thread: int | None = None
@@ -60,9 +60,9 @@ def join(
             f"or pass n={world.size}"
         )
     _check_thread(world)
-    own = world.Dup()
-    mine: list[Failure] = []
-    witness = Witness(
+    run_comm = world.Dup()
+    own_failures: list[Failure] = []
+    reporter = DeathReporter(
         f"[{world.rank}] rank {world.rank} of {world.size} on {MPI.Get_processor_name()} "
         "terminated during a run: it was killed, crashed, or exited without returning",
         world.bcast(os.urandom(8).hex()),
@@ -70,25 +70,27 @@ def join(
     try:
         outcome = execute(
             lambda: (program, args, settings),
-            Terms(settings.stall_timeout, settings.timeout, settings.local_size, seeds),
-            own,
+            RankOptions(settings.stall_timeout, settings.timeout, settings.local_size, seeds),
+            run_comm,
             tell=lambda text: print(f"[{world.rank}] {text}", file=sys.stderr, flush=True),
-            failed=lambda error: mine.append(failure_of(error)),
-            reached=_unseen if settings.observer is None else settings.observer.advance,
+            failed=lambda error: own_failures.append(failure_of(error)),
+            reached=_ignore_step if settings.observer is None else settings.observer.advance,
         )
     except (GraceExpired, StalledError) as error:
-        witness.silence()
-        _abort(world, mine, error)
+        reporter.silence()
+        _abort(world, own_failures, error)
         raise
     except BaseException:
-        witness.release()
+        reporter.release()
         raise
-    witness.release()
-    own.Free()
-    packed = world.allgather((MPI.Get_processor_name(), dumps(mine[0] if mine else None)))
-    places = {rank: host for rank, (host, _) in enumerate(packed)}
+    reporter.release()
+    run_comm.Free()
+    packed = world.allgather(
+        (MPI.Get_processor_name(), dumps(own_failures[0] if own_failures else None))
+    )
+    hosts = {rank: host for rank, (host, _) in enumerate(packed)}
     failures = {rank: unpickle(failure, "communicator") for rank, (_, failure) in enumerate(packed)}
-    failure = error_of({rank: each for rank, each in failures.items() if each}, world.size, places)
+    failure = error_of({rank: each for rank, each in failures.items() if each}, world.size, hosts)
     if failure is not None:
         raise failure
     # The observer may hold functions of a script, which pickle cannot send.
@@ -97,29 +99,29 @@ def join(
     return shared._replace(values=values_on_demand(shared.values))
 
 
-def _unseen(step: int) -> None:
+def _ignore_step(step: int) -> None:
     del step
 
 
 def _check_thread(world: MPI.Intracomm) -> None:
     """Check that one thread starts all runs; with several, the order may differ between ranks."""
     global _thread
-    mine = threading.get_ident()
-    _thread = _thread or mine
+    current = threading.get_ident()
+    _thread = _thread or current
     advice = (
         "under mpiexec all processes must start the same runs in the same order, so start them "
         "from one thread; without mpiexec, the threads of a script may share a dectool.Cluster"
     )
-    if _thread != mine:
+    if _thread != current:
         raise BackendError(f"another thread of this process has joined the job: {advice}")
     names = world.allgather(threading.current_thread().name)
     if len(set(names)) > 1:
         raise BackendError(f"this run was started by threads {sorted(set(names))}: {advice}")
 
 
-def _abort(world: MPI.Intracomm, mine: Sequence[Failure], error: BaseException) -> None:
+def _abort(world: MPI.Intracomm, own_failures: Sequence[Failure], error: BaseException) -> None:
     """Print this rank's failure and abort the job, because other ranks do not stop."""
-    text = mine[0].text if mine else str(error)
+    text = own_failures[0].text if own_failures else str(error)
     print(f"[{world.rank}] {text}", file=sys.stderr, flush=True)
     abort_job(world)
 
@@ -127,5 +129,5 @@ def _abort(world: MPI.Intracomm, mine: Sequence[Failure], error: BaseException) 
 def abort_job(world: MPI.Intracomm) -> None:
     """Make the launcher terminate all ranks."""
     # When the job ends, the launcher drops output that it has not read yet.
-    time.sleep(_READING)
+    time.sleep(_OUTPUT_DELAY)
     world.Abort(1)

@@ -36,11 +36,11 @@ from dectool._utils._unpickling import unmarshal_code, unpickle
 from dectool.backends._jobs._pack import dumps
 from dectool.backends.mpi.job._fingerprints import fingerprint
 
-Place = tuple[str, ...]
+QualifiedName = tuple[str, ...]
 """A qualified name: the module, then a variable, or a class and its attribute."""
 
 _PLAIN = {type(None), bool, int, float, complex, str, bytes}
-_MOST = 1000
+_MAX_ITEMS = 1000
 """Maximum number of items in a setting; larger objects are treated as data."""
 
 _PURE = (
@@ -49,11 +49,11 @@ _PURE = (
 )  # fmt: skip
 
 
-_foreign: dict[str, ModuleType] = {}
+_installed_modules: dict[str, ModuleType] = {}
 """Cache of the standard-library and installed modules by name; there are thousands of them."""
 
 
-class _File(NamedTuple):
+class _ParsedSource(NamedTuple):
     """The parsed source file of a module.
 
     Attributes:
@@ -63,13 +63,13 @@ class _File(NamedTuple):
         codes: Code objects of all functions.
     """
 
-    values: Mapping[Place, ast.expr]
+    values: Mapping[QualifiedName, ast.expr]
     names: frozenset[str]
-    functions: frozenset[Place]
+    functions: frozenset[QualifiedName]
     codes: frozenset[CodeType]
 
 
-class _Function(NamedTuple):
+class _FunctionSpec(NamedTuple):
     """A function that the file does not contain, to be rebuilt in the rank's module."""
 
     code: bytes
@@ -83,25 +83,25 @@ def find_loaded() -> dict[str, Any]:
     return {name: module.__spec__ for name, module in _own_modules()}
 
 
-def changes(known: set[Place]) -> dict[Place, Any]:
+def changes(known: set[QualifiedName]) -> dict[QualifiedName, Any]:
     """Return the values in modules that differ from their files.
 
     Args:
         known: Places sent to these ranks before, which are always sent again; updated in place.
     """
-    changed: dict[Place, Any] = {}
+    changed: dict[QualifiedName, Any] = {}
     for name, module in _own_modules():
-        file = _read(str(module.__file__))
+        file = _read_source(str(module.__file__))
         if file is None:
             continue
         for place, value in _contents(module):
-            if _differs(module, place, value, file, told=(name, *place) in known):
-                changed[name, *place] = _sent(value, name)
+            if _differs(module, place, value, file, was_sent=(name, *place) in known):
+                changed[name, *place] = _prepare_to_send(value, name)
     known.update(changed)
     return changed
 
 
-def pack(changed: Mapping[Place, Any]) -> list[bytes]:
+def pack(changed: Mapping[QualifiedName, Any]) -> list[bytes]:
     """Pickle the result of :func:`changes`; a warning names values that cannot be pickled."""
     sent = []
     for place, value in changed.items():
@@ -116,7 +116,7 @@ def pack(changed: Mapping[Place, Any]) -> list[bytes]:
     return sent
 
 
-def fingerprints(names: Collection[str], modules: Container[str]) -> dict[Place, str]:
+def fingerprints(names: Collection[str], modules: Container[str]) -> dict[QualifiedName, str]:
     """Return fingerprints of the public values in ``names``, a subset of the user's ``modules``."""
     summaries = {}
     for name in names:
@@ -126,7 +126,9 @@ def fingerprints(names: Collection[str], modules: Container[str]) -> dict[Place,
     return summaries
 
 
-def warn_of_differences(theirs: Mapping[Place, str], sent: Container[Place]) -> None:
+def warn_of_differences(
+    theirs: Mapping[QualifiedName, str], sent: Container[QualifiedName]
+) -> None:
     """Warn of computed settings that have other values on rank 0, given its fingerprints."""
     modules = dict(_own_modules())
     differing = []
@@ -148,8 +150,11 @@ def warn_of_differences(theirs: Mapping[Place, str], sent: Container[Place]) -> 
         )
 
 
-def _is_as_in_file(module: ModuleType, place: Place, summary: str, modules: Container[str]) -> bool:
-    file = _read(str(module.__file__))
+def _is_as_in_file(
+    module: ModuleType, place: QualifiedName, summary: str, modules: Container[str]
+) -> bool:
+    """Return whether ``summary`` is the fingerprint of the value that the source file assigns."""
+    file = _read_source(str(module.__file__))
     if file is not None and place in file.values:
         with suppress(Exception):
             return fingerprint(_evaluate(file.values[place], module), modules) == summary
@@ -165,27 +170,27 @@ def apply(sent: Sequence[bytes]) -> None:
             owner: Any = importlib.import_module(name)
             for part in outer:
                 owner = getattr(owner, part)
-            _put(owner, last, value, vars(sys.modules[name]))
+            _assign(owner, last, value, vars(sys.modules[name]))
 
 
-def _put(owner: Any, name: str, value: Any, scope: dict[str, Any]) -> None:
+def _assign(owner: Any, name: str, value: Any, scope: dict[str, Any]) -> None:
     """Set an attribute; containers are updated in place, since other modules may refer to them."""
-    before = vars(owner).get(name)
-    if isinstance(value, _Function):
+    current = vars(owner).get(name)
+    if isinstance(value, _FunctionSpec):
         code = unmarshal_code(value.code, "parent or child")
-        made = FunctionType(code, scope, value.name, value.defaults)
-        made.__kwdefaults__ = value.keywords
-        made.__module__ = scope["__name__"]
-        setattr(owner, name, made)
-    elif type(before) is type(value) is list:
-        before[:] = value
-    elif type(before) is type(value) and type(value) in (dict, set):
-        before.clear()
-        before.update(value)
-    elif type(before) is type(value) and (
+        function = FunctionType(code, scope, value.name, value.defaults)
+        function.__kwdefaults__ = value.keywords
+        function.__module__ = scope["__name__"]
+        setattr(owner, name, function)
+    elif type(current) is type(value) is list:
+        current[:] = value
+    elif type(current) is type(value) and type(value) in (dict, set):
+        current.clear()
+        current.update(value)
+    elif type(current) is type(value) and (
         type(value) is SimpleNamespace or _is_record(type(value))
     ):
-        vars(before).update(vars(value))
+        vars(current).update(vars(value))
     else:
         setattr(owner, name, value)
 
@@ -194,7 +199,7 @@ def _own_modules() -> Iterator[tuple[str, ModuleType]]:
     """Yield modules that belong neither to Python nor to an installed package."""
     for name, module in list(sys.modules.items()):
         # Inspecting every module would take ten times as long, as most are not in the CPU cache.
-        if _foreign.get(name) is module:
+        if _installed_modules.get(name) is module:
             continue
         spec = module.__dict__.get("__spec__") if type(module) is ModuleType else None
         if spec is None:
@@ -204,12 +209,12 @@ def _own_modules() -> Iterator[tuple[str, ModuleType]]:
             or name.partition(".")[0] in ("__main__", "dectool")
             or is_installed(spec.origin)
         ):
-            _foreign[name] = module
+            _installed_modules[name] = module
         else:
             yield name, module
 
 
-def _contents(module: ModuleType) -> Iterator[tuple[Place, Any]]:
+def _contents(module: ModuleType) -> Iterator[tuple[QualifiedName, Any]]:
     """Yield the public contents of a module, and of the classes it defines."""
     for name, value in list(vars(module).items()):
         # Private names hold per-process state.
@@ -222,54 +227,59 @@ def _contents(module: ModuleType) -> Iterator[tuple[Place, Any]]:
                     yield (name, inner), content
 
 
-def _differs(module: ModuleType, place: Place, value: Any, file: _File, *, told: bool) -> bool:
+def _differs(
+    module: ModuleType, place: QualifiedName, value: Any, file: _ParsedSource, *, was_sent: bool
+) -> bool:
     """Return whether a value differs from the file, or was sent to the ranks before."""
     if isinstance(value, FunctionType):
         if place in file.functions:
-            return told or value.__code__ not in file.codes
+            return was_sent or value.__code__ not in file.codes
         if len(place) > 1 and value.__module__ in ("collections", "enum"):
-            return told  # a generated method, such as a named tuple's _replace
-        return told or not (place[-1] in file.names or place[-1].startswith("__"))
+            return was_sent  # a generated method, such as a named tuple's _replace
+        return was_sent or not (place[-1] in file.names or place[-1].startswith("__"))
     try:
-        now = _flat(value)
+        current = _canonicalize(value)
     except TypeError:
         return False
-    if told:
+    if was_sent:
         return True
     if place in file.values:
         with suppress(Exception):
-            return bool(repr(_flat(_evaluate(file.values[place], module))) != repr(now))
+            return bool(repr(_canonicalize(_evaluate(file.values[place], module))) != repr(current))
     return place[-1] not in file.names
 
 
-def _sent(value: Any, name: str) -> Any:
-    own = isinstance(value, FunctionType) and value.__module__ == name
-    if not own or value.__closure__:
+def _prepare_to_send(value: Any, module_name: str) -> Any:
+    """Return a value, or the spec of a function that must get the globals of the rank's module."""
+    is_own_function = isinstance(value, FunctionType) and value.__module__ == module_name
+    if not is_own_function or value.__closure__:
         return value
     code = marshal.dumps(value.__code__)
-    return _Function(code, value.__name__, value.__defaults__, value.__kwdefaults__)
+    return _FunctionSpec(code, value.__name__, value.__defaults__, value.__kwdefaults__)
 
 
-def _flat(value: Any, left: list[int] | None = None) -> Any:
+def _canonicalize(value: Any, budget: list[int] | None = None) -> Any:
     """Return plain data in a canonical form, so that equal data have an equal ``repr``.
 
     Raises:
-        TypeError: The value is not plain data, or larger than :data:`_MOST`.
+        TypeError: The value is not plain data, or larger than :data:`_MAX_ITEMS`.
     """
-    left = left or [_MOST]
-    left[0] -= 1
-    if left[0] < 0:
+    budget = budget or [_MAX_ITEMS]
+    budget[0] -= 1
+    if budget[0] < 0:
         raise TypeError
     if type(value) in _PLAIN or isinstance(value, (np.generic, PurePath)):
         return value
     if type(value) in (tuple, list):
-        return [type(value).__name__, *(_flat(each, left) for each in value)]
+        return [type(value).__name__, *(_canonicalize(each, budget) for each in value)]
     if type(value) in (set, frozenset):
-        return sorted(repr(_flat(each, left)) for each in value)
+        return sorted(repr(_canonicalize(each, budget)) for each in value)
     if type(value) is dict:
-        return [(_flat(key, left), _flat(each, left)) for key, each in value.items()]
+        return [
+            (_canonicalize(key, budget), _canonicalize(each, budget)) for key, each in value.items()
+        ]
     if type(value) is SimpleNamespace or _is_record(type(value)):
-        return [type(value).__name__, _flat(dict(vars(value)), left)]
+        return [type(value).__name__, _canonicalize(dict(vars(value)), budget)]
     raise TypeError
 
 
@@ -285,8 +295,10 @@ def _evaluate(expression: ast.expr, module: ModuleType) -> Any:
     """
     for node in ast.walk(expression):
         if isinstance(node, ast.Call):
-            made = vars(module).get(node.func.id) if isinstance(node.func, ast.Name) else None
-            if made is not SimpleNamespace and not (isinstance(made, type) and _is_record(made)):
+            callee = vars(module).get(node.func.id) if isinstance(node.func, ast.Name) else None
+            if callee is not SimpleNamespace and not (
+                isinstance(callee, type) and _is_record(callee)
+            ):
                 raise TypeError
         elif isinstance(node, ast.Name) and not isinstance(vars(module).get(node.id), type):
             raise TypeError
@@ -294,7 +306,8 @@ def _evaluate(expression: ast.expr, module: ModuleType) -> Any:
     return eval(code, {"__builtins__": {}, **vars(module)})
 
 
-def _read(name: str) -> _File | None:
+def _read_source(name: str) -> _ParsedSource | None:
+    """Return the parsed file, cached until it changes; ``None`` if it cannot be parsed."""
     try:
         status = os.stat(name)
         return _parse(name, status.st_mtime_ns, status.st_size)
@@ -303,30 +316,33 @@ def _read(name: str) -> _File | None:
 
 
 @lru_cache(maxsize=4096)
-def _parse(name: str, changed: int, size: int) -> _File:
+def _parse(name: str, mtime_ns: int, size: int) -> _ParsedSource:
+    """Parse a source file; its modification time and size only key the cache."""
     tree = ast.parse(Path(name).read_bytes())
-    values: dict[Place, ast.expr] = {}
-    often: set[Place] = set()
+    values: dict[QualifiedName, ast.expr] = {}
+    computed_or_reassigned: set[QualifiedName] = set()
     for outer, statement in _statements(tree):
         targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
         for target in targets:
             if isinstance(target, ast.Name):
                 place = (*outer, target.id)
-                often |= {place} & values.keys()
-                pure = statement.value is not None and all(
+                computed_or_reassigned |= {place} & values.keys()
+                is_pure = statement.value is not None and all(
                     isinstance(node, _PURE) for node in ast.walk(statement.value)
                 )
-                if pure and isinstance(statement, (ast.Assign, ast.AnnAssign)):
+                if is_pure and isinstance(statement, (ast.Assign, ast.AnnAssign)):
                     values[place] = statement.value  # type: ignore[assignment]
                 else:
-                    often.add(place)
+                    computed_or_reassigned.add(place)
     codes = set(_codes(compile(tree, name, "exec", dont_inherit=True)))
     names = {each for code in codes for each in (*code.co_names, *code.co_varnames)}
-    once = {place: value for place, value in values.items() if place not in often}
-    return _File(once, frozenset(names), frozenset(_functions(tree)), frozenset(codes))
+    constants = {
+        place: value for place, value in values.items() if place not in computed_or_reassigned
+    }
+    return _ParsedSource(constants, frozenset(names), frozenset(_functions(tree)), frozenset(codes))
 
 
-def _statements(tree: ast.Module) -> Iterator[tuple[Place, Any]]:
+def _statements(tree: ast.Module) -> Iterator[tuple[QualifiedName, Any]]:
     """Yield all assignments outside of functions, with the place of the enclosing class."""
     for node in tree.body:
         if isinstance(node, ast.ClassDef):
@@ -339,7 +355,10 @@ def _statements(tree: ast.Module) -> Iterator[tuple[Place, Any]]:
                     yield (), part
 
 
-def _functions(tree: ast.Module | ast.ClassDef, outer: Place = ()) -> Iterator[Place]:
+def _functions(
+    tree: ast.Module | ast.ClassDef, outer: QualifiedName = ()
+) -> Iterator[QualifiedName]:
+    """Yield the names of the functions and methods that have no decorators."""
     for node in tree.body:
         if isinstance(node, ast.FunctionDef) and not node.decorator_list:
             yield (*outer, node.name)
@@ -348,6 +367,7 @@ def _functions(tree: ast.Module | ast.ClassDef, outer: Place = ()) -> Iterator[P
 
 
 def _codes(code: CodeType) -> Iterator[CodeType]:
+    """Yield a code object and all that are nested in it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):

@@ -55,11 +55,11 @@ def packets(rank: int, stream: int, data: bytes) -> bytes:
     )
 
 
-class Packets:
+class PacketParser:
     """Parses the output of ``mpiexec`` into packets; keeps all other text in ``other``.
 
     Example:
-        >>> parser = Packets()
+        >>> parser = PacketParser()
         >>> list(parser.feed(b"A banner." + packets(3, OUT, b"hello") + b"That is"))
         [(3, 0, b'hello')]
         >>> bytes(parser.other)
@@ -95,11 +95,11 @@ def encode_frame(kind: str, content: bytes = b"") -> bytes:
     return _FRAME.pack(kind.encode(), len(content)) + content
 
 
-class Frames:
+class FrameParser:
     """Parses a stream into frames.
 
     Example:
-        >>> parser = Frames()
+        >>> parser = FrameParser()
         >>> list(parser.feed(encode_frame("a", b"12") + encode_frame("b")[:9]))
         [Frame(kind='a', content=b'12')]
         >>> list(parser.feed(encode_frame("b")[9:]))

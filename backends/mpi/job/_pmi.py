@@ -23,7 +23,7 @@ SERVED = "DECTOOL_PMI"
 """The variable that names the job, once a server answers this process."""
 
 
-class Exchange(Protocol):
+class KeyValueExchange(Protocol):
     """How the servers of all ranks reach each other.
 
     Attributes:
@@ -88,6 +88,7 @@ def hide_launcher(*prefixes: str) -> None:
 
 
 def _run_server(main: str, descriptor: int, *args: object) -> NoReturn:
+    """Call "module:function" with the rank's socket, and exit the process."""
     try:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         pkgutil.resolve_name(main)(socket.socket(fileno=descriptor), *args)
@@ -128,7 +129,7 @@ def describe_nodes(nodes: Sequence[int]) -> str:
     return f"(vector,{','.join(f'({first},{n},{count})' for first, n, count in blocks)})"
 
 
-def answer_requests(connection: socket.socket, exchange: Exchange) -> bool:
+def answer_requests(connection: socket.socket, exchange: KeyValueExchange) -> bool:
     """Answer a rank until it leaves; return whether it did so in order, by finalizing MPI."""
     answers = {
         "init": "response_to_init pmi_version=1 pmi_subversion=1 rc=0",

@@ -22,9 +22,15 @@ from dectool.backends._jobs._failure import Failure, error_of, line_of_stack
 from dectool.backends._jobs._pack import pack_job, source_of, unpack_values
 from dectool.backends._jobs._sigterm import SAVE_TIMEOUT, deferred_sigterm
 from dectool.backends.mpi.job._command import CANNOT_START, check_hosts, command, sigterm_relay
-from dectool.backends.mpi.job._execute import Terms
-from dectool.backends.mpi.job._handover import look
-from dectool.backends.mpi.job._modules import Place, changes, find_loaded, pack, warn_of_differences
+from dectool.backends.mpi.job._execute import JobSpec, RankOptions
+from dectool.backends.mpi.job._handover import map_result
+from dectool.backends.mpi.job._modules import (
+    QualifiedName,
+    changes,
+    find_loaded,
+    pack,
+    warn_of_differences,
+)
 from dectool.backends.mpi.job._pipes import CHUNK
 from dectool.backends.mpi.job._streams import FrameStreams, RankFrame
 from dectool.backends.mpi.job._watch import ParentWatch
@@ -33,14 +39,14 @@ from dectool.communicator import Observer, Outcome, Settings
 from dectool.errors import BackendError
 
 _TICK = 0.1
-_HEARD = 2.0
+_SHOW_LAUNCHER_AFTER = 2.0
 """Time after which a run that is still waiting prints the messages of ``mpiexec`` [s]."""
-_START = 60.0
+_START_TIMEOUT = 60.0
 _LEAVE = 30.0
 """Seconds that ranks have, after the last run, to end their threads and run atexit functions."""
-_ANSWER = 1.0
-_QUIET = 0.1
-_MOMENT = 0.2
+_STACK_TIMEOUT = 1.0
+_STACK_POLL = 0.1
+_REPORT_DELAY = 0.2
 
 
 class Processes:
@@ -65,12 +71,12 @@ class Processes:
         launcher: Sequence[str] = (),
     ) -> None:
         self.n = n
-        self._planned = [host.name for host in hosts for _ in range(host.slots)]
+        self._planned_hosts = [host.name for host in hosts for _ in range(host.slots)]
         self._launcher = launcher
         self._ready: set[int] = set()
         self._pids: dict[int, int] = {}
-        self._places: dict[int, str] = {}
-        words, variables, self._under_way = command(n, hosts, launcher, env)
+        self._hosts: dict[int, str] = {}
+        words, variables, self._max_in_flight = command(n, hosts, launcher, env)
         self._output = tempfile.TemporaryFile()  # noqa: SIM115
         self._process = subprocess.Popen(
             words,
@@ -85,12 +91,12 @@ class Processes:
         assert self._process.stdin is not None
         assert self._process.stderr is not None
         self._streams = FrameStreams(self._process.stdin.fileno(), self._process.stderr.fileno())
-        self._said = ""
-        self._read = 0
-        self._given_up = False
+        self._launcher_output = ""
+        self._printed_bytes = 0
+        self._is_cancelled = False
         self._kill_at: float | None = None
         self._loaded = find_loaded()
-        self._changed: set[Place] = set()
+        self._changed: set[QualifiedName] = set()
         self.alive = True
 
     def run(self, program: Callable[..., Any], args: Sequence[Any], settings: Settings) -> Outcome:
@@ -101,15 +107,21 @@ class Processes:
             Exception: The program's exception on the lowest rank that failed.
         """
         job = pack_job(program, args, settings)
-        terms = Terms(settings.stall_timeout, settings.timeout, settings.local_size)
+        options = RankOptions(settings.stall_timeout, settings.timeout, settings.local_size)
         changed = pack(changes(self._changed))
-        content = pickle.dumps(
-            (list(sys.path), source_of(program), terms, changed, set(find_loaded()), job)
+        spec = JobSpec(
+            paths=list(sys.path),
+            sources=source_of(program),
+            options=options,
+            changes=changed,
+            modules=set(find_loaded()),
+            job=job,
         )
+        content = pickle.dumps(spec)
         with deferred_sigterm(self._terminate, self.close):
             try:
                 self._streams.send("job", SIZE.pack(settings.size) + content)
-                outcome = self._await(_Run(settings.size, settings.timeout, settings.observer))
+                outcome = self._await(_RunState(settings.size, settings.timeout, settings.observer))
             except BaseException:
                 # The ranks would otherwise continue: they do not see a Ctrl-C here, for example.
                 self.kill()
@@ -132,7 +144,7 @@ class Processes:
 
     def give_up(self) -> None:
         """Cancel the run that another thread is waiting for; that thread raises an error."""
-        self._given_up = True
+        self._is_cancelled = True
 
     def _terminate(self) -> None:
         """Send SIGTERM to all ranks, and start the grace period for saving checkpoints."""
@@ -141,27 +153,27 @@ class Processes:
         if started:
             self._process.send_signal(sigterm_relay())
 
-    def _await(self, run: _Run) -> Outcome | BaseException:
+    def _await(self, run: _RunState) -> Outcome | BaseException:
         """Print output until the job has completed, failed on all ranks, or run out of time."""
         began = time.monotonic()
         while len(run.settled) < run.size:
-            if self._given_up:
+            if self._is_cancelled:
                 raise BackendError("the processes were terminated by another thread during the run")
             # Poll before reading, so that output written just before the exit is not lost.
             exited = self._process.poll() is not None
             messages = self._streams.pump(0.0 if exited else _TICK)
-            self._note(messages or [], run)
+            self._handle_frames(messages or [], run)
             now = time.monotonic()
-            if now - began > _HEARD:
-                self._show_said()
+            if now - began > _SHOW_LAUNCHER_AFTER:
+                self._print_launcher_output()
             limit = run.limit
             if self._kill_at is not None and run.running:
                 limit = self._kill_at  # a rank that exits first must not cut short another's save
             if (exited and messages is None) or now > limit:
                 break
-            if CANNOT_START in self._streams.said:
+            if CANNOT_START in self._streams.launcher_text:
                 break
-            if now - began > max(_START, run.timeout) and len(self._ready) < self.n:
+            if now - began > max(_START_TIMEOUT, run.timeout) and len(self._ready) < self.n:
                 break
         self._streams.flush()
         if run.outcome is not None and len(run.settled) == run.size:
@@ -170,80 +182,85 @@ class Processes:
             outcome: Outcome = unpickle_result(content, "parent or child")
             return outcome
         if len(run.settled) < run.size:
-            self._look_at(run)
+            self._request_stacks(run)
             self.kill()
-        return error_of(run.failures, run.size, self._places) or self._describe_exit()
+        return error_of(run.failures, run.size, self._hosts) or self._describe_exit()
 
-    def _show_said(self) -> None:
+    def _print_launcher_output(self) -> None:
         """Print the messages of mpiexec itself: it may wait in a queue, or ask a question."""
-        printed = os.pread(self._output.fileno(), CHUNK, self._read)
-        self._read += len(printed)
-        for line in (self._streams.news() + printed).decode(errors="replace").splitlines():
+        printed = os.pread(self._output.fileno(), CHUNK, self._printed_bytes)
+        self._printed_bytes += len(printed)
+        for line in (
+            (self._streams.take_launcher_text() + printed).decode(errors="replace").splitlines()
+        ):
             if line.strip():
                 print(f"[mpiexec] {line}", file=sys.stderr, flush=True)
 
-    def _note(self, messages: Iterable[RankFrame], run: _Run | None) -> None:
+    def _handle_frames(self, messages: Iterable[RankFrame], run: _RunState | None) -> None:
         """Handle the frames of ranks and guards."""
         for kind, rank, content in messages:
             if kind == "here":
                 about = json.loads(content)
                 self._pids[rank] = about["pid"]
-                self._places[rank] = about["host"]
+                self._hosts[rank] = about["host"]
                 if rank == 0:
-                    self._streams.allow(min(about["room"], self._under_way))
+                    self._streams.allow(min(about["room"], self._max_in_flight))
             elif kind == "ready":
                 self._ready.add(rank)
             elif kind == "settings":
                 warn_of_differences(unpickle(content, "parent or child"), self._changed)
             elif kind == "read":
                 self._streams.allow(int(content))
-            elif run is not None and kind == "lies":
-                run.outcome = look(content)
+            elif run is not None and kind == "shared":
+                run.outcome = map_result(content)
                 self._streams.send("missed" if run.outcome is None else "taken")
             elif run is not None:
-                run.note(kind, rank, content)
+                run.handle_frame(kind, rank, content)
 
-    def _look_at(self, run: _Run) -> None:
+    def _request_stacks(self, run: _RunState) -> None:
         """Request stack traces from unresponsive ranks, to report where they are busy."""
         silent = run.running
-        there = sorted(silent & self._ready)
+        started = sorted(silent & self._ready)
         if not run.failures or any(failure.kind == "ended" for failure in run.failures.values()):
             return
         self._streams.stacks.clear()
         self._process.send_signal(signal.SIGUSR1)
-        limit = time.monotonic() + (_ANSWER if there else 0.0)
-        quiet = False
-        while time.monotonic() < limit and not (quiet and silent <= self._streams.stacks.keys()):
-            messages = self._streams.pump(_QUIET)
-            quiet = messages is None
-            self._note(messages or [], run)
-        for rank in there:
+        deadline = time.monotonic() + (_STACK_TIMEOUT if started else 0.0)
+        is_quiet = False
+        while time.monotonic() < deadline and not (
+            is_quiet and silent <= self._streams.stacks.keys()
+        ):
+            messages = self._streams.pump(_STACK_POLL)
+            is_quiet = messages is None
+            self._handle_frames(messages or [], run)
+        for rank in started:
             line = line_of_stack(self._streams.stacks.get(rank, b"").decode(errors="replace"))
             text = f"rank {rank} is not waiting: it is at {line}"
             run.failures.setdefault(rank, Failure("busy", None, text))
 
     def _describe_exit(self) -> BackendError:
+        """Return the error for a job that has ended although no rank has reported a failure."""
         if self._kill_at is not None:
             return BackendError(
                 f"the ranks were killed; a program has {SAVE_TIMEOUT:.0f} s to return after SIGTERM"
             )
-        refusals = {line for line in self._said.splitlines() if CANNOT_START in line}
+        refusals = {line for line in self._launcher_output.splitlines() if CANNOT_START in line}
         if refusals:
             return BackendError(
                 f"{'; '.join(sorted(refusals))}; install the same dectool environment on every host"
             )
         missing = sorted(set(range(self.n)) - self._ready)
-        what = f"; ranks {missing} of {self.n} did not start" if missing else ""
-        silent = {self._planned[rank] for rank in missing if self._planned}
-        errors = check_hosts(sorted(silent), self._launcher)
+        not_started = f"; ranks {missing} of {self.n} did not start" if missing else ""
+        silent_hosts = {self._planned_hosts[rank] for rank in missing if self._planned_hosts}
+        errors = check_hosts(sorted(silent_hosts), self._launcher)
         if errors:
             return BackendError(
                 f"the job did not start: {errors}. The launcher must reach each host without "
                 "prompting, and find the same Python at the same path"
             )
         return BackendError(
-            f"the job did not complete: mpiexec exited with status {self._process.poll()}{what}. "
-            f"Output: {self._said.strip() or 'nothing'}"
+            f"the job did not complete: mpiexec exited with status {self._process.poll()}"
+            f"{not_started}. Output: {self._launcher_output.strip() or 'nothing'}"
         )
 
     def close(self, *, failed: bool = False) -> None:
@@ -284,15 +301,17 @@ class Processes:
             kill_group(self._process.pid)
             self._process.wait()
             self._watch.release()
-            if not self._planned:
+            if not self._planned_hosts:
                 # mpiexec may be gone before the kernel has removed the last rank.
                 here = socket.gethostname()
-                _await_end(pid for rank, pid in self._pids.items() if self._places[rank] == here)
+                _await_end(pid for rank, pid in self._pids.items() if self._hosts[rank] == here)
             for pipe in (self._process.stdin, self._process.stderr):
                 assert pipe is not None
                 pipe.close()
             self._output.seek(0)
-            self._said = self._streams.said + self._output.read().decode(errors="replace")
+            self._launcher_output = self._streams.launcher_text + self._output.read().decode(
+                errors="replace"
+            )
             self._output.close()
 
     def _await_end(self, seconds: float, *, show: bool) -> None:
@@ -301,12 +320,12 @@ class Processes:
         while time.monotonic() < limit:
             exited = self._process.poll() is not None
             messages = self._streams.pump(0.0 if exited else 5e-3, show=show)
-            self._note(messages or [], None)
+            self._handle_frames(messages or [], None)
             if exited and messages is None:
                 return
 
 
-class _Run:
+class _RunState:
     """The state of one run.
 
     Attributes:
@@ -331,7 +350,7 @@ class _Run:
         """The ranks that have neither finished nor failed."""
         return set(range(self.size)) - self.settled - self.failures.keys()
 
-    def note(self, kind: str, rank: int, content: bytes) -> None:
+    def handle_frame(self, kind: str, rank: int, content: bytes) -> None:
         """Handle a frame of a rank or its guard."""
         if kind == "settled":
             self.settled.add(rank)
@@ -345,7 +364,7 @@ class _Run:
         elif kind == "ended":
             self.failures[rank] = Failure("ended", None, content.decode())
             # Another rank's death may be the cause; wait briefly for its report.
-            self.limit = min(self.limit, time.monotonic() + _MOMENT)
+            self.limit = min(self.limit, time.monotonic() + _REPORT_DELAY)
 
 
 def _await_end(pids: Iterable[int]) -> None:

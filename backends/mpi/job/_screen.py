@@ -15,14 +15,14 @@ Label = tuple[int, int]
 _BREAKS = re.compile("([\r\n])")
 
 
-class Screen:
+class OutputPrinter:
     r"""Prints complete lines, so that the output of different ranks is not interleaved.
 
     A line with a carriage return, as in progress bars, is printed as it comes, and may overwrite
     that of another rank. All other output starts on a new line.
 
     Example:
-        >>> screen = Screen()
+        >>> screen = OutputPrinter()
         >>> screen.show((0, OUT), b"one\ntw")
         [0] one
         >>> screen.show((1, OUT), b"three\n")
@@ -33,19 +33,19 @@ class Screen:
 
     def __init__(self) -> None:
         self._decoders: dict[Label, codecs.IncrementalDecoder] = {}
-        self._held: dict[Label, str] = {}
-        self._open: Label | None = None
+        self._partial_lines: dict[Label, str] = {}
+        self._unfinished_line: Label | None = None
         self._labeled = False
 
     def show(self, label: Label, content: bytes) -> None:
         """Print output of a rank; unfinished lines are kept for the next call."""
         if label not in self._decoders:
             self._decoders[label] = codecs.getincrementaldecoder("utf-8")("replace")
-        text = self._held.pop(label, "") + self._decoders[label].decode(content)
-        if "\r" not in text and self._open != label:
+        text = self._partial_lines.pop(label, "") + self._decoders[label].decode(content)
+        if "\r" not in text and self._unfinished_line != label:
             *lines, rest = text.split("\n")
             if rest:
-                self._held[label] = rest
+                self._partial_lines[label] = rest
             if lines:
                 self._end_line()
                 _write(label, "".join(f"[{label[0]}] {line}\n" for line in lines))
@@ -55,7 +55,7 @@ class Screen:
     def flush(self) -> None:
         """Print unfinished lines."""
         for label, decoder in self._decoders.items():
-            rest = self._held.pop(label, "") + decoder.decode(b"", final=True)
+            rest = self._partial_lines.pop(label, "") + decoder.decode(b"", final=True)
             if rest:
                 self._end_line()
                 _write(label, f"[{label[0]}] {rest}\n")
@@ -64,35 +64,35 @@ class Screen:
 
     def _end_line(self) -> None:
         """Start a new line if the current one is unfinished."""
-        if self._open is not None:
-            _write(self._open, "\n")
-            self._open = None
+        if self._unfinished_line is not None:
+            _write(self._unfinished_line, "\n")
+            self._unfinished_line = None
 
     def _rewrite(self, label: Label, text: str) -> None:
         """Print text with carriage returns, repeating the rank's number after each."""
         first = text.partition("\n")[0]
-        if self._open != label:
+        if self._unfinished_line != label:
             if not first.startswith("\r") and (self._labeled or "\r" not in first):
                 self._end_line()
             self._labeled = False
         name = f"[{label[0]}] "
         shown = []
-        begins = self._open != label
+        is_at_line_start = self._unfinished_line != label
         for piece in _BREAKS.split(text):
             if piece in ("\r", "\n"):
-                if piece == "\n" and begins:
+                if piece == "\n" and is_at_line_start:
                     shown.append(name)
                 shown.append(piece)
                 self._labeled = False
-                begins = piece == "\n"
+                is_at_line_start = piece == "\n"
             elif piece:
                 if not self._labeled:
                     # A line of blanks erases the previous one, including its rank number.
                     shown.append(name if piece.strip(" ") else " " * len(name))
                 shown.append(piece)
                 self._labeled = True
-                begins = False
-        self._open = None if text.endswith("\n") else label
+                is_at_line_start = False
+        self._unfinished_line = None if text.endswith("\n") else label
         _write(label, "".join(shown))
 
 

@@ -21,7 +21,7 @@ from typing import final
 from dectool.backends._interfaces import EVERY_INTERFACE, LOOPBACK, resolve_interface
 from dectool.backends._jobs._sigterm import SAVE_TIMEOUT
 from dectool.backends.mpi.job import _invitations, _pmi
-from dectool.backends.mpi.job._hub import Hub, Invitation, Member
+from dectool.backends.mpi.job._hub import Hub, HubClient, Invitation
 from dectool.backends.mpi.job._libfabric import uses_wheel
 from dectool.backends.mpi.job._variables import inside_job, is_in_srun_shell, launcher_ends_job
 
@@ -34,7 +34,7 @@ _STEP = (
 )
 """These variables tell a step from all others, also from a requeued one that left its files."""
 
-_NOTICE = 60.0
+_WARN_AFTER = 60.0
 """Time after which a task says that it finds no invitation [s]."""
 
 
@@ -82,6 +82,7 @@ def _serve(
         return
 
     def end_rank() -> None:
+        """Kill the rank; after SIGTERM, first give it time to save a checkpoint."""
         deadline = time.monotonic() + SAVE_TIMEOUT
         while is_terminating.is_set() and os.getppid() == parent and time.monotonic() < deadline:
             time.sleep(0.1)
@@ -89,7 +90,7 @@ def _serve(
             os.kill(parent, signal.SIGKILL)
 
     def watch() -> None:
-        exchange.member.await_end()
+        exchange.client.await_end()
         if not exchange.is_finalizing:
             end_rank()
 
@@ -97,13 +98,13 @@ def _serve(
     with suppress(OSError):  # another rank has failed
         if _pmi.answer_requests(connection, exchange):
             return
-    exchange.member.close()
+    exchange.client.close()
     end_rank()
 
 
 @final
 class _HubExchange:
-    """A ``_pmi.Exchange`` through a hub in rank 0's server; creating it is collective.
+    """A ``_pmi.KeyValueExchange`` through a hub in rank 0's server; creating it is collective.
 
     Raises:
         OSError: The hub cannot be reached, or not all tasks have come by the deadline.
@@ -128,8 +129,8 @@ class _HubExchange:
                 invitation = own
             else:
                 invitation = _await_invitation(files, rank, deadline)
-            self.member = Member(invitation, rank)
-            nodes = self.member.allgather(os.environ.get("SLURM_NODEID"), deadline=deadline)
+            self.client = HubClient(invitation, rank)
+            nodes = self.client.allgather(os.environ.get("SLURM_NODEID"), deadline=deadline)
         indices = {node: index for index, node in enumerate(dict.fromkeys(nodes))}
         self.nodes = [indices[node] for node in nodes]
 
@@ -140,13 +141,15 @@ class _HubExchange:
         return self._known.get(key)
 
     def barrier(self) -> None:
-        for values in self.member.allgather(self._unsent):
+        """Exchange the values that all ranks have put since the last barrier."""
+        for values in self.client.allgather(self._unsent):
             self._known |= values
         self._unsent = {}
 
     def finalize(self) -> None:
+        """Wait for all ranks to finalize; rank 0 then closes the hub."""
         self.is_finalizing = True
-        self.member.allgather(None, is_last=True)
+        self.client.allgather(None, is_last=True)
         if self._hub is not None:  # it ends with this process
             self._hub.close()
 
@@ -159,8 +162,9 @@ def _find_interface() -> str:
 
 
 def _await_invitation(files: list[Path], rank: int, deadline: float) -> Invitation:
+    """Return rank 0's invitation from a shared directory; print a hint if that takes long."""
     with suppress(TimeoutError):
-        return _invitations.await_in_files(files, min(deadline, time.monotonic() + _NOTICE))
+        return _invitations.await_in_files(files, min(deadline, time.monotonic() + _WARN_AFTER))
     folders = " or ".join(str(file.parent) for file in files)
     _report(
         rank,
@@ -171,6 +175,7 @@ def _await_invitation(files: list[Path], rank: int, deadline: float) -> Invitati
 
 
 def _explain(error: OSError, size: int, timeout: float) -> str:
+    """Return the message, with the fix, for a task that could not join the others."""
     if isinstance(error, TimeoutError):
         return (
             f"not all {size} tasks of srun have joined within timeout={timeout:g} s; call "

@@ -19,14 +19,14 @@ from dectool.backends.mpi.job._pipes import (
     ERR,
     OUT,
     STACK,
-    Frames,
-    Packets,
+    FrameParser,
+    PacketParser,
     encode_frame,
     ready,
     widen,
     write_some,
 )
-from dectool.backends.mpi.job._screen import Screen
+from dectool.backends.mpi.job._screen import OutputPrinter
 
 _BUFFER_BYTES = 1 << 20
 
@@ -54,25 +54,25 @@ class FrameStreams:
         self._output = output
         self._outgoing = bytearray()
         self._credit = 0
-        self._open = True
-        self._packets = Packets()
-        self._told = 0
-        self._frames: dict[tuple[int, int], Frames] = {}
-        self._screen = Screen()
+        self._is_open = True
+        self._packets = PacketParser()
+        self._taken_bytes = 0
+        self._frames: dict[tuple[int, int], FrameParser] = {}
+        self._printer = OutputPrinter()
         self.stacks: dict[int, bytes] = {}
         for pipe in (jobs, output):
             os.set_blocking(pipe, False)
         widen(output)
 
     @property
-    def said(self) -> str:
+    def launcher_text(self) -> str:
         """The text that ``mpiexec`` and its helpers wrote between the packets."""
         return self._packets.other.decode(errors="replace")
 
-    def news(self) -> bytes:
-        """Return the part of :attr:`said` that was not returned before."""
-        before = self._told
-        self._told = len(self._packets.other)
+    def take_launcher_text(self) -> bytes:
+        """Return the part of :attr:`launcher_text` that was not returned before."""
+        before = self._taken_bytes
+        self._taken_bytes = len(self._packets.other)
         return bytes(self._packets.other[before:])
 
     def send(self, kind: str, content: bytes = b"") -> None:
@@ -95,14 +95,14 @@ class FrameStreams:
         """
         may_send = self._outgoing and self._credit
         read, written = ready(
-            [self._output] if self._open else [], [self._jobs] if may_send else [], seconds
+            [self._output] if self._is_open else [], [self._jobs] if may_send else [], seconds
         )
         if written:
             self._write()
         if not read:
             return None
         data = os.read(self._output, _BUFFER_BYTES)
-        self._open = bool(data)
+        self._is_open = bool(data)
         messages: list[RankFrame] = []
         shown: dict[tuple[int, int], bytes] = {}
         for rank, stream, content in self._packets.feed(data):
@@ -111,14 +111,15 @@ class FrameStreams:
             elif stream == STACK:
                 self.stacks[rank] = self.stacks.get(rank, b"") + content
             else:
-                frames = self._frames.setdefault((rank, stream), Frames())
+                frames = self._frames.setdefault((rank, stream), FrameParser())
                 messages += [RankFrame(f.kind, rank, f.content) for f in frames.feed(content)]
         if show:
             for label, text in shown.items():
-                self._screen.show(label, text)
+                self._printer.show(label, text)
         return messages if data else None
 
     def _write(self) -> None:
+        """Write as much of the queued frames as the credit and the pipe allow."""
         piece = self._outgoing[: min(self._credit, CHUNK)]
         size = len(piece)
         try:
@@ -132,4 +133,4 @@ class FrameStreams:
 
     def flush(self) -> None:
         """Print unfinished lines."""
-        self._screen.flush()
+        self._printer.flush()

@@ -82,6 +82,7 @@ def _library() -> str:
 def _serve(
     connection: socket.socket, rank: int, size: int, address: tuple[str, int], timeout: float
 ) -> None:
+    """Answer a rank's MPI through torchrun's store; end the rank if the others do not come."""
     from torch.distributed import DistStoreError, TCPStore  # type: ignore[attr-defined]
 
     store = TCPStore(*address, timeout=timedelta(seconds=timeout))
@@ -104,7 +105,7 @@ def _serve(
 
 @final
 class _StoreExchange:
-    """A ``_pmi.Exchange`` through torchrun's store."""
+    """A ``_pmi.KeyValueExchange`` through torchrun's store."""
 
     def __init__(self, store: Any, name: str, nodes: list[int]) -> None:
         self._store = store
@@ -120,6 +121,7 @@ class _StoreExchange:
         return self._store.get(key).decode() if self._store.check([key]) else None
 
     def barrier(self) -> None:
+        """Count this rank in the store, and wait until the last one opens the barrier."""
         from torch.distributed import DistNetworkError
 
         key = f"dectool/{self.name}/barrier/{next(self._barriers)}"

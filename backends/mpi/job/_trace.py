@@ -16,8 +16,8 @@ _ROUND_TRIPS = 8
 def start_recording(engine: MPIEngine, node: Sequence[int]) -> None:
     """Attach a recorder to the engines of this rank; collective."""
     recorder = engine.recorder = TraceRecorder()
-    if engine.beside is not None:
-        engine.beside.engine.recorder = recorder
+    if engine.progress_thread is not None:
+        engine.progress_thread.engine.recorder = recorder
     recorder.offset = _clock_offset(engine, node)
 
 

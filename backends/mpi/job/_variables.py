@@ -94,8 +94,8 @@ def mpiexec() -> str:
     Raises:
         BackendError: ``mpiexec`` was not found.
     """
-    beside = Path(sys.executable).parent / "mpiexec"
-    path = str(beside) if beside.exists() else shutil.which("mpiexec")
+    sibling = Path(sys.executable).parent / "mpiexec"
+    path = str(sibling) if sibling.exists() else shutil.which("mpiexec")
     if path is None:
         raise BackendError(
             "mpiexec was not found next to the Python executable or on the PATH; install it from "

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from dectool.backends.mpi.job._variables import launcher_ends_job
 
-_SCRIPT = """
+_TERMINATE_SCRIPT = """
 read -r released && exit 0
 kill -TERM "$0"
 for tick in 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20; do
@@ -24,7 +24,7 @@ kill -KILL -"$0"
 """
 
 
-_LAST_WORDS = """
+_REPORT_SCRIPT = """
 read -r word
 test "$word" = released && exit 0
 mkdir "$1" 2> /dev/null || exit 0
@@ -37,35 +37,35 @@ rmdir "$1"
 """
 
 
-class Witness:
+class DeathReporter:
     """Reports the death of this process, which takes part in a job under ``mpiexec``.
 
     Such a process has no guard, and MPICH's ``mpiexec`` identifies a killed process only by its
-    process ID. It then kills the other ranks, whose witnesses must not report: the first witness
+    process ID. It then kills the other ranks, whose reporters must not report: the first reporter
     creates a directory that silences the rest. ``srun`` would leave the other ranks waiting, so
-    under ``srun`` the witness also aborts the job, through the process manager's socket.
+    under ``srun`` the reporter also aborts the job, through the process manager's socket.
 
     Args:
         words: The report, written to the standard error.
         token: Identifies the run; the same on all ranks.
     """
 
-    def __init__(self, words: str, token: str) -> None:
+    def __init__(self, report: str, token: str) -> None:
         folder = Path(tempfile.gettempdir()) / f"dectool-{token}"
         manager = None if launcher_ends_job() else os.environ.get("PMI_FD")
         self._process = subprocess.Popen(
-            ["/bin/sh", "-c", _LAST_WORDS, words, str(folder)],
+            ["/bin/sh", "-c", _REPORT_SCRIPT, report, str(folder)],
             stdin=subprocess.PIPE,
             stdout=int(manager) if manager else subprocess.DEVNULL,
             start_new_session=True,
         )
 
     def release(self) -> None:
-        """Stop the witness without a report."""
+        """Stop the reporter without a report."""
         self._process.communicate(b"released\n")
 
     def silence(self) -> None:
-        """Silence the witnesses of all ranks: the cause of the job's end was reported already."""
+        """Silence the reporters of all ranks: the cause of the job's end was reported already."""
         assert self._process.stdin is not None
         self._process.stdin.write(b"aborts\n")
         self._process.stdin.flush()
@@ -83,7 +83,7 @@ class ParentWatch:
 
     def __init__(self, pid: int) -> None:
         self._process = subprocess.Popen(
-            ["/bin/sh", "-c", _SCRIPT, str(pid)],
+            ["/bin/sh", "-c", _TERMINATE_SCRIPT, str(pid)],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,

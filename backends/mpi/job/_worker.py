@@ -26,9 +26,9 @@ from dectool.backends._jobs._failure import failure_of
 from dectool.backends._jobs._pack import dumps, unpack_job
 from dectool.backends._jobs._sigterm import RELAYS
 from dectool.backends.devices._choice import assign_before_mpi
-from dectool.backends.mpi.job._execute import execute
+from dectool.backends.mpi.job._execute import JobSpec, execute
 from dectool.backends.mpi.job._guard import SIGNALS, Guard
-from dectool.backends.mpi.job._handover import LARGE, laid_out
+from dectool.backends.mpi.job._handover import LARGE, share_result
 from dectool.backends.mpi.job._libfabric import load_mpi
 from dectool.backends.mpi.job._modules import apply, fingerprints
 from dectool.backends.mpi.job._pipes import (
@@ -38,7 +38,7 @@ from dectool.backends.mpi.job._pipes import (
     REPORT,
     STACK,
     Frame,
-    Frames,
+    FrameParser,
     encode_frame,
     write_all,
 )
@@ -52,8 +52,8 @@ if TYPE_CHECKING:
 SIZE = struct.Struct("<I")
 """Header of a job: the number of ranks that take part."""
 
-_JOB = 7
-_PERIOD = 0.2
+_JOB_TAG = 7
+_PROGRESS_INTERVAL = 0.2
 """Minimum interval between progress reports [s]."""
 _SEGMENT = "/dev/shm/mpich_shm_"
 
@@ -88,7 +88,7 @@ def main(channel: int) -> NoReturn:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
         with suppress(ArgumentError):  # the run reports it
             assign_before_mpi()
-        _Rank(jobs, pipes[REPORT][1], pipes[STACK][1]).serve()
+        _RankProcess(jobs, pipes[REPORT][1], pipes[STACK][1]).serve()
         # Exit normally: threads are joined, atexit functions run, files are flushed, and mpi4py
         # finalizes MPI. MPICH then disconnects from mpiexec in a C exit handler; otherwise mpiexec
         # would assume a crash and kill the other ranks.
@@ -99,7 +99,7 @@ def main(channel: int) -> NoReturn:
     Guard(rank, child, inputs, job_pipe, channel).watch()
 
 
-class _Rank:
+class _RankProcess:
     """A rank that runs jobs sequentially.
 
     Args:
@@ -113,80 +113,83 @@ class _Rank:
         from mpi4py import MPI
 
         self._jobs = jobs
-        self._frames = Frames()
-        self._waiting: list[Frame] = []
+        self._frames = FrameParser()
+        self._unread_frames: list[Frame] = []
         self._report = report
         self._stack = stack
         self._world: MPI.Intracomm = MPI.COMM_WORLD
         self._rank = self._world.rank
         self._groups: dict[int, MPI.Intracomm] = {}
-        self._reported = 0.0
+        self._reported_at = 0.0
 
     def serve(self) -> None:
         """Run jobs until an "end" frame arrives."""
         faulthandler.register(signal.SIGUSR1, self._stack, all_threads=False)
-        self._tell("ready")
+        self._send_frame("ready")
         _unname_shared_memory(self._world)
         while True:
-            size, packed = self._next()
+            size, packed = self._await_job()
             if not size:
                 break
             group = self._group(size)
             self._run(broadcast(group, packed), group)
 
-    def _next(self) -> tuple[int, memoryview | None]:
+    def _await_job(self) -> tuple[int, memoryview | None]:
         """Return the next job's number of ranks (0 to exit) and, on rank 0, its content."""
         if self._rank == 0:
-            frame = self._read()
+            frame = self._read_frame()
             size = SIZE.unpack_from(frame.content)[0] if frame.kind == "job" else 0
             others = range(1, size or self._world.size)
-            for request in [self._world.isend(size, rank, _JOB) for rank in others]:
+            for request in [self._world.isend(size, rank, _JOB_TAG) for rank in others]:
                 request.wait()
             return size, memoryview(frame.content)[SIZE.size :]
         pause = 1e-3
-        while not self._world.iprobe(0, _JOB):
+        while not self._world.iprobe(0, _JOB_TAG):
             # A blocking receive would spin.
             time.sleep(pause)
             pause = min(1.01 * pause, 1e-2)
-        return self._world.recv(source=0, tag=_JOB), None
+        return self._world.recv(source=0, tag=_JOB_TAG), None
 
-    def _read(self) -> Frame:
+    def _read_frame(self) -> Frame:
         """Return the next frame from the driver; exit if the guard is gone."""
-        while not self._waiting:
+        while not self._unread_frames:
             data = os.read(self._jobs, CHUNK)
             if not data:
                 os._exit(1)
-            self._waiting += self._frames.feed(data)
-        return self._waiting.pop(0)
+            self._unread_frames += self._frames.feed(data)
+        return self._unread_frames.pop(0)
 
     def _group(self, size: int) -> MPI.Intracomm:
+        """Return the communicator of the first ``size`` ranks; its first use is collective."""
         if size not in self._groups:
             members = self._world.group.Incl(range(size))
             self._groups[size] = self._world.Create_group(members)
         return self._groups[size]
 
     def _run(self, packed: Any, world: MPI.Intracomm) -> None:
-        paths, sources, terms, changed, modules, job = unpickle(packed, "parent or child")
-        for name, lines in sources.items():
+        """Run a pickled :class:`JobSpec` on ``world``, and report the outcome or the failure."""
+        spec: JobSpec = unpickle(packed, "parent or child")
+        for name, lines in spec.sources.items():
             linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
-        sys.path[:] = [path for path in paths if path not in sys.path] + sys.path
-        unreported = set(modules if self._rank == 0 else ())
+        sys.path[:] = [path for path in spec.paths if path not in sys.path] + sys.path
+        unreported = set(spec.modules if self._rank == 0 else ())
 
         def report_settings() -> None:
+            """Send the fingerprints of the user's modules that were imported meanwhile."""
             if imported := unreported & sys.modules.keys():
                 unreported.difference_update(imported)
-                self._tell("settings", pickle.dumps(fingerprints(imported, modules)))
+                self._send_frame("settings", pickle.dumps(fingerprints(imported, spec.modules)))
 
         def unpack() -> Any:
-            apply(changed)
-            unpacked = unpack_job(job)
+            apply(spec.changes)
+            unpacked = unpack_job(spec.job)
             report_settings()
             return unpacked
 
         try:
             outcome = execute(
                 unpack,
-                terms,
+                spec.options,
                 world,
                 tell=_print,
                 failed=self._report_failure,
@@ -194,38 +197,38 @@ class _Rank:
             )
             report_settings()  # for modules that the program imported
             if outcome is not None:
-                self._hand_over(dumps(outcome))
+                self._send_outcome(dumps(outcome))
         except GraceExpired:
-            time.sleep(60.0)
+            time.sleep(60.0)  # the driver asks the other ranks for their stacks, and ends the job
         except BaseException as error:
             self._report_failure(error)
             return
         sys.stdout.flush()
         sys.stderr.flush()
-        self._tell("settled")
+        self._send_frame("settled")
 
-    def _hand_over(self, content: bytes) -> None:
+    def _send_outcome(self, content: bytes) -> None:
         """Send the outcome to the driver, in shared memory if it is large and both can map it."""
         if len(content) >= LARGE:
-            with laid_out(content) as place:
+            with share_result(content) as place:
                 if place is not None:
-                    self._tell("lies", place)
-                    if self._read().kind == "taken":
+                    self._send_frame("shared", place)
+                    if self._read_frame().kind == "taken":
                         return
-        self._tell("done", content)
+        self._send_frame("done", content)
 
     def _report_failure(self, error: BaseException) -> None:
         """Report an exception to the driver."""
-        self._tell("error", dumps(tuple(failure_of(error))))
+        self._send_frame("error", dumps(tuple(failure_of(error))))
 
     def _report_step(self, step: int) -> None:
         """Report a step to the driver's progress bar, at most a few times per second."""
         now = time.monotonic()
-        if now - self._reported >= _PERIOD:
-            self._reported = now
-            self._tell("step", str(step).encode())
+        if now - self._reported_at >= _PROGRESS_INTERVAL:
+            self._reported_at = now
+            self._send_frame("step", str(step).encode())
 
-    def _tell(self, kind: str, content: bytes = b"") -> None:
+    def _send_frame(self, kind: str, content: bytes = b"") -> None:
         write_all(self._report, encode_frame(kind, content))
 
 

@@ -13,7 +13,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool._utils._cores import usable_cores
-from dectool.backends.mpi.memory._shared_memory import MOST_RANKS, Place, SharedMemory, attach
+from dectool.backends.mpi.memory._shared_memory import (
+    MOST_RANKS,
+    MemoryHandle,
+    SharedMemory,
+    attach,
+)
 from dectool.communicator import Channel
 from dectool.communicator.arrays._digest import digest
 
@@ -83,7 +88,7 @@ class Rendezvous:
         crowded = len(ranks) > cores
         self.patience = CROWDED_PATIENCE if crowded else PATIENCE
         self.native = native.Rendezvous(tuple(maps), me, crowded)
-        self._since = self._asked = -FORGETS
+        self._polling_since = self._last_poll_at = -FORGETS
         self.buffers = [
             [np.frombuffer(each, np.uint8, ROOM, start + number * ROOM) for number in range(2)]
             for each in maps
@@ -104,10 +109,10 @@ class Rendezvous:
         A program may poll a request for completion and never block.
         """
         now = time.monotonic()
-        if self._asked + FORGETS < now:
-            self._since = now
-        self._asked = now
-        if now - self._since > GIVES_WAY:
+        if self._last_poll_at + FORGETS < now:
+            self._polling_since = now
+        self._last_poll_at = now
+        if now - self._polling_since > GIVES_WAY:
             self.native.give_way()
 
 
@@ -133,7 +138,7 @@ def open_rendezvous(
     maps: list[Any] | None = None
     if None not in places:
         with suppress(OSError):
-            maps = [attach(Place(*each)) for each in places]
+            maps = [attach(MemoryHandle(*each)) for each in places]
     if not all(node.allgather(maps is not None)):
         return None
     assert own is not None

@@ -16,7 +16,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool.backends.mpi.memory._shared_memory import Place, SharedMemory, attach
+from dectool.backends.mpi.memory._shared_memory import MemoryHandle, SharedMemory, attach
 
 
 @final
@@ -31,9 +31,9 @@ class Shareable(mmap.mmap):
         self.lent = threading.Lock()
         self._address = np.frombuffer(self, np.uint8).ctypes.data
         self._shared: SharedMemory | None = None
-        self._others: dict[int, tuple[Place, Any]] = {}
+        self._others: dict[int, tuple[MemoryHandle, Any]] = {}
 
-    def share(self) -> Place:
+    def share(self) -> MemoryHandle:
         """Move the array into shared memory if needed; return its location for other processes.
 
         Raises:
@@ -58,7 +58,7 @@ class Shareable(mmap.mmap):
         finally:
             self.lent.release()
 
-    def counterpart(self, rank: int, place: Place) -> Any:
+    def counterpart(self, rank: int, place: MemoryHandle) -> Any:
         """Return the memory of another rank's array, which stays mapped as long as this one.
 
         Raises:

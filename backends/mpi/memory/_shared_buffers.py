@@ -18,7 +18,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dectool._utils._cores import usable_cores
-from dectool.backends.mpi.memory._shared_memory import MOST_RANKS, Place, SharedMemory, attach
+from dectool.backends.mpi.memory._shared_memory import (
+    MOST_RANKS,
+    MemoryHandle,
+    SharedMemory,
+    attach,
+)
 from dectool.backends.mpi.messages import _wire
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._digest import digest_numbers
@@ -40,12 +45,12 @@ KINDS = {"float64": 0, "float32": 1, "float16": 2, "bfloat16": 3, "complex128": 
 class BufferTicket(NamedTuple):
     """The location of a shared buffer, its number of readers, and the receiver's reader index."""
 
-    place: Place
+    place: MemoryHandle
     readers: int
     me: int
 
 
-class Description(NamedTuple):
+class SlotDescription(NamedTuple):
     """The description of a message's buffers in a slot.
 
     Attributes:
@@ -67,20 +72,20 @@ class Description(NamedTuple):
         return sum(int(buffer.nbytes) + _wire.ALIGNED for buffer in buffers) + len(self.packed)
 
 
-_DESCRIBED: dict[int, tuple[Layout, Description]] = {}
+_DESCRIBED: dict[int, tuple[Layout, SlotDescription]] = {}
 
 
-def describe(layout: Layout, buffers: Sequence[Any]) -> Description:
+def describe(layout: Layout, buffers: Sequence[Any]) -> SlotDescription:
     """Return the description of buffers with this layout."""
-    known = _DESCRIBED.get(id(layout))
-    if known is not None and known[0] is layout:
-        return known[1]
+    cached = _DESCRIBED.get(id(layout))
+    if cached is not None and cached[0] is layout:
+        return cached[1]
     kinds = tuple(KINDS.get(dtype, -1) for dtype in layout.dtypes)
-    whole = all(isinstance(buffer, np.ndarray) and buffer.size for buffer in buffers)
-    description = Description(
+    are_nonempty_arrays = all(isinstance(buffer, np.ndarray) and buffer.size for buffer in buffers)
+    description = SlotDescription(
         *digest_numbers(layout.signature),
         _wire.pack_layout(layout, buffers),
-        kinds if whole and 0 < len(kinds) <= 16 and min(kinds) >= 0 else None,
+        kinds if are_nonempty_arrays and 0 < len(kinds) <= 16 and min(kinds) >= 0 else None,
     )
     if len(_DESCRIBED) > 4096:
         _DESCRIBED.clear()
@@ -104,7 +109,7 @@ class Outbox:
         self.shared_buffer = native.SharedBuffer(self._memory.map, len(node), -1)
         if before is not None:
             self.shared_buffer.go_on(before.shared_buffer.counts())
-        self._told: set[int] = set()
+        self._has_ticket: set[int] = set()
         self._last: tuple[Message, int] | None = None
 
     def reaches(self, dest: int) -> bool:
@@ -124,6 +129,7 @@ class Outbox:
         return True
 
     def _write(self, message: Message) -> int:
+        """Copy a message into the next slot; return the slot, or a negative value if it cannot."""
         arrays = [buffer for buffer in message.buffers if isinstance(buffer, np.ndarray)]
         if message.layout is None or len(arrays) < len(message.buffers):
             return -1
@@ -139,17 +145,17 @@ class Outbox:
         """Whether the next slot is free."""
         return bool(self.shared_buffer.free())
 
-    def by_mpi(self, dest: int) -> tuple[int, BufferTicket | None]:
+    def count_mpi_message(self, dest: int) -> tuple[int, BufferTicket | None]:
         """Count a message sent by MPI; return its number, and a ticket if none was sent yet."""
-        reader = self._node[dest]
+        index = self._node[dest]
         ticket = None
-        if dest not in self._told:
-            self._told.add(dest)
-            ticket = BufferTicket(self._memory.place, len(self._node), reader)
-        return self.shared_buffer.count(reader), ticket
+        if dest not in self._has_ticket:
+            self._has_ticket.add(dest)
+            ticket = BufferTicket(self._memory.place, len(self._node), index)
+        return self.shared_buffer.count(index), ticket
 
 
-class Lane:
+class BufferReader:
     """The messages from one rank on one channel, in its shared buffer and by MPI.
 
     Args:
@@ -157,7 +163,7 @@ class Lane:
     """
 
     def __init__(self, changed: Callable[[], None]) -> None:
-        self._changed = changed
+        self._on_new_buffer = changed
         self.shared_buffer: Any = None
         self._map: Any = None
         self._received = 0
@@ -168,7 +174,7 @@ class Lane:
         attached = None
         if ticket is not None and native is not None:
             try:
-                memory = attach(Place(*ticket.place))
+                memory = attach(MemoryHandle(*ticket.place))
                 attached = (native.SharedBuffer(memory, ticket.readers, ticket.me), memory)
             except OSError:
                 attached = None  # the sender keeps using MPI
@@ -187,11 +193,12 @@ class Lane:
         if self.shared_buffer is None:
             self._received += 1
         else:
+            # It counts as received, but frees no slot.
             self.shared_buffer.take(-1)
         if attached is not None:
             attached[0].received = self.received
             self.shared_buffer, self._map = attached
-            self._changed()
+            self._on_new_buffer()
         return message
 
     def take(self) -> Message | None:
@@ -200,12 +207,14 @@ class Lane:
         if message is None and self.shared_buffer is not None:
             slot = self.shared_buffer.next()
             if slot >= 0:
-                seen = self.look(slot)
-                message = Message(tuple(_copy(b) for b in seen.buffers), seen.layout, seen.sequence)
+                shared = self.view(slot)
+                message = Message(
+                    tuple(_copy(b) for b in shared.buffers), shared.layout, shared.sequence
+                )
                 self.shared_buffer.take(slot)
         return message
 
-    def look(self, slot: int) -> Message:
+    def view(self, slot: int) -> Message:
         """Return the message in a slot as views."""
         number, packed, offset = self.shared_buffer.content(slot)
         layout, buffers = _wire.unpack_layout(packed, self._map, offset)
@@ -246,24 +255,24 @@ class SharedBuffers:
         self.crowded = len(node) > (cores or usable_cores()) if self.node else False
         self.version = 0
         self.written: dict[Channel, Outbox] = {}
-        self.read: dict[tuple[int, Channel], Lane] = {}
+        self.read: dict[tuple[int, Channel], BufferReader] = {}
 
     def open(self, channel: Channel, size: int) -> Outbox | None:
         """Return a channel's outbox for ``size`` bytes; ``None`` if no memory can be shared."""
-        box = self.written.get(channel)
-        if box is not None and box.shared_buffer.capacity >= size:
-            return box
+        outbox = self.written.get(channel)
+        if outbox is not None and outbox.shared_buffer.capacity >= size:
+            return outbox
         if not self.node:
             return None
         capacity = max(SMALLEST, 1 << (size - 1).bit_length() if size < 1 << 26 else size)
         try:
-            box = Outbox(self.node, capacity, box)
+            outbox = Outbox(self.node, capacity, outbox)
         except OSError:
             self.node = {}
             return None
-        self.written[channel] = box
-        self._change()
-        return box
+        self.written[channel] = outbox
+        self._bump_version()
+        return outbox
 
     def arrive(
         self,
@@ -274,10 +283,10 @@ class SharedBuffers:
         ticket: BufferTicket | None,
     ) -> None:
         """Queue a numbered message that arrived by MPI."""
-        lane = self.read.get((source, channel))
-        if lane is None:
-            lane = self.read[source, channel] = Lane(self._change)
-        lane.arrive(number, message, ticket)
+        reader = self.read.get((source, channel))
+        if reader is None:
+            reader = self.read[source, channel] = BufferReader(self._bump_version)
+        reader.arrive(number, message, ticket)
 
     def close(self) -> None:
         """Release all shared buffers."""
@@ -285,5 +294,5 @@ class SharedBuffers:
         self.read.clear()
         self.node = {}
 
-    def _change(self) -> None:
+    def _bump_version(self) -> None:
         self.version += 1

@@ -31,7 +31,7 @@ _FIXED = 0x10
 """MAP_FIXED of the C library."""
 
 
-class Place(NamedTuple):
+class MemoryHandle(NamedTuple):
     """Location of shared memory: process ID, file descriptor, size [byte] and mark."""
 
     process: int
@@ -51,7 +51,7 @@ class SharedMemory:
     """
 
     def __init__(self, size: int) -> None:
-        self._descriptor = _without_name()
+        self._descriptor = _create_anonymous_file()
         mark = os.urandom(_MARK)
         try:
             # Writing past the end also sets the size of the file.
@@ -60,7 +60,7 @@ class SharedMemory:
         except BaseException:
             os.close(self._descriptor)
             raise
-        self.place = Place(os.getpid(), self._descriptor, size, mark)
+        self.place = MemoryHandle(os.getpid(), self._descriptor, size, mark)
 
     def move_to(self, address: int, flags: int) -> None:
         """Map the memory over pages that the caller owns, and release ``map``.
@@ -78,7 +78,7 @@ class SharedMemory:
             os.close(self._descriptor)
 
 
-def attach(place: Place) -> Any:
+def attach(place: MemoryHandle) -> Any:
     """Map the memory of another process.
 
     Raises:
@@ -97,7 +97,7 @@ def attach(place: Place) -> Any:
         os.close(descriptor)
 
 
-def _without_name() -> int:
+def _create_anonymous_file() -> int:
     """Return the descriptor of a new anonymous file in memory.
 
     Raises:
@@ -107,36 +107,40 @@ def _without_name() -> int:
         if hasattr(os, "memfd_create"):
             return os.memfd_create("dectool")
         # Python was built for an older C library, without memfd_create.
-        make = getattr(_system(), "memfd_create", None)
+        make = getattr(_load_libc(), "memfd_create", None)
         if make is not None:
             descriptor: int = make(b"dectool", _CLOSE_ON_EXEC)
             if descriptor < 0:
-                raise _error()
+                raise _last_os_error()
             return descriptor
     raise OSError("this system does not support anonymous shared memory")
 
 
 @cache
-def _system() -> ctypes.CDLL:
-    system = ctypes.CDLL(None, use_errno=True)
+def _load_libc() -> ctypes.CDLL:
+    """Return the C library, with the signatures of ``mmap`` and ``munmap``."""
+    libc = ctypes.CDLL(None, use_errno=True)
     number = ctypes.c_int
     size = ctypes.c_size_t
     address = ctypes.c_void_p
-    system.mmap.argtypes = [address, size, number, number, number, ctypes.c_long]
-    system.mmap.restype = address
-    system.munmap.argtypes = [address, size]
-    return system
+    libc.mmap.argtypes = [address, size, number, number, number, ctypes.c_long]
+    libc.mmap.restype = address
+    libc.munmap.argtypes = [address, size]
+    return libc
 
 
-def _error() -> OSError:
+def _last_os_error() -> OSError:
     number = ctypes.get_errno()
     return OSError(number, os.strerror(number))
 
 
 def _map(at: int | None, size: int, flags: int, descriptor: int) -> int:
-    address: int = _system().mmap(at, size, mmap.PROT_READ | mmap.PROT_WRITE, flags, descriptor, 0)
+    """Call ``mmap`` for reading and writing, and return the address."""
+    address: int = _load_libc().mmap(
+        at, size, mmap.PROT_READ | mmap.PROT_WRITE, flags, descriptor, 0
+    )
     if address == ctypes.c_void_p(-1).value:
-        raise _error()
+        raise _last_os_error()
     return address
 
 
@@ -144,5 +148,5 @@ def _map_file(descriptor: int, size: int) -> Any:
     """Map a file; unlike :class:`mmap.mmap`, the buffer holds no descriptor."""
     address = _map(None, size, mmap.MAP_SHARED, descriptor)
     buffer = (ctypes.c_char * size).from_address(address)
-    weakref.finalize(buffer, _system().munmap, address, size).atexit = False
+    weakref.finalize(buffer, _load_libc().munmap, address, size).atexit = False
     return buffer

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True, eq=False)
-class Incoming:
+class IncomingMessage:
     """A message whose data are still arriving.
 
     Attributes:
@@ -46,7 +46,7 @@ def begin(
     source: int,
     first: np.ndarray[Any, Any],
     streams: HostStreams | None,
-) -> Incoming:
+) -> IncomingMessage:
     """Decode a first packet, and prepare for the data that follow it."""
     from mpi4py import MPI
 
@@ -58,11 +58,11 @@ def begin(
         described = [(shape, np.dtype(dtype)) for dtype, shape, _ in header.buffers]
         inbox = streams.find_inbox(source)
         message, transfers = claim(inbox, header.manifest, described, layout, header.sequence)
-        return Incoming(header, message, requests, transfers)
+        return IncomingMessage(header, message, requests, transfers)
     buffers = _wire.empty_buffers(header)
     if header.inline:
         _wire.fill(buffers, data)
     else:
         pieces = _wire.raw(buffers, header.piece)
         requests.extend(comm.Irecv([piece, MPI.BYTE], source, _wire.DATA) for piece in pieces)
-    return Incoming(header, Message(buffers, layout, header.sequence), requests)
+    return IncomingMessage(header, Message(buffers, layout, header.sequence), requests)

@@ -49,16 +49,16 @@ def gather(comm: MPI.Intracomm, content: Any) -> list[Any] | None:
     sizes = comm.allgather(len(data))
     ends = list(itertools.accumulate(sizes))
     begin = ends[comm.rank] - len(data)
-    room = np.empty(0 if comm.rank else ends[-1], np.uint8)
+    gathered = np.empty(0 if comm.rank else ends[-1], np.uint8)
     for at in range(0, ends[-1], PIECE):
         borders = [min(max(end - at, 0), PIECE) for end in (0, *ends)]
         counts = [after - before for before, after in itertools.pairwise(borders)]
-        mine = memoryview(data)[max(at - begin, 0) : max(at + PIECE - begin, 0)]
-        whole = None if comm.rank else [room[at : at + PIECE], counts, MPI.BYTE]
-        comm.Gatherv([mine, MPI.BYTE], whole)
+        own_part = memoryview(data)[max(at - begin, 0) : max(at + PIECE - begin, 0)]
+        receive_spec = None if comm.rank else [gathered[at : at + PIECE], counts, MPI.BYTE]
+        comm.Gatherv([own_part, MPI.BYTE], receive_spec)
     if comm.rank:
         return None
-    parts = (room.data[end - size : end] for size, end in zip(sizes[1:], ends[1:], strict=True))
+    parts = (gathered.data[end - size : end] for size, end in zip(sizes[1:], ends[1:], strict=True))
     return [content, *(unpickle(part, "communicator") for part in parts)]
 
 
@@ -67,10 +67,10 @@ def broadcast(comm: MPI.Intracomm, data: bytes | memoryview | None) -> Any:
     from mpi4py import MPI
 
     size = comm.bcast(None if data is None else len(data))
-    room = np.empty(size, np.uint8) if data is None else data
-    for piece in _pieces(room):
+    buffer = np.empty(size, np.uint8) if data is None else data
+    for piece in _pieces(buffer):
         comm.Bcast([piece, MPI.BYTE])
-    return room
+    return buffer
 
 
 def _pieces(data: Any) -> Iterator[memoryview]:

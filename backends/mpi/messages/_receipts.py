@@ -12,7 +12,7 @@ from dectool.communicator import Channel, Pending
 
 if TYPE_CHECKING:
     from dectool.backends.bulk._sending import Transfer
-    from dectool.backends.mpi.messages._engine import MPIEngine
+    from dectool.backends.mpi.messages._mailbox import MPIMailbox
 
 MISSING: Any = object()
 
@@ -37,7 +37,7 @@ class MPIReceipt(Pending):
         source: int,
         channel: Channel,
         task: BackgroundTask | None = None,
-        engine: MPIEngine | None = None,
+        engine: MPIMailbox | None = None,
     ) -> None:
         self.source = source
         self.channel = channel
@@ -68,7 +68,7 @@ class TransferReceipt(MPIReceipt):
         return self._transfer.is_done
 
 
-class Derived(MPIReceipt):
+class DerivedReceipt(MPIReceipt):
     """A function of the contents of other receipts, called when its result is first read."""
 
     __slots__ = ("_finish", "_parts", "_result")
@@ -97,7 +97,7 @@ class Derived(MPIReceipt):
 
 
 @final
-class UnlessReturned(Derived):
+class OptionalReceipt(DerivedReceipt):
     """A function of one message, called with :data:`MISSING` if the source returns without it."""
 
     __slots__ = ()
@@ -108,7 +108,7 @@ class UnlessReturned(Derived):
         (part,) = self._parts
         engine = part.engine
         assert engine is not None
-        return part.complete or (engine.has_heard_all(part.source) and not engine.failed)
+        return part.complete or (engine.has_received_all(part.source) and not engine.failed)
 
 
 class BackgroundTask:
@@ -139,11 +139,11 @@ class BackgroundTask:
         return all(receipt.complete for receipt in self.waits)
 
 
-def messages_of(pending: Sequence[MPIReceipt]) -> list[MPIReceipt]:
+def list_missing(pending: Sequence[MPIReceipt]) -> list[MPIReceipt]:
     """Return the receipts of missing messages, including those of background operations."""
     missing: list[MPIReceipt] = []
     for receipt in pending:
         if not receipt.complete:
             task = receipt.task
-            missing += [receipt] if task is None else messages_of(task.waits)
+            missing += [receipt] if task is None else list_missing(task.waits)
     return missing

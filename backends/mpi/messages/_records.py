@@ -14,7 +14,7 @@ from dectool.communicator import Observer, StopRun
 _CHANNEL = ("record",)
 
 
-class Records:
+class StepRecorder:
     """Buffers records until the run ends; if it may stop early, rank 0 gathers each immediately.
 
     Args:
@@ -53,19 +53,20 @@ class Records:
         if not self._observer.live:
             self.kept.append(record)
             return
-        ends = self._gather(self._observer, record)
+        stops = self._gather(self._observer, record)
         forget(time.perf_counter() - before)
-        if ends:
+        if stops:
             raise StopRun
 
     def _gather(self, observer: Observer, record: StepRecord) -> bool:
+        """Pass the records of all ranks to the observer on rank 0; return whether the run stops."""
         engine = self._engine
         size = self._engine.comm.size
         if engine.comm.rank:
             post_object(engine, record, 0, _CHANNEL)
             return bool(receive_objects(engine, [0], _CHANNEL)[0])
         records = [record, *receive_objects(engine, range(1, size), _CHANNEL)]
-        ends = observer.collect(observation(records))
+        stops = observer.collect(observation(records))
         for rank in range(1, size):
-            post_object(engine, ends, rank, _CHANNEL)
-        return ends
+            post_object(engine, stops, rank, _CHANNEL)
+        return stops

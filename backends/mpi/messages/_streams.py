@@ -91,13 +91,13 @@ def open_streams(
     streams.listener.services["ping"] = lambda connection, hello: None
     remote = [address for rank, address in enumerate(found_at) if rank not in near]
     answers: list[Address | str] = world.allgather(_listen(streams.listener, remote))
-    cards = [
-        _Card(*answer, choose_route(answer.host, host, addresses[host]))
+    listeners = [
+        _PeerListener(*answer, choose_route(answer.host, host, addresses[host]))
         for answer, host in zip(answers, hosts, strict=True)
         if isinstance(answer, Address)
     ]
-    if len(cards) == world.size:
-        return HostStreams(streams, cards, world.rank, near, counts[world.rank], tell)
+    if len(listeners) == world.size:
+        return HostStreams(streams, listeners, world.rank, near, counts[world.rank], tell)
     streams.close()
     if world.rank == 0:
         reason = next(answer for answer in answers if isinstance(answer, str))
@@ -120,7 +120,7 @@ def _listen(listener: Listener, found_at: Sequence[str | None]) -> Address | str
         return f"{host!r} cannot listen on {interface} ({error.strerror or error})"
 
 
-class _Card(NamedTuple):
+class _PeerListener(NamedTuple):
     """The :class:`Address` of a rank's listener, and the host by which this rank connects to it."""
 
     host: str
@@ -136,14 +136,14 @@ class HostStreams:
     def __init__(
         self,
         streams: StreamServer,
-        cards: Sequence[_Card],
+        listeners: Sequence[_PeerListener],
         rank: int,
         near: Collection[int],
         count: int | None,
         tell: Callable[[str], None],
     ) -> None:
         self._streams = streams
-        self._cards = cards
+        self._listeners = listeners
         self._rank = rank
         self._count = count
         self._tell = tell
@@ -153,7 +153,7 @@ class HostStreams:
 
     def locate(self, rank: int) -> str:
         """Return the address and port on which a rank listens."""
-        return f"{self._cards[rank].host}:{self._cards[rank].port}"
+        return f"{self._listeners[rank].host}:{self._listeners[rank].port}"
 
     def find_sender(self, dest: int) -> Sender | None:
         """Return the streams to a rank; ``None`` if it is on this node or cannot be reached."""
@@ -164,13 +164,14 @@ class HostStreams:
             return self._senders[dest]
 
     def _connect(self, dest: int) -> Sender | None:
-        card = self._cards[dest]
+        """Return a sender if the rank answers a ping; else report the fallback to MPI."""
+        peer = self._listeners[dest]
         own = self._streams.listener
-        address = Address(card.route, card.port, card.name)
+        address = Address(peer.route, peer.port, peer.name)
         try:
             with closing(dial(address, _CONNECT, _PATIENCE)) as connection:
                 connection.deadline = time.monotonic() + _PATIENCE / 4
-                connection.greet(own.credentials, card.name, {"service": "ping"})
+                connection.greet(own.credentials, peer.name, {"service": "ping"})
         except OSError as error:
             self._has_failed = True
             self._tell(
@@ -190,7 +191,7 @@ class HostStreams:
 
     def find_inbox(self, source: int) -> Inbox:
         """Return the streams from a rank."""
-        return self._streams.find_inbox(self._cards[source].name)
+        return self._streams.find_inbox(self._listeners[source].name)
 
     def count_frames(self) -> int:
         """Return the frames that have been received, here and from here."""
@@ -200,21 +201,21 @@ class HostStreams:
     def describe_unfinished(self) -> str | None:
         """Return the streams with unfinished transfers and the remedy, for the report of a wait."""
         senders = sorted(self._senders.copy().items())
-        ways = [
+        routes = [
             f"to rank {dest} at {self.locate(dest)}"
             for dest, sender in senders
             if sender is not None and sender.has_frames
         ]
         awaited = self._streams.list_awaited()
-        ways += [
+        routes += [
             f"from rank {source} to {self.locate(self._rank)}"
-            for source, card in enumerate(self._cards)
-            if card.name in awaited
+            for source, peer in enumerate(self._listeners)
+            if peer.name in awaited
         ]
-        if not ways:
+        if not routes:
             return None
         return (
-            f"its TCP streams {listing(ways, most=8)} have unfinished transfers, so the network "
+            f"its TCP streams {listing(routes, most=8)} have unfinished transfers, so the network "
             "may be at fault and not the program: check the MTU and the firewall, or set "
             f"{STREAMS}=0 to send all arrays by MPI"
         )

@@ -142,6 +142,7 @@ def as_bytes(buffer: np.ndarray[Any, Any]) -> _Bytes:
 
 
 def _spec(buffer: Buffer) -> tuple[str, tuple[int, ...], int]:
+    """Return dtype code, shape and item size of a buffer; a phantom has an empty code."""
     if isinstance(buffer, Phantom):
         return ("", buffer.shape, buffer.itemsize)
     # For the types of ml_dtypes, dtype.str is ambiguous; their name works once it is imported.
@@ -149,21 +150,22 @@ def _spec(buffer: Buffer) -> tuple[str, tuple[int, ...], int]:
     return (code, buffer.shape, buffer.itemsize)
 
 
-_SENT: dict[int, tuple[Layout, bytes]] = {}
+_PICKLED_LAYOUTS: dict[int, tuple[Layout, bytes]] = {}
 
 
 def _layout_bytes(layout: Layout | None) -> bytes:
+    """Return a pickled layout, cached by identity; ``b""`` for ``None``."""
     if layout is None:
         return b""
-    known = _SENT.get(id(layout))
-    if known is not None and known[0] is layout:
-        return known[1]
-    if len(_SENT) > 4096:
-        _SENT.clear()
+    cached = _PICKLED_LAYOUTS.get(id(layout))
+    if cached is not None and cached[0] is layout:
+        return cached[1]
+    if len(_PICKLED_LAYOUTS) > 4096:
+        _PICKLED_LAYOUTS.clear()
     parts = (layout.leaves, layout.structure, layout.code)
     packed = pickle.dumps(parts, pickle.HIGHEST_PROTOCOL)
     # The entry keeps the layout alive, so that its id cannot be reused.
-    _SENT[id(layout)] = (layout, packed)
+    _PICKLED_LAYOUTS[id(layout)] = (layout, packed)
     return packed
 
 

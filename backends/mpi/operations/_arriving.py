@@ -49,7 +49,7 @@ class ArrivingAverage(MPIReceipt):
         own: Any = mine.buffers[0]
         self._own = own
         self._result = empty_message(own.shape, own.dtype)
-        self._summed = 0
+        self._summed_elements = 0
         self._thread = threading.get_ident()
         self.content = None
 
@@ -63,28 +63,32 @@ class ArrivingAverage(MPIReceipt):
         return is_complete
 
     def _sum_arrived(self) -> None:
+        """Sum the chunks that all sources have sent by now; after the last, set the content."""
         own = self._own
         terms = list[Any]()
-        until = self._own.size
+        arrived = self._own.size
         for receipt in self._receipts:
-            message, missing = self._engine.peek(receipt)
-            if message is None or not self._is_alike(message):
+            message, missing_bytes = self._engine.peek(receipt)
+            if message is None or not self._matches(message):
                 return
             terms.append(message.buffers[0])
-            until = min(until, own.size - missing // own.itemsize)
+            arrived = min(arrived, own.size - missing_bytes // own.itemsize)
         if self._plan.place is not None:
             terms.insert(self._plan.place, own)
         step = STEP // own.itemsize
-        while (stop := min(self._summed + step, own.size)) <= until and self._summed < stop:
-            part = slice(self._summed, stop)
+        while (
+            stop := min(self._summed_elements + step, own.size)
+        ) <= arrived and self._summed_elements < stop:
+            part = slice(self._summed_elements, stop)
             self._result[part] = average(
                 self._plan.weights, [term[part] for term in terms], self._layout.dtypes[0]
             )
-            self._summed = stop
-        if self._summed == own.size:
+            self._summed_elements = stop
+        if self._summed_elements == own.size:
             self.content = self._result
 
-    def _is_alike(self, message: Message) -> bool:
+    def _matches(self, message: Message) -> bool:
+        """Return whether a message is an array of this call, with this rank's layout."""
         return (
             message.sequence == self._sequence
             and message.layout is not None

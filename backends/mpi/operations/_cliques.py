@@ -24,7 +24,7 @@ import numpy as np
 
 from dectool.backends.mpi.memory._shareable import Shareable
 from dectool.backends.mpi.memory._shared_buffers import describe
-from dectool.backends.mpi.memory._shared_memory import Place
+from dectool.backends.mpi.memory._shared_memory import MemoryHandle
 from dectool.communicator import Message
 from dectool.communicator.arrays._packing import Layout, pack
 from dectool.kernels import product_in_place
@@ -38,7 +38,7 @@ LARGE = 8 << 20
 
 _Array = np.ndarray[Any, Any]
 _OFFER = struct.Struct("QQ QQQ16s")
-"""Digest of an array's layout, and its :class:`Place`; zeros if it is not shared."""
+"""Digest of an array's layout, and its :class:`MemoryHandle`; zeros if it is not shared."""
 
 
 def is_in_clique(topology: Topology, rank: int) -> bool:
@@ -78,13 +78,14 @@ class CliqueAverage:
         base: Any = x.base
         pages = base if isinstance(base, Shareable) else None
         with contextlib.nullcontext() if pages is None else pages.lent:
-            X = self._arrays(x, pages, layout)
-            if all(answer == b"\1" for answer in self._trade(bytes([len(X) == n]))):
+            X = self._map_arrays(x, pages, layout)
+            # All members must take the same path, so each tells whether it has mapped all arrays.
+            if all(answer == b"\1" for answer in self._allgather_bytes(bytes([len(X) == n]))):
                 start = time.perf_counter()
                 i = self._members.index(ops.rank)
-                share = slice(x.size * i // n, x.size * (i + 1) // n)
-                product_in_place(self._W, [row[share] for row in X], layout.dtypes[0])
-                self._trade(b"\1")
+                shard = slice(x.size * i // n, x.size * (i + 1) // n)
+                product_in_place(self._W, [row[shard] for row in X], layout.dtypes[0])
+                self._allgather_bytes(b"\1")  # a barrier: all shards of this array are written
                 ops.engine.messages += n - 1
                 ops.engine.bytes += (n - 1) * x.nbytes
                 if (recorder := ops.engine.recorder) is not None:
@@ -95,36 +96,36 @@ class CliqueAverage:
                 return
         (x[:],) = ops.average_by_message((x,), layout, self._plan, self._channel, self._number)
 
-    def _arrays(self, x: _Array, pages: Shareable | None, layout: Layout) -> list[_Array]:
+    def _map_arrays(self, x: _Array, pages: Shareable | None, layout: Layout) -> list[_Array]:
         """Return the arrays of all members; ``[]`` if one differs in layout or cannot be mapped."""
         digest = describe(layout, (x,))[:2]
         mine = bytes(_OFFER.size)
         if pages is not None:
             with contextlib.suppress(OSError):
                 mine = _OFFER.pack(*digest, *pages.share())
-        offers = [_OFFER.unpack(offer) for offer in self._trade(mine)]
+        offers = [_OFFER.unpack(offer) for offer in self._allgather_bytes(mine)]
         if pages is None or any(offer[:2] != digest for offer in offers):
             return []
         try:
             return [
                 x
                 if j == self._ops.rank
-                else np.frombuffer(pages.counterpart(j, Place(*offer[2:])), x.dtype)
+                else np.frombuffer(pages.counterpart(j, MemoryHandle(*offer[2:])), x.dtype)
                 for j, offer in zip(self._members, offers, strict=True)
             ]
         except OSError:
             return []
 
-    def _trade(self, word: bytes) -> list[bytes]:
+    def _allgather_bytes(self, data: bytes) -> list[bytes]:
         """All-gather a few bytes among the members."""
         ops = self._ops
         others = self._plan.sources
-        mine = Message(*pack(np.frombuffer(word, np.uint8)), self._number)
+        mine = Message(*pack(np.frombuffer(data, np.uint8)), self._number)
         for j in others:
             ops.engine.post(mine, ops.world(j), self._channel, counted=False)
-        words = {ops.rank: word}
+        by_rank = {ops.rank: data}
         received = ops.wait([ops.expect(j, self._channel) for j in others])
         for j, message in zip(others, received, strict=True):
             ops.check(mine, message, j)
-            words[j] = message.buffers[0].tobytes()
-        return [words[j] for j in self._members]
+            by_rank[j] = message.buffers[0].tobytes()
+        return [by_rank[j] for j in self._members]

@@ -25,7 +25,7 @@ from dectool.backends.mpi.memory._rendezvous import ROOM
 from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.operations import _order
-from dectool.backends.mpi.operations._meeting import Meeting, arrays_of
+from dectool.backends.mpi.operations._meeting import RendezvousGroup, arrays_of
 from dectool.backends.mpi.operations._moves import Moves, Reduction, Rows, plan_of, rows_plan
 from dectool.backends.mpi.operations._small import Shapes, Small
 from dectool.communicator import Channel
@@ -43,13 +43,13 @@ from dectool.kernels import empty
 if TYPE_CHECKING:
     from dectool.backends.mpi.operations._operations import MPIOperations
 
-_MOST = 1024
+_MAX_CACHED = 1024
 _ALLGATHER = "allgather"
 _ALLTOALL = "alltoall"
 
 
 @dataclass
-class _Known:
+class _PreparedCollective:
     """The prepared form of an operation on buffers of given shapes.
 
     Attributes:
@@ -79,7 +79,7 @@ class _Known:
     rows: tuple[tuple[int, int], ...] | None = None
 
 
-def near_collectives(ops: MPIOperations) -> NearCollectives | None:
+def open_shared_memory_collectives(ops: MPIOperations) -> SharedMemoryCollectives | None:
     """Return the collectives in shared memory; ``None`` if the ranks do not all share memory."""
     rendezvous = ops.engine.rendezvous
     if rendezvous is None or ops.size == 1 or "background" in ops.context:
@@ -88,11 +88,11 @@ def near_collectives(ops: MPIOperations) -> NearCollectives | None:
     number = rendezvous.meeting(ops.context, members)
     if number < 0:
         return None
-    meeting = Meeting(ops.engine, rendezvous, number, members, ops.rank)
-    return NearCollectives(ops.engine, meeting, ops.context, ops.rank, ops.size)
+    group = RendezvousGroup(ops.engine, rendezvous, number, members, ops.rank)
+    return SharedMemoryCollectives(ops.engine, group, ops.context, ops.rank, ops.size)
 
 
-class NearCollectives:
+class SharedMemoryCollectives:
     """The collectives of a communicator whose ranks share memory.
 
     Each method returns ``None`` if the ranks disagree or the data are not supported; the caller
@@ -100,22 +100,22 @@ class NearCollectives:
 
     Args:
         engine: The engine of this rank.
-        meeting: The ranks as members of the rendezvous.
+        group: The ranks as members of the rendezvous.
         context: Prefix of the communicator's channels, for reports.
         rank: This rank.
         size: Number of ranks.
     """
 
     def __init__(
-        self, engine: MPIEngine, meeting: Meeting, context: Channel, rank: int, size: int
+        self, engine: MPIEngine, group: RendezvousGroup, context: Channel, rank: int, size: int
     ) -> None:
         self._engine = engine
-        self._meeting = meeting
+        self._group = group
         self._context = context
         self._rank = rank
         self._size = size
-        self._known: dict[Any, _Known] = {}
-        self._dup: dict[tuple[str, Layout | None], _Known] = {}
+        self._by_key: dict[Any, _PreparedCollective] = {}
+        self._by_layout: dict[tuple[str, Layout | None], _PreparedCollective] = {}
 
     def run_rounds(
         self,
@@ -127,53 +127,55 @@ class NearCollectives:
         layout: Layout | None,
     ) -> tuple[Buffer, ...] | None:
         """Return the same results as the message rounds of a collective."""
-        known = self._dup.get((operation, layout))
-        if known is None:
+        prepared = self._by_layout.get((operation, layout))
+        if prepared is None:
             key = _key(operation, buffers, layout)
-            known = self._known.get(key)
-            if known is None:
-                known = self._by_rounds(key, rounds, buffers, op, dtypes, cuts=None)
-                self._keep(key, known, buffers)
-            self._expect_again((operation, layout), known)
-        return self._together(known, buffers)
+            prepared = self._by_key.get(key)
+            if prepared is None:
+                prepared = self._prepare_from_rounds(key, rounds, buffers, op, dtypes, cuts=None)
+                self._finish_and_cache(key, prepared, buffers)
+            self._cache_by_layout((operation, layout), prepared)
+        return self._execute(prepared, buffers)
 
     def allgather(self, buffers: Sequence[Buffer], layout: Layout) -> tuple[Buffer, ...] | None:
         """Gather each buffer into an array with one row per rank."""
-        known = self._dup.get((_ALLGATHER, layout))
-        if known is None:
+        prepared = self._by_layout.get((_ALLGATHER, layout))
+        if prepared is None:
             key = _key(_ALLGATHER, buffers, layout)
-            known = self._known.get(key)
-            if known is None:
-                known = self._gathering(key, buffers)
-                self._keep(key, known, buffers)
-            self._expect_again((_ALLGATHER, layout), known)
-        return self._together(known, buffers)
+            prepared = self._by_key.get(key)
+            if prepared is None:
+                prepared = self._prepare_allgather(key, buffers)
+                self._finish_and_cache(key, prepared, buffers)
+            self._cache_by_layout((_ALLGATHER, layout), prepared)
+        return self._execute(prepared, buffers)
 
     def alltoall(self, buffers: Sequence[Buffer], layout: Layout) -> tuple[Buffer, ...] | None:
         """Return, for each buffer, the rows that all ranks send to this one."""
-        known = self._dup.get((_ALLTOALL, layout))
-        if known is None:
-            known = self._trading(buffers, layout, _ALLTOALL, None)
-            self._expect_again((_ALLTOALL, layout), known)
-        return self._together(known, buffers)
+        prepared = self._by_layout.get((_ALLTOALL, layout))
+        if prepared is None:
+            prepared = self._prepare_row_exchange(buffers, layout, _ALLTOALL, None)
+            self._cache_by_layout((_ALLTOALL, layout), prepared)
+        return self._execute(prepared, buffers)
 
     def reduce_scatter(
         self, buffers: Sequence[Buffer], layout: Layout, op: str
     ) -> tuple[Buffer, ...] | None:
         """Return, for each buffer, the reduction of the rows that all ranks send to this one."""
-        known = self._dup.get((op, layout))
-        if known is None:
+        prepared = self._by_layout.get((op, layout))
+        if prepared is None:
             # Shared memory reduces in the dtype of the rows; half precision needs a wider one.
-            half = sum_dtypes(layout.dtypes, op) != layout.dtypes
-            known = self._trading(buffers, layout, f"reduce_scatter({op})", None if half else op)
-            self._expect_again((op, layout), known)
-        totals = self._together(known, buffers)
+            is_half = sum_dtypes(layout.dtypes, op) != layout.dtypes
+            prepared = self._prepare_row_exchange(
+                buffers, layout, f"reduce_scatter({op})", None if is_half else op
+            )
+            self._cache_by_layout((op, layout), prepared)
+        totals = self._execute(prepared, buffers)
         if totals is None:
             return None
-        if known.op is None:
+        if prepared.op is None:
             return tuple(
-                reduce_rows(list(each), op, dtype)  # type: ignore[arg-type]
-                for each, dtype in zip(totals, layout.dtypes, strict=True)
+                reduce_rows(list(rows), op, dtype)  # type: ignore[arg-type]
+                for rows, dtype in zip(totals, layout.dtypes, strict=True)
             )
         if op != "mean":
             return totals
@@ -182,25 +184,31 @@ class NearCollectives:
             for total, dtype in zip(totals, layout.dtypes, strict=True)
         )
 
-    def _expect_again(self, what: tuple[str, Layout | None], known: _Known) -> None:
+    def _cache_by_layout(
+        self, key: tuple[str, Layout | None], prepared: _PreparedCollective
+    ) -> None:
         """Cache an operation by layout, if arrays with this layout all have the same shapes."""
-        layout = what[1]
-        if known.offsets is not None and (
+        layout = key[1]
+        if prepared.offsets is not None and (
             layout is None or layout.structure is None or layout.align
         ):
-            if len(self._dup) >= _MOST:
-                self._dup.clear()
-            self._dup[what] = known
+            if len(self._by_layout) >= _MAX_CACHED:
+                self._by_layout.clear()
+            self._by_layout[key] = prepared
 
-    def _trading(
+    def _prepare_row_exchange(
         self, buffers: Sequence[Buffer], layout: Layout, operation: str, op: str | None
-    ) -> _Known:
+    ) -> _PreparedCollective:
         """Prepare an operation in which each rank sends one row to every rank."""
         key = _key(operation, buffers, layout)
-        known = self._known.get(key)
-        if known is None:
+        prepared = self._by_key.get(key)
+        if prepared is None:
             rows = [int(buffer.shape[-1]) * buffer.itemsize for buffer in buffers]
-            plan = rows_plan(rows, self._rank, self._size, ROOM) if _plain(buffers) else None
+            plan = (
+                rows_plan(rows, self._rank, self._size, ROOM)
+                if _are_plain_arrays(buffers)
+                else None
+            )
             sends = [(dest, sum(rows)) for dest, _ in _rounds.pairwise(self._rank, self._size)]
             shapes = _shapes(buffers)
             if op is not None:
@@ -208,21 +216,26 @@ class NearCollectives:
             channel = (*self._context, operation)
             digest = digest_numbers(key)
             nbytes = len(sends) * sum(rows)
-            known = _Known(digest, shapes, plan, sends, nbytes, channel, op, layout.dtypes)
-            self._keep(key, known, buffers)
-        return known
+            prepared = _PreparedCollective(
+                digest, shapes, plan, sends, nbytes, channel, op, layout.dtypes
+            )
+            self._finish_and_cache(key, prepared, buffers)
+        return prepared
 
-    def _gathering(self, key: Any, buffers: Sequence[Buffer]) -> _Known:
+    def _prepare_allgather(self, key: Any, buffers: Sequence[Buffer]) -> _PreparedCollective:
+        """Prepare a ring all-gather, in which a rank's buffers are one row of the result."""
         whole = [Phantom((b.size * self._size,), b.itemsize) for b in buffers]
         cuts = [np.arange(self._size + 1) * b.size for b in buffers]
-        plain = _plain(buffers)
-        known = self._by_rounds(key, _rounds.ring_allgather, whole, None, (), cuts, plain)
-        known.shapes = [((self._size, *shape), dtype) for shape, dtype in _shapes(buffers)]
-        if isinstance(known.plan, Moves):
-            known.plan = known.plan.from_part([self._rank * b.nbytes for b in buffers])
-        return known
+        is_plain = _are_plain_arrays(buffers)
+        prepared = self._prepare_from_rounds(
+            key, _rounds.ring_allgather, whole, None, (), cuts, is_plain
+        )
+        prepared.shapes = [((self._size, *shape), dtype) for shape, dtype in _shapes(buffers)]
+        if isinstance(prepared.plan, Moves):
+            prepared.plan = prepared.plan.from_part([self._rank * b.nbytes for b in buffers])
+        return prepared
 
-    def _by_rounds(
+    def _prepare_from_rounds(
         self,
         key: Any,
         rounds: _rounds.Rounds,
@@ -230,8 +243,8 @@ class NearCollectives:
         op: str | None,
         dtypes: Sequence[str],
         cuts: Sequence[Any] | None,
-        plain: bool | None = None,
-    ) -> _Known:
+        is_plain: bool | None = None,
+    ) -> _PreparedCollective:
         """Prepare an operation from its message rounds."""
         steps = [
             list(steps_of(rounds, rank, self._size, buffers, cuts)) for rank in range(self._size)
@@ -241,41 +254,48 @@ class NearCollectives:
         sends = [(int(step[0].dest), _sent_bytes(step, items)) for step in sent]
         nbytes = sum(size for _, size in sends)
         plan: Moves | Reduction | None = None
-        if _plain(buffers) if plain is None else plain:
+        if _are_plain_arrays(buffers) if is_plain is None else is_plain:
             segments = _order.segments(steps, [int(b.shape[-1]) for b in buffers], op is not None)
             if segments is not None:
                 plan = plan_of(segments, self._rank, self._size, items, ROOM)
         digest = digest_numbers(key)
         channel = (*self._context, key[0])
-        return _Known(digest, _shapes(buffers), plan, sends, nbytes, channel, op, dtypes)
+        return _PreparedCollective(
+            digest, _shapes(buffers), plan, sends, nbytes, channel, op, dtypes
+        )
 
-    def _keep(self, key: Any, known: _Known, buffers: Sequence[Any]) -> None:
-        if len(self._known) >= _MOST:
-            self._known.clear()
-        self._known[key] = known
-        if known.plan is not None:
-            known.small = self._meeting.small(
-                known.plan, buffers, known.op, known.dtypes, known.shapes
+    def _finish_and_cache(
+        self, key: Any, prepared: _PreparedCollective, buffers: Sequence[Any]
+    ) -> None:
+        """Cache an operation, and add the fast path if its plan has a single step."""
+        if len(self._by_key) >= _MAX_CACHED:
+            self._by_key.clear()
+        self._by_key[key] = prepared
+        if prepared.plan is not None:
+            prepared.small = self._group.small(
+                prepared.plan, buffers, prepared.op, prepared.dtypes, prepared.shapes
             )
-            first = known.plan.writes[0] if known.plan.writes else []
+            first = prepared.plan.writes[0] if prepared.plan.writes else []
             spans = [(piece.buffer, piece.start, piece.stop) for piece in first]
-            if known.small is None:
+            if prepared.small is None:
                 return
             if spans != [(i, 0, b.nbytes) for i, b in enumerate(buffers)]:
-                known.rows = _whole_rows(spans, [b.nbytes // self._size for b in buffers])
-                if known.rows is None:
+                prepared.rows = _whole_rows(spans, [b.nbytes // self._size for b in buffers])
+                if prepared.rows is None:
                     return
-            known.offsets = tuple(piece.offset for piece in first)
+            prepared.offsets = tuple(piece.offset for piece in first)
 
-    def _together(self, known: _Known, buffers: Sequence[Buffer]) -> tuple[Buffer, ...] | None:
+    def _execute(
+        self, prepared: _PreparedCollective, buffers: Sequence[Buffer]
+    ) -> tuple[Buffer, ...] | None:
         """Run an operation in shared memory; return ``None`` if it must fall back to MPI."""
-        plan = known.plan
-        meeting = self._meeting
-        channel = known.channel
+        plan = prepared.plan
+        group = self._group
+        channel = prepared.channel
         if plan is None:
             # All ranks must still enter the slot, or their slot counters would diverge.
-            if meeting.arrive(known.digest, channel, (), ()):
-                meeting.leave()
+            if group.arrive(prepared.digest, channel, (), ()):
+                group.leave()
             return None
         arrays: tuple[Any, ...] = tuple(buffers)
         for array in arrays:
@@ -283,48 +303,49 @@ class NearCollectives:
                 arrays = tuple(map(np.ascontiguousarray, arrays))
                 break
         flat: list[Any] = []
-        if known.offsets is not None:
-            rows = known.rows
+        if prepared.offsets is not None:
+            rows = prepared.rows
             written = arrays if rows is None else tuple([arrays[b][rank] for b, rank in rows])
-            first = written, known.offsets
+            first_step = written, prepared.offsets
         else:
             flat = [_wire.as_bytes(array) for array in arrays]
-            first = arrays_of(plan.writes[0] if plan.writes else (), flat)
+            first_step = arrays_of(plan.writes[0] if plan.writes else (), flat)
         recorder = self._engine.recorder
-        entered = 0.0 if recorder is None else time.perf_counter()
-        if not meeting.arrive(known.digest, channel, *first):
+        entered_at = 0.0 if recorder is None else time.perf_counter()
+        if not group.arrive(prepared.digest, channel, *first_step):
             return None
-        met = 0.0 if recorder is None else time.perf_counter()
-        if known.small is not None:
-            results = meeting.results(known.small, arrays)
+        agreed_at = 0.0 if recorder is None else time.perf_counter()
+        if prepared.small is not None:
+            results = group.results(prepared.small, arrays)
         else:
-            op = known.op
-            dtypes = known.dtypes
+            op = prepared.op
+            dtypes = prepared.dtypes
             if type(buffers) is Scratch and isinstance(plan, Reduction):
                 results = arrays
             else:
-                results = tuple([empty(shape, dtype) for shape, dtype in known.shapes])
+                results = tuple([empty(shape, dtype) for shape, dtype in prepared.shapes])
             try:
                 if isinstance(plan, Rows) and op is not None:
-                    meeting.reduce_rows(plan, op, arrays, results, dtypes, channel)
+                    group.reduce_rows(plan, op, arrays, results, dtypes, channel)
                 elif isinstance(plan, Reduction):
                     assert op is not None
-                    meeting.reduce(plan, op, arrays, results, dtypes, channel)
+                    group.reduce(plan, op, arrays, results, dtypes, channel)
                 else:
-                    meeting.move(plan, flat, list(map(_wire.as_bytes, results)), channel)
+                    group.move(plan, flat, list(map(_wire.as_bytes, results)), channel)
             finally:
-                meeting.leave()
-        self._engine.messages += len(known.sends)
-        self._engine.bytes += known.bytes
+                group.leave()
+        self._engine.messages += len(prepared.sends)
+        self._engine.bytes += prepared.bytes
         if recorder is not None:
-            me = meeting.members[self._rank]
-            for dest, nbytes in known.sends:
-                recorder.record_transfer(me, meeting.members[dest], nbytes, met, channel)
-            recorder.record_wait(entered, set(meeting.members) - {me})
+            me = group.members[self._rank]
+            for dest, nbytes in prepared.sends:
+                recorder.record_transfer(me, group.members[dest], nbytes, agreed_at, channel)
+            recorder.record_wait(entered_at, set(group.members) - {me})
         return results
 
 
 def _sent_bytes(steps: Sequence[_rounds.Round], itemsizes: Sequence[int]) -> int:
+    """Return the size of one round's message, given its step for each buffer."""
     spans = (step.send for step in steps)
     return sum(int(b - a) * item for (a, b), item in zip(spans, itemsizes, strict=True))
 
@@ -342,7 +363,8 @@ def _whole_rows(
     return tuple(rows)
 
 
-def _plain(buffers: Sequence[Buffer]) -> bool:
+def _are_plain_arrays(buffers: Sequence[Buffer]) -> bool:
+    """Return whether all buffers are NumPy arrays whose items divide the alignment."""
     return all(
         isinstance(buffer, np.ndarray) and _wire.ALIGNED % buffer.itemsize == 0
         for buffer in buffers
@@ -354,5 +376,6 @@ def _shapes(buffers: Sequence[Buffer]) -> Shapes:
 
 
 def _key(operation: str, buffers: Sequence[Buffer], layout: Layout | None) -> Any:
+    """Return what identifies an operation on buffers of these shapes and dtypes."""
     kinds = tuple((b.shape, b.dtype if isinstance(b, np.ndarray) else b.itemsize) for b in buffers)
     return operation, kinds, None if layout is None else layout.signature

@@ -19,9 +19,9 @@ from dectool.backends.mpi.memory._shared_buffers import (
     DISAGREE,
     DONE,
     WAITING,
-    Description,
     Outbox,
     SharedBuffers,
+    SlotDescription,
     native,
 )
 from dectool.backends.mpi.messages._engine import MPIEngine
@@ -41,33 +41,33 @@ class NodeExchange:
 
     Args:
         shared_buffers: The shared buffers of this rank and its neighbors.
-        box: The shared buffer that this rank writes.
+        outbox: The shared buffer that this rank writes.
         plan: Destinations, sources and weights, in world ranks.
         channel: The channel of the messages.
     """
 
     __slots__ = (
-        "_box",
         "_bytes",
         "_channel",
         "_described",
         "_destinations",
-        "_lanes",
         "_layout",
         "_messages",
         "_native",
+        "_outbox",
         "_patience",
+        "_readers",
         "_shared_buffers",
         "_version",
         "sources",
     )
 
     def __init__(
-        self, shared_buffers: SharedBuffers, box: Outbox, plan: NeighborPlan, channel: Channel
+        self, shared_buffers: SharedBuffers, outbox: Outbox, plan: NeighborPlan, channel: Channel
     ) -> None:
         self._shared_buffers = shared_buffers
         self._version = shared_buffers.version
-        self._box = box
+        self._outbox = outbox
         self._channel = channel
         self.sources = plan.sources
         self._destinations = plan.destinations
@@ -76,11 +76,11 @@ class NodeExchange:
         self._described: tuple[Any, ...] = ()
         self._bytes = 0
         self._patience = CROWDED_PATIENCE if shared_buffers.crowded else PATIENCE
-        self._lanes = [shared_buffers.read[source, channel] for source in plan.sources]
+        self._readers = [shared_buffers.read[source, channel] for source in plan.sources]
         self._native = native.Exchange(
-            box.shared_buffer,
+            outbox.shared_buffer,
             tuple(shared_buffers.node[dest] for dest in plan.destinations),
-            tuple(lane.shared_buffer for lane in self._lanes),
+            tuple(reader.shared_buffer for reader in self._readers),
             plan.weights,
             -1 if plan.place is None else plan.place,
             shared_buffers.crowded,
@@ -95,13 +95,17 @@ class NodeExchange:
         )
 
     def prepare(
-        self, layout: Layout, described: Description, buffers: Sequence[Buffer], channel: Channel
+        self,
+        layout: Layout,
+        described: SlotDescription,
+        buffers: Sequence[Buffer],
+        channel: Channel,
     ) -> bool:
         """Prepare for buffers of a layout; return whether they fit."""
         if (
             self._channel is not channel
             or self._version != self._shared_buffers.version
-            or self._box.shared_buffer.capacity < described.room(buffers)
+            or self._outbox.shared_buffer.capacity < described.room(buffers)
         ):
             return False
         self._layout = layout
@@ -115,7 +119,7 @@ class NodeExchange:
         """Write this rank's value, and start summing those of its neighbors.
 
         Returns:
-            DONE; WAITING, to be continued by :meth:`go_on`; or BUSY: nothing was done, because
+            DONE; WAITING, to be continued by :meth:`complete`; or BUSY: nothing was done, because
             readers still use the slot.
         """
         start = self._native.start
@@ -124,14 +128,14 @@ class NodeExchange:
         state: int = start(number, *described, buffers, out, patience)
         if state == BUSY:
             until = time.monotonic() + BUSY_LIMIT
-            engine.block(lambda: self._box.has_room or time.monotonic() > until, list)
+            engine.block(lambda: self._outbox.has_room or time.monotonic() > until, list)
             state = start(number, *described, buffers, out, patience)
         if state != BUSY:
             engine.messages += self._messages
             engine.bytes += self._bytes
         return WAITING if state == DISAGREE else state
 
-    def go_on(self, engine: MPIEngine, mine: Message) -> tuple[bool, dict[int, Message]]:
+    def complete(self, engine: MPIEngine, mine: Message) -> tuple[bool, dict[int, Message]]:
         """Wait for the missing messages, in shared memory or by MPI.
 
         Returns:
@@ -142,11 +146,12 @@ class NodeExchange:
         state = WAITING
 
         def step() -> bool:
+            """Pass the messages that came by MPI to the C loop; return whether it has ended."""
             nonlocal state
             slots = self._native.slots()
-            for position, lane in enumerate(self._lanes):
+            for position, reader in enumerate(self._readers):
                 if slots[position] < 0 and position not in by_mpi:
-                    message = lane.from_queue()
+                    message = reader.from_queue()
                     if message is not None:
                         by_mpi[position] = message
                         self._native.give(position, _addresses(message, mine))
@@ -154,6 +159,7 @@ class NodeExchange:
             return bool(state != WAITING)
 
         def missing() -> list[MPIReceipt]:
+            """Return a receipt for each source whose message has not arrived, for reports."""
             slots = self._native.slots()
             absent = [p for p, slot in enumerate(slots) if slot < 0 and p not in by_mpi]
             return [
@@ -168,8 +174,8 @@ class NodeExchange:
         """Return the messages of all sources; those in shared buffers are views."""
         slots = self._native.slots()
         return [
-            by_mpi[position] if position in by_mpi else lane.look(slots[position])
-            for position, lane in enumerate(self._lanes)
+            by_mpi[position] if position in by_mpi else reader.view(slots[position])
+            for position, reader in enumerate(self._readers)
         ]
 
     def record(self, recorder: TraceRecorder, start: float) -> None:
@@ -198,13 +204,13 @@ def exchange_of(
     shared_buffers = engine.shared_buffers
     if not plan.weights or not shared_buffers.node.keys() >= {*plan.destinations, *plan.sources}:
         return None
-    box = shared_buffers.open(channel, size)
-    if box is None or not all(map(box.reaches, plan.destinations)):
+    outbox = shared_buffers.open(channel, size)
+    if outbox is None or not all(map(outbox.reaches, plan.destinations)):
         return None
-    lanes = [shared_buffers.read.get((source, channel)) for source in plan.sources]
-    if any(lane is None or lane.shared_buffer is None for lane in lanes):
+    readers = [shared_buffers.read.get((source, channel)) for source in plan.sources]
+    if any(reader is None or reader.shared_buffer is None for reader in readers):
         return None
-    return NodeExchange(shared_buffers, box, plan, channel)
+    return NodeExchange(shared_buffers, outbox, plan, channel)
 
 
 def _addresses(message: Message, mine: Message) -> tuple[int, ...]:

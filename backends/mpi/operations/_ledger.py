@@ -20,7 +20,12 @@ import numpy as np
 
 from dectool.backends.devices._choice import is_set
 from dectool.backends.devices._device import HANDLE
-from dectool.backends.mpi.messages._receipts import MISSING, Derived, MPIReceipt, UnlessReturned
+from dectool.backends.mpi.messages._receipts import (
+    MISSING,
+    DerivedReceipt,
+    MPIReceipt,
+    OptionalReceipt,
+)
 from dectool.communicator import Channel, Message, describe_channel
 from dectool.communicator.arrays._arrays import Leaf
 from dectool.communicator.arrays._devices import ON_DEVICE
@@ -36,11 +41,11 @@ _RECEIVES = ("world", "a send by NCCL")
 
 _NOTE = struct.Struct("<3Q")
 _MARK = f"{ON_DEVICE}, sent from there"
-_MOST = 4096
+_MAX_CACHED = 4096
 _PRIME = (1 << 61) - 1
 
 
-class _Entry(NamedTuple):
+class _LedgerEntry(NamedTuple):
     """One end of a transfer: the fields of its note, and context for error messages."""
 
     number: int
@@ -59,15 +64,15 @@ class _Edge:
     count: int = 0
     checksum: int = 0
     known: dict[Any, tuple[int, int]] = field(default_factory=dict)
-    unannounced: deque[_Entry] = field(default_factory=lambda: deque(maxlen=64))
+    unannounced: deque[_LedgerEntry] = field(default_factory=lambda: deque(maxlen=64))
 
-    def counterpart(self, told: Any) -> _Entry | None:
+    def counterpart(self, received: Any) -> _LedgerEntry | None:
         """Return the transfer that a note is about, if this rank made it without a note."""
-        number = _NOTE.unpack_from(told.buffers[0])[0] if _is_note(told) else None
+        number = _NOTE.unpack_from(received.buffers[0])[0] if _is_note(received) else None
         return next((entry for entry in self.unannounced if entry.number == number), None)
 
 
-class _End(NamedTuple):
+class _Endpoint(NamedTuple):
     """One end of a transfer, without what changes if the transfer is repeated."""
 
     edge: _Edge
@@ -93,12 +98,12 @@ class Ledger:
 
     def __init__(self, engine: MPIEngine) -> None:
         self._engine = engine
-        self._always = is_set("DECTOOL_DEBUG")
+        self._checks_always = is_set("DECTOOL_DEBUG")
         self._edges: dict[tuple[int, bool], _Edge] = defaultdict(_Edge)
-        self._awaited: list[tuple[MPIReceipt, _Edge, _Entry]] = []
+        self._awaited: list[tuple[MPIReceipt, _Edge, _LedgerEntry]] = []
         self.deferred: list[MPIReceipt] | None = None
         self.count = 0
-        engine.meanwhile.insert(0, self._look)
+        engine.meanwhile.insert(0, self._check_notes)
 
     @property
     def checksums(self) -> dict[tuple[int, bool], int]:
@@ -123,38 +128,46 @@ class Ledger:
 
     def _describe(
         self, ops: MPIOperations, peer: int, channel: Channel, about: Message, *, sending: bool
-    ) -> _End:
+    ) -> _Endpoint:
+        """Return this rank's end of a transfer, with the key by which repetitions are known."""
         name = (ops.members, *(part for part in channel if isinstance(part, str)))
         key = name, about.layout and about.layout.signature, about.nbytes
         bare = Message((), about.layout, about.sequence)
-        return _End(self._edges[ops.world(peer), sending], key, sending, ops, peer, channel, bare)
+        return _Endpoint(
+            self._edges[ops.world(peer), sending], key, sending, ops, peer, channel, bare
+        )
 
-    def _record(self, end: _End) -> list[MPIReceipt]:
+    def _record(self, end: _Endpoint) -> list[MPIReceipt]:
+        """Add a transfer to its edge's checksum; if it is new, send a note and return its check."""
         edge, key, sending, ops, peer, channel, about = end
         crcs = edge.known.get(key)
         is_new = crcs is None
         if crcs is None:
-            if len(edge.known) >= _MOST:
+            if len(edge.known) >= _MAX_CACHED:
                 edge.known.clear()
             crcs = edge.known[key] = _crc(key[0]), _crc(key)
         operation, content = crcs
         self.count += 1
         edge.count += 1
         edge.checksum = (edge.checksum * 1_000_003 + content + (about.sequence << 32)) % _PRIME
-        entry = _Entry(edge.count, edge.checksum, operation, ops, peer, channel, about)
-        if not (is_new or self._always):
+        entry = _LedgerEntry(edge.count, edge.checksum, operation, ops, peer, channel, about)
+        if not (is_new or self._checks_always):
             edge.unannounced.append(entry)
             return []
-        note = _NOTE.pack(*entry[:3]).ljust(HANDLE)
+        note = _NOTE.pack(entry.number, entry.checksum, entry.operation).ljust(HANDLE)
         world = ops.world(peer)
         ours, theirs = (channel, _RECEIVES) if sending else (_RECEIVES, channel)
         self._engine.post(announcement(about, note), world, ours, counted=False)
-        answer = self._engine.expect(world, theirs)
-        self._awaited.append((answer, edge, entry))
-        receipt = UnlessReturned if sending else Derived
-        return [receipt([answer], lambda told: _check(edge.counterpart(told) or entry, told))]
+        pending = self._engine.expect(world, theirs)
+        self._awaited.append((pending, edge, entry))
+        receipt_class = OptionalReceipt if sending else DerivedReceipt
+        return [
+            receipt_class(
+                [pending], lambda received: _check(edge.counterpart(received) or entry, received)
+            )
+        ]
 
-    def _look(self) -> Sequence[MPIReceipt]:
+    def _check_notes(self) -> Sequence[MPIReceipt]:
         """Raise as soon as a note shows a mismatch, even for a transfer that sent no note here."""
         for (source, channel), messages in self._engine.unclaimed.items():
             edge = self._edges.get((source, channel == _RECEIVES))
@@ -163,8 +176,8 @@ class Ledger:
         if self._awaited:
             answered = [awaited for awaited in self._awaited if awaited[0].complete]
             self._awaited = [awaited for awaited in self._awaited if not awaited[0].complete]
-            for answer, edge, entry in answered:
-                _check(edge.counterpart(answer.content) or entry, answer.content)
+            for pending, edge, entry in answered:
+                _check(edge.counterpart(pending.content) or entry, pending.content)
         return ()
 
 
@@ -186,28 +199,29 @@ def _crc(value: Any) -> int:
     return zlib.crc32(repr(value).encode())
 
 
-def _is_note(told: Any) -> bool:
-    layout = None if told is MISSING else told.layout
+def _is_note(received: Any) -> bool:
+    layout = None if received is MISSING else received.layout
     return layout is not None and str(layout).endswith(_MARK)
 
 
-def _check(entry: _Entry, told: Any) -> None:
+def _check(entry: _LedgerEntry, received: Any) -> None:
+    """Raise a ``ContractError`` unless the peer's note matches this rank's end of a transfer."""
     me = entry.ops.rank
     peer = entry.peer
     what = describe_channel(entry.channel)
-    if told is MISSING:
+    if received is MISSING:
         raise ContractError(
             f"the message that rank {me} sent to rank {peer} in {what} was never received; each "
             "destination must list its source"
         )
-    if not _is_note(told):  # the peer has passed host arrays
-        _check_layout(entry, told)
-    _, checksum, operation = _NOTE.unpack_from(told.buffers[0])
+    if not _is_note(received):  # the peer has passed host arrays
+        _check_layout(entry, received)
+    _, checksum, operation = _NOTE.unpack_from(received.buffers[0])
     if checksum == entry.checksum:
         return
     if operation == entry.operation:
-        _check_layout(entry, told)
-        entry.ops.check(Message((), None, entry.about.sequence), told, peer)
+        _check_layout(entry, received)
+        entry.ops.check(Message((), None, entry.about.sequence), received, peer)
     raise ContractError(
         f"rank {me} has started {what} on GPU arrays while rank {peer} has started a different "
         "operation, now or earlier, and NCCL matches transfers only by order; start the same "
@@ -215,11 +229,12 @@ def _check(entry: _Entry, told: Any) -> None:
     )
 
 
-def _check_layout(entry: _Entry, told: Message) -> None:
+def _check_layout(entry: _LedgerEntry, received: Message) -> None:
+    """Raise a ``ContractError`` if the peer's message has another layout."""
     assert entry.about.layout is not None
-    assert told.layout is not None
+    assert received.layout is not None
     who = f"rank {entry.ops.rank} and rank {entry.peer}"
-    same_layout(mark_layout(entry.about.layout), told.layout, who)
+    same_layout(mark_layout(entry.about.layout), received.layout, who)
 
 
 def announcement(about: Message, note: bytes) -> Message:

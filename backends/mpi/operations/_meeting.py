@@ -16,14 +16,14 @@ from dectool.backends.mpi.operations._trees import reduce_into
 from dectool.communicator import Channel
 from dectool.communicator.operations._collectives import left_to_right
 
-ALONE = 1 << 13
+LOCAL_REDUCE_BYTES = 1 << 13
 """Size up to which every rank reduces all elements itself, which saves a second wait [byte]."""
 
 _Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 _Array = np.ndarray[Any, Any]
 
 
-class Meeting:
+class RendezvousGroup:
     """The ranks of a communicator as members of a rendezvous.
 
     Args:
@@ -53,7 +53,7 @@ class Meeting:
         self._shared = [rendezvous.buffers[place] for place in self._places]
         self._ranks = dict(zip(self._places, members, strict=True))
         self._others = [rank for rank in range(self._size) if rank != me]
-        self._there = tuple([place for place in self._places if place != self._places[me]])
+        self._other_places = tuple([place for place in self._places if place != self._places[me]])
         self._closed = False
 
     def small(
@@ -65,7 +65,9 @@ class Meeting:
         shapes: Shapes,
     ) -> Small | None:
         """Return the function that computes the results of a one-step plan; see :func:`small`."""
-        if isinstance(plan, Reduction) and not self._alone(plan.writes[0] if plan.writes else ()):
+        if isinstance(plan, Reduction) and not self._reduces_locally(
+            plan.writes[0] if plan.writes else ()
+        ):
             return None
         return small(plan, buffers, self._shared, self._me, op, dtypes, shapes)
 
@@ -109,13 +111,14 @@ class Meeting:
             return False
 
         def step() -> bool:
+            """Enter the slot or check it again; return whether the members have chosen a path."""
             nonlocal state, entered
             if entered:
                 state = native.look(number, rendezvous.patience)
             else:
                 state = native.arrive(number, *digest, arrays, offsets, rendezvous.patience)
                 entered = state != BUSY
-            if state in (WAITING, BUSY) and self._one_has_ended():
+            if state in (WAITING, BUSY) and self._has_missing_member_ended():
                 # That rank will enter no more slots, so all members use MPI from now on.
                 self._closed = True
                 state = BY_MPI
@@ -128,7 +131,7 @@ class Meeting:
                 native.leave(number)
         return bool(state == AGREED)
 
-    def _one_has_ended(self) -> bool:
+    def _has_missing_member_ended(self) -> bool:
         """Return whether a missing member has ended."""
         ended = self._engine.ended
         if not ended:
@@ -157,9 +160,9 @@ class Meeting:
             if step:
                 sources = {self._places[read.source] for read in reads}
                 self._write(plan.writes[step], flat, tuple(sources), channel)
-            shown = self._shown()
+            latest = self._latest_buffers()
             for source, offset, buffer, start, stop in reads:
-                out[buffer][start:stop] = shown[source][offset : offset + stop - start]
+                out[buffer][start:stop] = latest[source][offset : offset + stop - start]
             self._native.read(self._number)
 
     def reduce(
@@ -173,16 +176,16 @@ class Meeting:
     ) -> None:
         """Execute a reduction whose result is the same on all ranks.
 
-        With three or more ranks and more than :data:`ALONE` bytes, each rank reduces one shard and
-        copies the others.
+        With three or more ranks and more than :data:`LOCAL_REDUCE_BYTES`, each rank reduces one
+        shard and copies the others.
         """
         flat = _flat(buffers)
         results = _flat(out)
         for step, pieces in enumerate(plan.writes):
             if step:
-                self._write(pieces, flat, self._there, channel)
-            shown = self._shown()
-            alone = self._alone(pieces)
+                self._write(pieces, flat, self._other_places, channel)
+            latest = self._latest_buffers()
+            is_local = self._reduces_locally(pieces)
             for buffer, start, stop, offset in pieces:
                 item = buffers[buffer].itemsize
                 first = start // item
@@ -190,27 +193,28 @@ class Meeting:
                 terms = [
                     buffers[buffer][first:last]
                     if rank == self._me
-                    else shown[rank][offset : offset + stop - start].view(buffers[buffer].dtype)
+                    else latest[rank][offset : offset + stop - start].view(buffers[buffer].dtype)
                     for rank in range(self._size)
                 ]
-                low, high = self._share(first, last, self._me) if not alone else (first, last)
+                low, high = self._shard_of(first, last, self._me) if not is_local else (first, last)
                 for part in plan.parts:
                     if part.buffer == buffer and part.start < high and part.stop > low:
                         begin = max(low, part.start)
                         end = min(high, part.stop)
                         within = [term[begin - first : end - first] for term in terms]
                         reduce_into(out[buffer][begin:end], part.tree, within, op, dtypes[buffer])
-                if not alone:
+                if not is_local:
                     mine = results[buffer][low * item : high * item]
                     self._native.add(self._number, mine, offset + (low - first) * item)
-            if not alone:
+            if not is_local:
                 self._native.show(self._number)
-                self._wait(self._there, channel)
-                self._take(pieces, shown, buffers, results)
+                self._wait(self._other_places, channel)
+                self._gather_shards(pieces, latest, buffers, results)
             self._native.read(self._number)
 
-    def _alone(self, pieces: Sequence[Piece]) -> bool:
-        return self._size == 2 or sum(p.stop - p.start for p in pieces) <= ALONE
+    def _reduces_locally(self, pieces: Sequence[Piece]) -> bool:
+        """Return whether each rank reduces all elements of a step, instead of one shard."""
+        return self._size == 2 or sum(p.stop - p.start for p in pieces) <= LOCAL_REDUCE_BYTES
 
     def reduce_rows(
         self,
@@ -226,21 +230,21 @@ class Meeting:
         tree = left_to_right(range(self._size), lambda left, right: (left, right))
         for step, pieces in enumerate(plan.pieces):
             if step:
-                self._write(plan.writes[step], flat, self._there, channel)
-            shown = self._shown()
+                self._write(plan.writes[step], flat, self._other_places, channel)
+            latest = self._latest_buffers()
             for buffer, start, stop, offset in pieces:
                 kind = buffers[buffer].dtype
                 first = start // kind.itemsize
                 last = stop // kind.itemsize
-                terms = [part[offset : offset + stop - start].view(kind) for part in shown]
+                terms = [part[offset : offset + stop - start].view(kind) for part in latest]
                 terms[self._me] = buffers[buffer][self._me][first:last]
                 reduce_into(out[buffer][first:last], tree, terms, op, dtypes[buffer])
             self._native.read(self._number)
 
-    def _take(
+    def _gather_shards(
         self,
         pieces: Sequence[Piece],
-        shown: Sequence[_Bytes],
+        latest: Sequence[_Bytes],
         buffers: Sequence[_Array],
         results: Sequence[_Bytes],
     ) -> None:
@@ -248,11 +252,11 @@ class Meeting:
         for buffer, start, stop, offset in pieces:
             item = buffers[buffer].itemsize
             for rank in self._others:
-                low, high = self._share(start // item, stop // item, rank)
+                low, high = self._shard_of(start // item, stop // item, rank)
                 place = slice(offset + low * item - start, offset + high * item - start)
-                results[buffer][low * item : high * item] = shown[rank][place]
+                results[buffer][low * item : high * item] = latest[rank][place]
 
-    def _share(self, first: int, last: int, rank: int) -> tuple[int, int]:
+    def _shard_of(self, first: int, last: int, rank: int) -> tuple[int, int]:
         """Return the range of elements that a rank reduces for all."""
         count = last - first
         return first + count * rank // self._size, first + count * (rank + 1) // self._size
@@ -271,6 +275,7 @@ class Meeting:
         self._wait(sources, channel)
 
     def _wait(self, sources: tuple[int, ...], channel: Channel) -> None:
+        """Block until the ranks at these positions of the rendezvous have written this step."""
         native = self._native
         number = self._number
         patience = self._rendezvous.patience
@@ -280,10 +285,10 @@ class Meeting:
     def _block(self, done: Callable[[], bool], channel: Channel) -> None:
         self._engine.block(done, lambda: self._missing(channel))
 
-    def _shown(self) -> list[_Bytes]:
+    def _latest_buffers(self) -> list[_Bytes]:
         """Return the buffer that each rank has written last."""
-        shown = self._native.buffers(self._number, self._places)
-        return [pair[which] for pair, which in zip(self._shared, shown, strict=True)]
+        latest = self._native.buffers(self._number, self._places)
+        return [pair[which] for pair, which in zip(self._shared, latest, strict=True)]
 
 
 def _flat(buffers: Sequence[_Array]) -> list[_Bytes]:

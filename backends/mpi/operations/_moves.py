@@ -134,26 +134,28 @@ def plan_of(
 def _moves(
     segments: Sequence[Segment], me: int, size: int, itemsizes: Sequence[int], room: int
 ) -> Moves:
-    streams: list[list[tuple[int, int, int]]] = [[] for _ in range(size)]
-    wanted: list[list[tuple[int, int, int]]] = [[] for _ in range(size)]
+    """Return the plan in which each element of every result is a copy of one rank's input."""
+    sent_by: list[list[tuple[int, int, int]]] = [[] for _ in range(size)]
+    needed_from: list[list[tuple[int, int, int]]] = [[] for _ in range(size)]
     for segment in segments:
         item = itemsizes[segment.buffer]
         span = (segment.buffer, segment.start * item, segment.stop * item)
-        wanted[segment.trees[me]].append(span)
+        needed_from[segment.trees[me]].append(span)
         for source in {tree for rank, tree in enumerate(segment.trees) if tree != rank}:
-            streams[source].append(span)
-    pieces = [list(_cut(_merge(stream), room)) for stream in streams]
+            sent_by[source].append(span)
+    pieces = [list(_cut(_merge(stream), room)) for stream in sent_by]
     reads: list[list[Read]] = [[] for _ in range(max(map(len, pieces)))]
     for source in range(size):
         for step, written in enumerate(pieces[source] if source != me else ()):
             for piece in written:
-                reads[step] += _overlaps(source, piece, wanted[source])
-    copies = [Copy(buffer, start, stop, start) for buffer, start, stop in _merge(wanted[me])]
+                reads[step] += _overlaps(source, piece, needed_from[source])
+    copies = [Copy(buffer, start, stop, start) for buffer, start, stop in _merge(needed_from[me])]
     writes = pieces[me] + [[] for _ in range(len(reads) - len(pieces[me]))]
     return Moves(writes, reads, copies)
 
 
 def _overlaps(source: int, piece: Piece, wanted: Sequence[tuple[int, int, int]]) -> Iterator[Read]:
+    """Yield the reads for the wanted (buffer, start, stop) spans that lie in a source's piece."""
     for buffer, start, stop in wanted:
         if buffer == piece.buffer:
             first = max(start, piece.start)
@@ -171,36 +173,37 @@ def rows_plan(rows: Sequence[int], me: int, size: int, room: int) -> Rows:
         size: Number of ranks.
         room: Size of a step [byte].
     """
-    share = room // size // ALIGNED * ALIGNED
-    spans = list(_cut([(buffer, 0, row) for buffer, row in enumerate(rows)], share))
-    place = {rank: rank * share for rank in range(size)}
+    bytes_per_rank = room // size // ALIGNED * ALIGNED
+    spans = list(_cut([(buffer, 0, row) for buffer, row in enumerate(rows)], bytes_per_rank))
+    offset_of = {rank: rank * bytes_per_rank for rank in range(size)}
     others = [rank for rank in range(size) if rank != me]
     writes = []
     reads = []
     for step in spans:
         writes.append(
             [
-                Piece(b, rank * rows[b] + start, rank * rows[b] + stop, place[rank] + offset)
+                Piece(b, rank * rows[b] + start, rank * rows[b] + stop, offset_of[rank] + offset)
                 for rank in others
                 for b, start, stop, offset in step
             ]
         )
         reads.append(
             [
-                Read(rank, place[me] + offset, b, rank * rows[b] + start, rank * rows[b] + stop)
+                Read(rank, offset_of[me] + offset, b, rank * rows[b] + start, rank * rows[b] + stop)
                 for rank in others
                 for b, start, stop, offset in step
             ]
         )
     copies = [Copy(b, me * row, (me + 1) * row, me * row) for b, row in enumerate(rows)]
     pieces = [
-        [Piece(b, start, stop, place[me] + offset) for b, start, stop, offset in step]
+        [Piece(b, start, stop, offset_of[me] + offset) for b, start, stop, offset in step]
         for step in spans
     ]
     return Rows(writes, reads, copies, pieces)
 
 
 def _merge(spans: Sequence[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
+    """Join adjacent (buffer, start, stop) spans, and drop empty ones."""
     merged: list[tuple[int, int, int]] = []
     for buffer, start, stop in spans:
         if start == stop:

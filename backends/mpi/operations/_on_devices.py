@@ -18,7 +18,7 @@ from dectool.backends.devices._device import TRANSFER, Collective
 from dectool.backends.devices._links import IPC, NCCL, STAGED
 from dectool.backends.devices._streams import Branch, Streams
 from dectool.backends.mpi.messages._objects import post_object
-from dectool.backends.mpi.messages._receipts import Derived, MPIReceipt
+from dectool.backends.mpi.messages._receipts import DerivedReceipt, MPIReceipt
 from dectool.backends.mpi.operations._ledger import Ledger, announcement, mark_layout
 from dectool.communicator import Channel, Message, NeighborPlan, Pending, describe_channel
 from dectool.communicator.arrays._devices import OnDevice, all_of_host
@@ -62,7 +62,8 @@ class ProcessRanks:
 
     def settled(self, receipts: Sequence[Any]) -> bool:
         return all(
-            receipt.complete or self._engine.has_heard_all(receipt.source) for receipt in receipts
+            receipt.complete or self._engine.has_received_all(receipt.source)
+            for receipt in receipts
         )
 
     def idle(self, until: Callable[[], bool]) -> None:
@@ -77,7 +78,7 @@ class ProcessRanks:
 
 
 @final
-class _Enqueued(Derived):
+class _SideStreamReceipt(DerivedReceipt):
     """A receipt for work on a side stream, which the program's stream joins after the checks.
 
     It is ``complete`` once the checks are, so that waiting for it does not block the host.
@@ -106,9 +107,11 @@ class _Enqueued(Derived):
 def poll_devices(receipts: Sequence[Any]) -> bool:
     """Return whether the device has done the work behind receipts that are complete."""
     return all(
-        receipt.poll() if isinstance(receipt, _Enqueued) else poll_devices(receipt.task.waits)
+        receipt.poll()
+        if isinstance(receipt, _SideStreamReceipt)
+        else poll_devices(receipt.task.waits)
         for receipt in receipts
-        if isinstance(receipt, Derived) and receipt.task is not None
+        if isinstance(receipt, DerivedReceipt) and receipt.task is not None
     )
 
 
@@ -144,11 +147,13 @@ class DeviceMessages:
         NCCL receives into the ``targets`` of a source, or by default into newly allocated memory.
         """
         ops = self._ops
-        how = self.links.transports
+        transports = self.links.transports
 
         def by(transport: str, messages: _Addressed) -> _Addressed:
             return [
-                addressed for addressed in messages if how.get(addressed[0], STAGED) == transport
+                addressed
+                for addressed in messages
+                if transports.get(addressed[0], STAGED) == transport
             ]
 
         receipts = stage(ops, by(STAGED, sends), by(STAGED, likes), channel)
@@ -168,11 +173,11 @@ class DeviceMessages:
         checks: list[MPIReceipt] = []
         self._ledger.deferred = checks
         try:
-            with streams.beside(buffers[0].package, self.links.stream) as branch:
+            with streams.on_side_stream(buffers[0].package, self.links.stream) as branch:
                 result = work(twin, copies)
         finally:
             self._ledger.deferred = None
-        return _Enqueued(checks, streams, branch, result)
+        return _SideStreamReceipt(checks, streams, branch, result)
 
     def collective(
         self,
@@ -237,22 +242,24 @@ class DeviceMessages:
     ) -> list[Any]:
         """Take part in a round: send without a copy, and receive in place or into spare memory."""
 
-        def of(rank: Any, spans: Sequence[Any]) -> list[tuple[int, Message]]:
+        def address_spans(rank: Any, spans: Sequence[Any]) -> list[tuple[int, Message]]:
+            """Return a message of these spans of the data with its rank; nothing for rank -1."""
             parts: Any = [d[int(a) : int(b)] for d, (a, b) in zip(data, spans, strict=True)]
             return [(int(rank), Message(parts, layout))] if rank >= 0 else []
 
         def target(index: int, part: Any) -> Any:
+            """Return where to receive: in place, unless the round reduces or sends that span."""
             step = steps[index]
-            first, end = step.send
+            send_start, send_stop = step.send
             start, stop = step.receive
-            if not step.reduces and (not sends or end <= start or stop <= first):
+            if not step.reduces and (not sends or send_stop <= start or stop <= send_start):
                 return part
             if index not in spare or spare[index].size < part.size:
                 spare[index] = part.empty((part.size + 8,))  # later blocks may be a little larger
             return spare[index][: part.size]
 
-        sends = of(steps[0].dest, [step.send for step in steps])
-        likes = of(steps[0].source, [step.receive for step in steps])
+        sends = address_spans(steps[0].dest, [step.send for step in steps])
+        likes = address_spans(steps[0].source, [step.receive for step in steps])
         targets = {
             source: [target(*indexed) for indexed in enumerate(like.buffers)]
             for source, like in likes
@@ -279,46 +286,54 @@ class DeviceMessages:
     def _by_ipc(
         self, sends: _Addressed, likes: _Addressed, channel: Channel
     ) -> dict[int, MPIReceipt]:
+        """Send through shared device memory; return a receipt for each source in ``likes``."""
         ops = self._ops
         mailbox = self.links.mailbox
         for message, dests in _by_message(sends).items():
-            told = announcement(message, mailbox.write(message.buffers, dests))
+            announced = announcement(message, mailbox.write(message.buffers, dests))
             for dest in dests:
-                ops.engine.post(told, ops.world(dest), channel, counted=False)
+                ops.engine.post(announced, ops.world(dest), channel, counted=False)
                 self._count(dest, message.nbytes, channel)
 
         def receipt(source: int, like: Any) -> MPIReceipt:
-            def read(told: Any) -> Message:
+            def read(announced: Any) -> Message:
                 same_layout(
-                    mark_layout(like.layout), told.layout, f"rank {ops.rank} and rank {source}"
+                    mark_layout(like.layout), announced.layout, f"rank {ops.rank} and rank {source}"
                 )
-                ops.check(Message((), None, like.sequence), told, source)
-                buffers: Any = mailbox.read(source, told.buffers[0].tobytes(), like.buffers)
+                ops.check(Message((), None, like.sequence), announced, source)
+                buffers: Any = mailbox.read(source, announced.buffers[0].tobytes(), like.buffers)
                 return Message(buffers, like.layout, like.sequence)
 
-            return Derived([ops.engine.expect(ops.world(source), channel)], read)
+            return DerivedReceipt([ops.engine.expect(ops.world(source), channel)], read)
 
         return {source: receipt(source, like) for source, like in likes}
 
     def _by_nccl(
-        self, sends: _Addressed, likes: _Addressed, channel: Channel, given: Mapping[int, Any]
+        self,
+        sends: _Addressed,
+        likes: _Addressed,
+        channel: Channel,
+        given_targets: Mapping[int, Any],
     ) -> dict[int, MPIReceipt]:
+        """Start the transfers as one NCCL group; return a receipt for each source in ``likes``."""
         if not (sends or likes):
             return {}
         ops = self._ops
         checks = []
-        first = []
+        first_contacts = []
         for sending, ends in ((True, sends), (False, likes)):
             for peer, message in ends:
-                due = self._ledger.enter(ops, peer, channel, message, sending=sending)
-                checks += due
+                due_checks = self._ledger.enter(ops, peer, channel, message, sending=sending)
+                checks += due_checks
                 if (peer, sending) not in self.links.connected:
                     self.links.connected.add((peer, sending))
-                    first += due
-        if first:  # NCCL would also block here, but without a deadlock report
+                    first_contacts += due_checks
+        if first_contacts:  # NCCL would also block here, but without a deadlock report
             self._session.arrays.streams.refuse_capture((sends or likes)[0][1].buffers[0].package)
-            ops.wait(first)
-        targets = {j: given.get(j) or [x.empty() for x in like.buffers] for j, like in likes}
+            ops.wait(first_contacts)
+        targets = {
+            j: given_targets.get(j) or [x.empty() for x in like.buffers] for j, like in likes
+        }
         peers = listing([str(peer) for peer in sorted({*dict(sends), *targets})], most=8)
         branch = self.links.transfer(
             [(dest, message.buffers) for dest, message in sends],
@@ -333,7 +348,9 @@ class DeviceMessages:
             ops.wait([joined])
 
         def receipt(source: int, like: Message) -> MPIReceipt:
-            return Derived([joined], lambda _: Message(targets[source], like.layout, like.sequence))
+            return DerivedReceipt(
+                [joined], lambda _: Message(targets[source], like.layout, like.sequence)
+            )
 
         return {source: receipt(source, like) for source, like in likes}
 
@@ -342,9 +359,10 @@ class DeviceMessages:
         if self._ledger.deferred is not None:
             self._ledger.deferred += checks
             checks = []
-        return _Enqueued(checks, self._session.arrays.streams, branch)
+        return _SideStreamReceipt(checks, self._session.arrays.streams, branch)
 
     def _count(self, dest: int, nbytes: int, channel: Channel, messages: int = 1) -> None:
+        """Add a transfer between devices to the counters and to the trace."""
         ops = self._ops
         ops.engine.messages += messages
         ops.engine.bytes += nbytes
@@ -369,12 +387,13 @@ def stage(
             buffers = [mine.here(b) for mine, b in zip(like.buffers, got.buffers, strict=True)]
             return Message(buffers, got.layout, got.sequence)
 
-        return Derived([ops.engine.expect(ops.world(source), channel)], place)
+        return DerivedReceipt([ops.engine.expect(ops.world(source), channel)], place)
 
     return {source: receipt(source, like) for source, like in likes}
 
 
 def _by_message(sends: _Addressed) -> dict[Any, list[int]]:
+    """Return the destinations of each distinct message."""
     dests: dict[Any, list[int]] = {}
     for dest, message in sends:
         dests.setdefault(message, []).append(dest)

@@ -1,4 +1,4 @@
-"""The communicator's operations and clock on one process of an MPI job.
+"""The communicator's operations on one process of an MPI job.
 
 Everything is inherited from the base class, which sends messages, except for blocking neighbor
 averages, blocking collectives of ranks on one node, and messages between devices.
@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, cast, final
 
 import numpy as np
 
-from dectool.backends._jobs._records import WallClock
 from dectool.backends.bulk._operations import StreamingOperations, is_large
 from dectool.backends.bulk._receiving import IncomingTransfer
 from dectool.backends.bulk._sending import Transfer
@@ -23,14 +22,17 @@ from dectool.backends.mpi.memory._shareable import shareable_like
 from dectool.backends.mpi.memory._shared_buffers import BUSY, WAITING, describe
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._receipts import MPIReceipt
-from dectool.backends.mpi.messages._records import Records
 from dectool.backends.mpi.operations._arriving import ArrivingAverage
 from dectool.backends.mpi.operations._cliques import LARGE, CliqueAverage, is_in_clique
-from dectool.backends.mpi.operations._collectives import NearCollectives, near_collectives
+from dectool.backends.mpi.operations._clock import MPIClock
+from dectool.backends.mpi.operations._collectives import (
+    SharedMemoryCollectives,
+    open_shared_memory_collectives,
+)
 from dectool.backends.mpi.operations._in_place import NodeExchange, exchange_of
 from dectool.backends.mpi.operations._on_devices import DeviceMessages, poll_devices, stage
 from dectool.backends.mpi.windows._store import MPIStore
-from dectool.communicator import Channel, Message, NeighborPlan, Pending, Settings
+from dectool.communicator import Channel, Message, NeighborPlan, Pending
 from dectool.communicator.arrays._devices import all_of_host, are_on_device
 from dectool.communicator.arrays._packing import Buffer, Layout, own, pack
 from dectool.communicator.operations import Started
@@ -46,38 +48,6 @@ if TYPE_CHECKING:
 _ALL_GATHER = Collective("all_gather")
 _ALL_REDUCE = Collective("all_reduce")
 _REDUCE_SCATTER = Collective("reduce_scatter")
-
-
-@final
-class MPIClock(WallClock):
-    """Wall-clock time.
-
-    Args:
-        engine: The engine of this rank.
-        settings: The settings of the run.
-        records: Records observed values.
-    """
-
-    def __init__(self, engine: MPIEngine, settings: Settings, records: Records) -> None:
-        super().__init__(settings, engine.comm.rank)
-        self._engine = engine
-        self._records = records
-
-    def elapse(self, seconds: float) -> None:
-        """Sleep, and receive messages meanwhile."""
-        self._engine.sleep(seconds)
-
-    @property
-    def bytes_sent(self) -> int:
-        """Payload bytes that this rank has sent."""
-        return self._engine.sent[1]
-
-    def observe(self, step: int, value: Any) -> None:
-        """Pass ``value`` to the run's observer; the time this takes is subtracted."""
-        self._records.take(step, value, self.now(), self._forget)
-
-    def _forget(self, seconds: float) -> None:
-        self.start += seconds
 
 
 @final
@@ -105,7 +75,7 @@ class MPIOperations(StreamingOperations):
     @property
     def has_thread(self) -> bool:
         """Whether a progress thread transfers messages while the program computes."""
-        return self.engine.beside is not None
+        return self.engine.progress_thread is not None
 
     def post(self, message: Message, dest: int, channel: Channel) -> None:
         """Send a message without blocking."""
@@ -132,11 +102,11 @@ class MPIOperations(StreamingOperations):
         twin, number = self.twin()
         if self.engine.recorder is not None:
             work = self.engine.recorder.timed_work(work, f"operation {number}")
-        beside = self.engine.beside
-        if beside is None:
+        progress_thread = self.engine.progress_thread
+        if progress_thread is None:
             return self.engine.background(lambda: work(twin))
-        twin.engine = beside.engine
-        return beside.start(lambda: work(twin))
+        twin.engine = progress_thread.engine
+        return progress_thread.start(lambda: work(twin))
 
     def open_window(self, opening: Opening) -> Store:
         """Create this rank's part of a window."""
@@ -152,7 +122,7 @@ class MPIOperations(StreamingOperations):
     @property
     def has_streams(self) -> bool:
         """Whether the job has streams, and this group ranks on other hosts."""
-        return self.engine.streams is not None and self._near is None
+        return self.engine.streams is not None and self._shared_collectives is None
 
     def can_stream(self, dest: int) -> bool:
         """Return whether a rank is on another host, and has been reached over TCP."""
@@ -307,18 +277,18 @@ class MPIOperations(StreamingOperations):
     ) -> Sequence[Buffer]:
         """Return the weighted sums over the in-neighbors; in ``out`` if they share memory."""
         if are_on_device(buffers):
-            there = out if out is not None and are_on_device(out) else None
-            return self.complete(self._start_on_devices(buffers, layout, plan, there))
+            device_out = out if out is not None and are_on_device(out) else None
+            return self.complete(self._start_on_devices(buffers, layout, plan, device_out))
         if plan.factors or plan.pair:
             return super().average(buffers, layout, plan)
         channel, number = self.numbered("neighbor_allreduce")
         engine = self.engine
         # The first call goes by MPI: many channels are used only once.
         if number and not engine.in_background:
-            exchange = self._exchange(plan, layout, buffers, channel)
+            exchange = self._find_node_exchange(plan, layout, buffers, channel)
             if exchange is not None and not engine.expects(exchange.sources, channel):
                 if out is None:
-                    out = _room_for(cast("Sequence[np.ndarray[Any, Any]]", buffers))
+                    out = _allocate_like(cast("Sequence[np.ndarray[Any, Any]]", buffers))
                 out = tuple(out)
                 start = 0.0 if engine.recorder is None else time.perf_counter()
                 state = exchange.start(engine, number, buffers, out)
@@ -357,8 +327,8 @@ class MPIOperations(StreamingOperations):
         """Start an average; scratch buffers of a device are only read, without a copy."""
         if are_on_device(buffers):
             return self._start_on_devices(own(cast("Any", buffers)), layout, plan)
-        if self.engine.beside is not None and is_large(buffers):
-            self.engine.beside.look()  # packets move only while MPI is called
+        if self.engine.progress_thread is not None and is_large(buffers):
+            self.engine.progress_thread.ensure_running()  # packets move only while MPI is called
         if self._leaves_in_packets(buffers, plan):
             numbered = self.numbered("neighbor_allreduce")
             return self._start_in_packets(buffers, layout, plan, *numbered)
@@ -375,6 +345,7 @@ class MPIOperations(StreamingOperations):
     def _start_in_packets(
         self, buffers: Any, layout: Layout, plan: NeighborPlan, channel: Channel, number: int
     ) -> Started:
+        """Send one large array as MPI's packets, and sum the neighbors' arrays as they arrive."""
         (values,) = buffers
         mine = Message((empty_message(values.shape, values.dtype),), layout, number)
         self.engine.post_copy(mine, values, [*map(self.world, plan.destinations)], channel)
@@ -387,27 +358,27 @@ class MPIOperations(StreamingOperations):
 
         return [ArrivingAverage(self.engine, mine, layout, pending, plan)], finish
 
-    def _exchange(
+    def _find_node_exchange(
         self, plan: NeighborPlan, layout: Layout, buffers: Sequence[Buffer], channel: Channel
     ) -> NodeExchange | None:
         """Return the exchange in shared memory; ``None`` unless all neighbors take part."""
-        known = cast("NodeExchange | None", plan.route)
-        if known is not None and known.is_for(layout, channel):
-            return known
+        cached = cast("NodeExchange | None", plan.route)
+        if cached is not None and cached.is_for(layout, channel):
+            return cached
         described = describe(layout, buffers)
         if described.kinds is None:
             return None
-        if known is None or not known.prepare(layout, described, buffers, channel):
-            world = replace(
+        if cached is None or not cached.prepare(layout, described, buffers, channel):
+            world_plan = replace(
                 plan,
                 destinations=tuple(map(self.world, plan.destinations)),
                 sources=tuple(map(self.world, plan.sources)),
             )
             size = described.room(buffers)
-            plan.route = known = exchange_of(self.engine, world, channel, size)
-            if known is not None:
-                known.prepare(layout, described, buffers, channel)
-        return known
+            plan.route = cached = exchange_of(self.engine, world_plan, channel, size)
+            if cached is not None:
+                cached.prepare(layout, described, buffers, channel)
+        return cached
 
     def _await_exchange(
         self,
@@ -418,9 +389,10 @@ class MPIOperations(StreamingOperations):
         plan: NeighborPlan,
         out: Sequence[Buffer],
     ) -> Sequence[Buffer]:
+        """Finish an average in shared memory; if layouts differ, ``reduce`` raises the error."""
         mine = Message(buffers, layout, number)
-        agree, by_mpi = exchange.go_on(self.engine, mine)
-        if agree:
+        is_summed, by_mpi = exchange.complete(self.engine, mine)
+        if is_summed:
             return out
         try:
             return self.reduce(mine, exchange.received(by_mpi), plan)
@@ -430,19 +402,25 @@ class MPIOperations(StreamingOperations):
     # -- collectives in shared memory ------------------------------------------------------------
 
     @property
-    def _near(self) -> NearCollectives | None:
+    def _shared_collectives(self) -> SharedMemoryCollectives | None:
         """The collectives in shared memory; ``None`` if the ranks do not all share memory."""
         try:
             return self.kept["near"]  # type: ignore[no-any-return]
         except KeyError:
-            near = self.kept["near"] = near_collectives(self)
+            near = self.kept["near"] = open_shared_memory_collectives(self)
             return near
 
-    def _meeting(self, buffers: Sequence[Any]) -> tuple[Sequence[Any], NearCollectives | None]:
-        """Return the buffers of a collective, and :attr:`_near` unless they stay on devices."""
+    def _choose_path(
+        self, buffers: Sequence[Any]
+    ) -> tuple[Sequence[Any], SharedMemoryCollectives | None]:
+        """Return a collective's buffers, and the shared-memory path unless they stay on GPUs."""
         if not are_on_device(buffers):
-            return buffers, self._near
-        return (buffers, None) if self._devices.links.direct else (all_of_host(buffers), self._near)
+            return buffers, self._shared_collectives
+        return (
+            (buffers, None)
+            if self._devices.links.direct
+            else (all_of_host(buffers), self._shared_collectives)
+        )
 
     def run_rounds(
         self,
@@ -455,7 +433,7 @@ class MPIOperations(StreamingOperations):
         cuts: Sequence[Any] | None = None,
     ) -> Sequence[Buffer]:
         """Run a collective, in shared memory if all ranks support it."""
-        buffers, near = self._meeting(buffers)
+        buffers, near = self._choose_path(buffers)
         # A call with cuts is node-aware, or an `allgather` that has already tried shared memory.
         if near is not None and cuts is None:
             done = near.run_rounds(rounds, buffers, dtypes, op, operation, layout)
@@ -469,13 +447,13 @@ class MPIOperations(StreamingOperations):
         """Gather each buffer into an array with one row per rank."""
         if gathered := self._by_nccl(_ALL_GATHER, "allgather", buffers, layout):
             return gathered
-        buffers, near = self._meeting(buffers)
+        buffers, near = self._choose_path(buffers)
         done = None if near is None or self.placement else near.allgather(buffers, layout)
         return super().allgather(buffers, layout) if done is None else done
 
     def alltoall(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
         """Send row i to rank i; return the rows that all ranks have sent to this one."""
-        buffers, near = self._meeting(buffers)
+        buffers, near = self._choose_path(buffers)
         done = None if near is None else near.alltoall(buffers, layout)
         return super().alltoall(buffers, layout) if done is None else done
 
@@ -485,10 +463,10 @@ class MPIOperations(StreamingOperations):
         """Return the reduction of the rows that all ranks send to this one."""
         if reduced := self._by_nccl(_REDUCE_SCATTER, f"reduce_scatter({op})", buffers, layout, op):
             return reduced
-        buffers, near = self._meeting(buffers)
+        buffers, near = self._choose_path(buffers)
         done = None if near is None else near.reduce_scatter(buffers, layout, op)
         return super().reduce_scatter(buffers, layout, op) if done is None else done
 
 
-def _room_for(buffers: Sequence[np.ndarray[Any, Any]]) -> tuple[np.ndarray[Any, Any], ...]:
+def _allocate_like(buffers: Sequence[np.ndarray[Any, Any]]) -> tuple[np.ndarray[Any, Any], ...]:
     return (empty_like(buffers[0]),) if len(buffers) == 1 else tuple(map(empty_like, buffers))

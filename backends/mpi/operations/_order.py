@@ -52,19 +52,24 @@ def segments(steps: Steps, sizes: Sequence[int], combines: bool) -> list[Segment
     results: list[Segment] = []
     for buffer, size in enumerate(sizes):
         ranks = [[step[buffer] for step in rounds] for rounds in steps]
-        mixed = {int(place) for rounds in ranks for r in rounds for place in (*r.send, *r.receive)}
-        places = sorted({0, size} | mixed)
-        trees = _carried_out(ranks, {place: i for i, place in enumerate(places)}, combines)
+        cuts = {int(place) for rounds in ranks for r in rounds for place in (*r.send, *r.receive)}
+        borders = sorted({0, size} | cuts)
+        trees = _simulate_rounds(ranks, {place: i for i, place in enumerate(borders)}, combines)
         if trees is None:
             return None
-        for i, (start, stop) in enumerate(pairwise(places)):
+        for i, (start, stop) in enumerate(pairwise(borders)):
             results.append(Segment(buffer, start, stop, tuple(mine[i] for mine in trees)))
     return results
 
 
-def _carried_out(
+def _simulate_rounds(
     ranks: Sequence[Sequence[Any]], index: dict[int, int], combines: bool
 ) -> list[list[Tree]] | None:
+    """Return each rank's tree for each segment; ``None`` if a round moves elements elsewhere.
+
+    ``ranks`` has the rounds of each rank on one buffer, and ``index`` numbers the borders of the
+    segments.
+    """
     trees: list[list[Tree]] = [[rank] * (len(index) - 1) for rank in range(len(ranks))]
     for rounds in zip(*ranks, strict=True):
         sent = {}

@@ -47,7 +47,7 @@ def small(
     """
     if isinstance(plan, Reduction):
         parts = [[part for part in plan.parts if part.buffer == b] for b in range(len(buffers))]
-        if len(plan.writes) != 1 or any(len(each) != 1 for each in parts):
+        if len(plan.writes) != 1 or any(len(spans) != 1 for spans in parts):
             return None
         assert op is not None
         pieces = {piece.buffer: piece for piece in plan.writes[0]}
@@ -55,7 +55,7 @@ def small(
             [_views(pair, pieces[b].offset, buffer.shape, buffer.dtype) for pair in shared]
             for b, buffer in enumerate(buffers)
         ]
-        trees = [each[0].tree for each in parts]
+        trees = [spans[0].tree for spans in parts]
         return _reduction(tables, trees, op, dtypes, me)
     if len(plan.reads) > 1:
         return None
@@ -68,18 +68,18 @@ def small(
             for b, (shape, dtype) in enumerate(shapes)
         ]
         reduce = _reduction(tables, [tree] * len(buffers), op, dtypes, me)
-        return lambda shown, buffers: reduce(shown, [buffer[me] for buffer in buffers])
+        return lambda latest, buffers: reduce(latest, [buffer[me] for buffer in buffers])
     reads = plan.reads[0] if plan.reads else []
     if len(buffers) == 1 and len(reads) == 1 and not plan.copies:
-        return _one(reads[0], buffers[0], shared)
+        return _copy_from_one_rank(reads[0], buffers[0], shared)
     if len(buffers) == 1 and not reads and [copy.target for copy in plan.copies] == [0]:
-        return lambda shown, buffers: (buffers[0].copy(),)
+        return lambda latest, buffers: (buffers[0].copy(),)
     if len(buffers) == 1:
         nbytes = buffers[0].nbytes
-        whole = all(
+        reads_whole_rows = all(
             (r.start, r.stop) == (r.source * nbytes, (r.source + 1) * nbytes) for r in reads
         )
-        if isinstance(plan, Rows) or (whole and len(reads) == len(shared) - 1):
+        if isinstance(plan, Rows) or (reads_whole_rows and len(reads) == len(shared) - 1):
             return _rows(reads, shapes[0], shared, me, own_row=isinstance(plan, Rows))
     return _move(plan, [_row(shared, read) for read in reads], shapes)
 
@@ -91,24 +91,28 @@ def _reduction(
     dtypes: Sequence[str],
     me: int,
 ) -> Small:
+    """Return the function that reduces each buffer in the order of its tree.
+
+    ``tables[b][rank]`` has the views of buffer ``b`` in both shared buffers of that rank.
+    """
     if len(tables) == 1 and trees[0] in ((0, 1), (1, 0)):
         views = tables[0][1 - me]
         dtype = dtypes[0]
         mine_first = trees[0][0] == me
 
-        def reduce_two(shown: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+        def reduce_two(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
             mine = buffers[0]
-            other = views[shown[1 - me]]
+            other = views[latest[1 - me]]
             left, right = (mine, other) if mine_first else (other, mine)
             return (combine(op, left, right, dtype),)
 
         return reduce_two
     work = list(zip(tables, trees, dtypes, strict=True))
 
-    def reduce(shown: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+    def reduce(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
         results = []
         for (table, tree, dtype), buffer in zip(work, buffers, strict=True):
-            terms = [views[which] for views, which in zip(table, shown, strict=True)]
+            terms = [views[which] for views, which in zip(table, latest, strict=True)]
             terms[me] = buffer
             results.append(value(tree, terms, op, dtype))
         return tuple(results)
@@ -116,10 +120,11 @@ def _reduction(
     return reduce
 
 
-def _one(read: Read, buffer: _Array, shared: _Shared) -> Small:
+def _copy_from_one_rank(read: Read, buffer: _Array, shared: _Shared) -> Small:
+    """Return the function that copies the result from one rank, as in a broadcast."""
     source = read.source
     views = _views(shared[source], read.offset, buffer.shape, buffer.dtype)
-    return lambda shown, buffers: (views[shown[source]].copy(),)
+    return lambda latest, buffers: (views[latest[source]].copy(),)
 
 
 def _rows(
@@ -144,11 +149,11 @@ def _rows(
         (read.source, _views(shared[read.source], read.offset, tuple(row), dtype)) for read in reads
     ]
 
-    def collect(shown: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+    def collect(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
         rows = np.empty(*shape)
         rows[me] = buffers[0][me] if own_row else buffers[0]
         for source, views in sources:
-            rows[source] = views[shown[source]]
+            rows[source] = views[latest[source]]
         return (rows,)
 
     return collect
@@ -158,24 +163,26 @@ _Row = tuple[int, _Views, int, slice]
 
 
 def _row(shared: _Shared, read: Read) -> _Row:
+    """Return source, views of its bytes, result buffer and position in it, for one read."""
     size = read.stop - read.start
     views = _views(shared[read.source], read.offset, (size,), np.dtype(np.uint8))
     return read.source, views, read.buffer, slice(read.start, read.stop)
 
 
 def _move(plan: Moves, rows: Sequence[_Row], shapes: Shapes) -> Small:
+    """Return the function that assembles the results from local copies and reads of any shape."""
     copies = [
         (buffer, slice(start, stop), slice(target, target + stop - start))
         for buffer, start, stop, target in plan.copies
     ]
 
-    def move(shown: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+    def move(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
         out = [np.empty(shape, dtype) for shape, dtype in shapes]
         flat = [result.reshape(-1).view(np.uint8) for result in out]
         for buffer, place, target in copies:
             flat[buffer][target] = buffers[buffer].reshape(-1).view(np.uint8)[place]
         for source, views, buffer, place in rows:
-            flat[buffer][place] = views[shown[source]]
+            flat[buffer][place] = views[latest[source]]
         return tuple(out)
 
     return move

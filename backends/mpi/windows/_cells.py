@@ -264,6 +264,7 @@ def _cell_size(buffers: Sequence[Buffer]) -> int:
 
 
 def _views(memory: Any, offset: int, like: Sequence[Buffer]) -> tuple[Buffer, ...]:
+    """Return arrays shaped as ``like`` in the memory from ``offset`` on, each aligned."""
     views: list[Buffer] = []
     for buffer in like:
         if not isinstance(buffer, np.ndarray):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 import numpy as np
 
 from dectool.backends.mpi.messages import _wire
-from dectool.backends.mpi.messages._incoming import Incoming, begin
+from dectool.backends.mpi.messages._incoming import IncomingMessage, begin
 from dectool.backends.mpi.messages._receipts import MPIReceipt
 from dectool.communicator import Message
 from dectool.communicator.windows._cells import Remote
@@ -30,14 +30,14 @@ _HOLD = 0.02
 NOTHING = Message((), None)
 
 
-class Answer(MPIReceipt):
+class ResponseReceipt(MPIReceipt):
     """A receipt for a response; a rank responds even after its program has returned."""
 
     __slots__ = ()
     served = True
 
 
-class Order(NamedTuple):
+class RequestHeader(NamedTuple):
     """A request to another rank, or the response to one.
 
     Attributes:
@@ -58,7 +58,7 @@ class Order(NamedTuple):
     time: float = 0.0
 
 
-class Freed(NamedTuple):
+class FreedWindow(NamedTuple):
     """The response from a window that was freed."""
 
     message: str
@@ -74,7 +74,7 @@ class Freed(NamedTuple):
 
 
 @final
-class Post:
+class WindowTransport:
     """Sends and receives requests and responses; callers must hold a lock.
 
     Neighbors often read each other's windows at nearly the same time. If the later one queued its
@@ -97,60 +97,60 @@ class Post:
         self._comm = comm
         self._near = near
         self._streams = streams
-        self._departures: list[OutgoingTransfer] = []
+        self._transfers: list[OutgoingTransfer] = []
         self._status = MPI.Status()
-        self._incoming: dict[int, deque[Incoming]] = {}
-        self._under_way: deque[tuple[Any, Any]] = deque()
+        self._incoming: dict[int, deque[IncomingMessage]] = {}
+        self._pending_sends: deque[tuple[Any, Any]] = deque()
         self._held: dict[int, tuple[Any, list[Any], float]] = {}
         self._reading: dict[int, int] = {}  # ticket of the unanswered read, by rank
-        self._left = set(range(comm.size)) - {comm.rank}
+        self._running_ranks = set(range(comm.size)) - {comm.rank}
 
     @property
     def sending(self) -> bool:
         """Whether a send is not complete yet."""
-        return bool(self._under_way or self._held or self._departures)
+        return bool(self._pending_sends or self._held or self._transfers)
 
     @property
     def busy(self) -> bool:
         """Whether data are in flight; MPI makes progress on them only during MPI calls."""
         return bool(self._incoming) or self.sending
 
-    def send(self, dest: int, order: Order, message: Message) -> None:
+    def send(self, dest: int, header: RequestHeader, message: Message) -> None:
         """Send without blocking; the message must not be modified afterwards."""
         size = _wire.CUT if dest in self._near else _wire.PIECE
         manifest, transfers = (
             self._streams.start_transfers(message, dest) if self._streams else (None, [])
         )
-        self._departures += transfers
-        first, rest = _wire.encode(message, tuple(order), size, manifest=manifest)
-        if order.kind != "read":
+        self._transfers += transfers
+        first, rest = _wire.encode(message, tuple(header), size, manifest=manifest)
+        if header.kind != "read":
             self._release(dest)
-        holds = order.kind == "done" and len(rest) > _AHEAD and dest not in self._reading
+        holds_back = header.kind == "done" and len(rest) > _AHEAD and dest not in self._reading
         self._send([first], dest, _wire.FIRST)
-        self._send(rest[: _AHEAD - 1] if holds else rest, dest, _wire.DATA)
-        if holds:
+        self._send(rest[: _AHEAD - 1] if holds_back else rest, dest, _wire.DATA)
+        if holds_back:
             last = rest[_AHEAD - 1]
             received = self._comm.Issend([last, self._mpi.BYTE], dest, _wire.DATA)
-            self._under_way.append((received, last))
+            self._pending_sends.append((received, last))
             self._held[dest] = received, rest[_AHEAD:], time.monotonic() + _HOLD
-        elif order.kind == "read":
-            self._reading[dest] = order.ticket
+        elif header.kind == "read":
+            self._reading[dest] = header.ticket
             self._release(dest)
 
     def _send(self, packets: list[Any], dest: int, tag: int) -> None:
         for data in packets:
-            self._under_way.append((self._comm.Isend([data, self._mpi.BYTE], dest, tag), data))
+            self._pending_sends.append((self._comm.Isend([data, self._mpi.BYTE], dest, tag), data))
 
     def _release(self, dest: int) -> None:
         """Send the packets that are held back for a rank."""
         if dest in self._held:
             self._send(self._held.pop(dest)[1], dest, _wire.DATA)
 
-    def take_in(self) -> bool:
+    def receive_first_packet(self) -> bool:
         """Receive one first packet, if one has arrived, and release sends that are complete."""
-        while self._under_way and self._under_way[0][0].Test():
-            self._under_way.popleft()
-        self._departures = [transfer for transfer in self._departures if not transfer.is_done]
+        while self._pending_sends and self._pending_sends[0][0].Test():
+            self._pending_sends.popleft()
+        self._transfers = [transfer for transfer in self._transfers if not transfer.is_done]
         for dest, (received, _, limit) in list(self._held.items()):
             if received.Test() or time.monotonic() > limit:
                 self._release(dest)
@@ -162,10 +162,11 @@ class Post:
         first = np.empty(self._status.Get_count(self._mpi.BYTE), np.uint8)
         message.Recv([first, self._mpi.BYTE])
         if self._status.Get_tag() == _wire.END:
-            self._left.discard(source)
+            self._running_ranks.discard(source)
             return True
         incoming = begin(self._comm, source, first, self._streams)
         queue = self._incoming.setdefault(source, deque())
+        # A read need not wait behind the same rank's responses, which may still be arriving.
         if _kind(incoming) == "read" and all(_kind(other) == "done" for other in queue):
             queue.appendleft(incoming)
         else:
@@ -181,24 +182,24 @@ class Post:
 
     def ended(self) -> bool:
         """Discard incoming messages; return whether all ranks have ended and none is in flight."""
-        while self.take_in():
+        while self.receive_first_packet():
             pass
         for _ in self.arrived():
             pass
-        return not (self._left or self.busy)
+        return not (self._running_ranks or self.busy)
 
-    def arrived(self) -> Iterator[tuple[int, Order, Message]]:
+    def arrived(self) -> Iterator[tuple[int, RequestHeader, Message]]:
         """Yield (source, request or response, data) for each complete message, in order."""
         for source, queue in list(self._incoming.items()):
             while queue and queue[0].advance():
                 incoming = queue.popleft()
-                order = Order(*incoming.header.channel)
-                if order.kind in ("done", "gone") and self._reading.get(source) == order.ticket:
+                header = RequestHeader(*incoming.header.channel)
+                if header.kind in ("done", "gone") and self._reading.get(source) == header.ticket:
                     del self._reading[source]
-                yield source, order, incoming.message
+                yield source, header, incoming.message
             if not queue:
                 del self._incoming[source]
 
 
-def _kind(incoming: Incoming) -> str:
-    return Order(*incoming.header.channel).kind
+def _kind(incoming: IncomingMessage) -> str:
+    return RequestHeader(*incoming.header.channel).kind

@@ -47,7 +47,7 @@ class DeviceValues:
     def allocate(self, memory: Any, cells: int) -> None:
         """Allocate device memory for the cells of this rank's part."""
         handle = self._sharing.share(cells * room_for(self._like))
-        self._end(memory)[:HANDLE] = np.frombuffer(handle, np.uint8)
+        self._trailer(memory)[:HANDLE] = np.frombuffer(handle, np.uint8)
 
     def reach(self, rank: int, memory: Any) -> bool:
         """Map the values of a neighbor's part; return whether that is possible."""
@@ -63,9 +63,9 @@ class DeviceValues:
         """Hold the lock of a cell until the work of the block is done."""
         streams = self._streams
         library = self._like[0].package
-        if not streams.is_beside:
+        if not streams.is_on_side_stream:
             streams.synchronize(library)  # first, or the lock would be held during backward
-        with lock, streams.beside(library, streams.copies):
+        with lock, streams.on_side_stream(library, streams.copies):
             yield
             streams.synchronize(library)
 
@@ -77,18 +77,18 @@ class DeviceValues:
         """Unmap neighbors' values; free this rank's, and ``owner``, once they unmap them too."""
         for other in self._neighbors.values():
             self._sharing.leave(self._handle(other))
-            self._end(other)[HANDLE + self._rank] = 1
-        left = self._end(memory)[HANDLE:]
+            self._trailer(other)[HANDLE + self._rank] = 1
+        has_unmapped = self._trailer(memory)[HANDLE:]
         ranks = list(self._neighbors)
 
         def unused(kept: object = owner) -> bool:
-            return bool(left[ranks].all())
+            return bool(has_unmapped[ranks].all())
 
         self._sharing.retire(self._handle(memory), unused)
         self._neighbors.clear()
 
-    def _end(self, memory: Any) -> np.ndarray[Any, Any]:
+    def _trailer(self, memory: Any) -> np.ndarray[Any, Any]:
         return np.frombuffer(memory, np.uint8)[-self.tail :]
 
     def _handle(self, memory: Any) -> bytes:
-        return self._end(memory)[:HANDLE].tobytes()
+        return self._trailer(memory)[:HANDLE].tobytes()

@@ -26,11 +26,17 @@ from collections import deque
 from typing import TYPE_CHECKING, NamedTuple, final
 
 from dectool.backends._jobs._endings import GRACE, GraceExpired
-from dectool.backends.mpi.messages._beside import threads_may_call
 from dectool.backends.mpi.messages._engine import MPIEngine
+from dectool.backends.mpi.messages._progress_thread import threads_may_call
 from dectool.backends.mpi.messages._receipts import MPIReceipt
 from dectool.backends.mpi.windows._cells import PATIENCE, Line, Region
-from dectool.backends.mpi.windows._messages import NOTHING, Answer, Freed, Order, Post
+from dectool.backends.mpi.windows._messages import (
+    NOTHING,
+    FreedWindow,
+    RequestHeader,
+    ResponseReceipt,
+    WindowTransport,
+)
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._devices import all_of_host
 from dectool.communicator.windows._cells import Snapshot, apply, look
@@ -42,15 +48,15 @@ if TYPE_CHECKING:
 
 _SHORTEST = 50e-6
 _LONGEST = 1e-3
-_SELDOM = 32
+_CALLS_PER_POLL = 32
 """Number of engine calls per poll for requests, while all neighbors appear to share memory."""
 
 
-class Stopped(BaseException):
+class ServiceStopped(BaseException):
     """Stops the service thread when it waits for a cell held by a rank that may be dead."""
 
 
-class Served(NamedTuple):
+class OpenWindow(NamedTuple):
     """An open window of this rank.
 
     Attributes:
@@ -77,19 +83,19 @@ class WindowService:
 
         self._engine = engine
         self._comm = comm
-        self._post: Post | None = None
+        self._transport: WindowTransport | None = None
         self._threads = threads_may_call()
         self._lock = threading.Lock()
         self._numbers = itertools.count()
-        self._open: dict[int, Served] = {}
-        self._far: set[int] = set()
-        self._asked: dict[int, Answer] = {}
-        self._timed: dict[int, tuple[str, int, float]] = {}
+        self._open: dict[int, OpenWindow] = {}
+        self._remote_windows: set[int] = set()
+        self._pending: dict[int, ResponseReceipt] = {}
+        self._traced: dict[int, tuple[str, int, float]] = {}
         self._thread: threading.Thread | None = None
         self._stop = threading.Event()
         self._error: BaseException | None = None
-        self._turn = 0
-        self._every = _SELDOM
+        self._calls = 0
+        self._calls_per_poll = _CALLS_PER_POLL
         self._pauses = 0
 
     # -- windows of this rank ------------------------------------------------------------------
@@ -100,14 +106,16 @@ class WindowService:
 
     def enter(self, number: int, store: MPIStore, part: Region) -> None:
         """Start serving a window."""
-        if self._post is None:
-            self._post = Post(self._comm, self._engine.shared_buffers.near, self._engine.streams)
-        self._open[number] = Served(store, part, deque())
+        if self._transport is None:
+            self._transport = WindowTransport(
+                self._comm, self._engine.shared_buffers.near, self._engine.streams
+            )
+        self._open[number] = OpenWindow(store, part, deque())
 
-    def reach_far(self, number: int) -> None:
+    def serve_remote(self, number: int) -> None:
         """Note that a window has neighbors that share no memory; start the thread."""
-        self._far.add(number)
-        self._every = 1
+        self._remote_windows.add(number)
+        self._calls_per_poll = 1
         if self._thread is None and self._threads:
             self._stop.clear()
             self._thread = threading.Thread(target=self._serve, name="dectool windows", daemon=True)
@@ -116,18 +124,18 @@ class WindowService:
     def leave(self, number: int) -> None:
         """Stop serving a window; later requests for it are answered with "gone" or dropped."""
         with self._lock:
-            served = self._open.pop(number, None)
-            for rank, ticket in served.waiting if served is not None else ():
-                self._answer(rank, Order("gone", 0, ticket))
-        self._far.discard(number)
-        if not self._far:
+            window = self._open.pop(number, None)
+            for rank, ticket in window.waiting if window is not None else ():
+                self._send(rank, RequestHeader("gone", 0, ticket))
+        self._remote_windows.discard(number)
+        if not self._remote_windows:
             self._end_thread()
 
     def drain(self) -> None:
         """Wait for the responses to all requests of this rank."""
         self._engine.block(
-            lambda: not self._asked and (self._post is None or not self._post.sending),
-            lambda: list(self._asked.values()),
+            lambda: not self._pending and (self._transport is None or not self._transport.sending),
+            lambda: list(self._pending.values()),
         )
 
     def close(self, *, settled: bool) -> None:
@@ -140,135 +148,139 @@ class WindowService:
         Raises:
             GraceExpired: Another rank did not call this in time.
         """
-        for served in list(self._open.values()):
-            served.store.close()
+        for window in list(self._open.values()):
+            window.store.close()
         self._end_thread()
         if settled:
             if not self._engine.all_returned:
-                self._empty()
+                self._drain_failed_run()
             self._comm.Free()
-        self._post = None
+        self._transport = None
 
-    def _empty(self) -> None:
+    def _drain_failed_run(self) -> None:
         """Drain the messages that a failed run has left in flight."""
-        post = self._post or Post(
+        transport = self._transport or WindowTransport(
             self._comm, self._engine.shared_buffers.near, self._engine.streams
         )
-        post.end()
+        transport.end()
         limit = time.monotonic() + GRACE
-        while not post.ended():
+        while not transport.ended():
             if time.monotonic() > limit:
                 raise GraceExpired
             time.sleep(1e-4)
 
     # -- requests and responses ----------------------------------------------------------------
 
-    def ask(self, dest: int, order: Order, message: Message, channel: Channel) -> Answer:
+    def ask(
+        self, dest: int, header: RequestHeader, message: Message, channel: Channel
+    ) -> ResponseReceipt:
         """Send a request; return a receipt for the response.
 
         Args:
             dest: World rank of the receiver.
-            order: The request, without a ticket.
+            header: The request, without a ticket.
             message: The data of the request; must not be modified afterwards.
             channel: Names the operation in reports.
         """
         ticket = next(self._numbers)
-        answer = self._asked[ticket] = Answer(dest, channel)
-        if self._engine.recorder is not None and order.kind in ("write", "read"):
-            self._timed[ticket] = order.kind, message.nbytes, time.perf_counter()
+        answer = self._pending[ticket] = ResponseReceipt(dest, channel)
+        if self._engine.recorder is not None and header.kind in ("write", "read"):
+            self._traced[ticket] = header.kind, message.nbytes, time.perf_counter()
         with self._lock:
-            self._answer(dest, order._replace(ticket=ticket), message)
+            self._send(dest, header._replace(ticket=ticket), message)
         return answer
 
-    def _answer(self, rank: int, order: Order, message: Message = NOTHING) -> None:
-        assert self._post is not None
-        self._post.send(rank, order, message)
+    def _send(self, rank: int, header: RequestHeader, message: Message = NOTHING) -> None:
+        assert self._transport is not None
+        self._transport.send(rank, header, message)
 
-    def _take(self, rank: int, order: Order, message: Message) -> None:
+    def _dispatch(self, rank: int, header: RequestHeader, message: Message) -> None:
         """Handle a response or a request."""
-        if order.kind == "done":
-            if (recorder := self._engine.recorder) is not None and order.ticket in self._timed:
-                kind, nbytes, start = self._timed.pop(order.ticket)
+        if header.kind == "done":
+            if (recorder := self._engine.recorder) is not None and header.ticket in self._traced:
+                kind, nbytes, start = self._traced.pop(header.ticket)
                 me = self._comm.rank
-                channel = self._asked[order.ticket].channel
+                channel = self._pending[header.ticket].channel
                 transfer = (me, rank, nbytes) if kind == "write" else (rank, me, message.nbytes)
                 recorder.record_transfer(*transfer, start, channel)
-            self._asked.pop(order.ticket).content = Snapshot(message.buffers, order.time)
-        elif order.kind == "gone":
-            answer = self._asked.pop(order.ticket)
+            self._pending.pop(header.ticket).content = Snapshot(message.buffers, header.time)
+        elif header.kind == "gone":
+            answer = self._pending.pop(header.ticket)
             name = answer.channel[answer.channel.index("window") + 1]
-            answer.content = Freed(f"window {name!r} was freed by rank {rank}")
+            answer.content = FreedWindow(f"window {name!r} was freed by rank {rank}")
         else:
-            self._obey(rank, order, message)
+            self._handle_request(rank, header, message)
 
-    def _obey(self, rank: int, order: Order, message: Message) -> None:
-        served = self._open.get(order.window)
-        done = Order("done", 0, order.ticket)
-        if served is None:
-            gone = order.kind in ("read", "lock")
-            self._answer(rank, done._replace(kind="gone") if gone else done)
+    def _handle_request(self, rank: int, header: RequestHeader, message: Message) -> None:
+        """Apply a rank's request to a window and respond; a lock is granted later."""
+        window = self._open.get(header.window)
+        done = RequestHeader("done", 0, header.ticket)
+        if window is None:
+            gone = header.kind in ("read", "lock")
+            self._send(rank, done._replace(kind="gone") if gone else done)
             return
-        if order.window not in self._far:  # a neighbor could not map the memory
-            self.reach_far(order.window)
-        store = served.store
-        if order.kind == "write":
-            assert order.remote is not None
+        if header.window not in self._remote_windows:  # a neighbor could not map the memory
+            self.serve_remote(header.window)
+        store = window.store
+        if header.kind == "write":
+            assert header.remote is not None
             with store.serving():
                 buffers = store.decode(message)
-                slot = store.slots[order.source]
-                apply(store.own, slot, order.remote, buffers, store.layout.dtypes)
-            self._answer(rank, done)
-        elif order.kind == "read":
+                slot = store.slots[header.source]
+                apply(store.own, slot, header.remote, buffers, store.layout.dtypes)
+            self._send(rank, done)
+        elif header.kind == "read":
             with store.serving():
                 content = look(store.own)
                 value = Message(all_of_host(content.buffers), None)
-            self._answer(rank, done._replace(time=content.time), value)
-        elif order.kind == "lock":
-            served.waiting.append((rank, order.ticket))
+            self._send(rank, done._replace(time=content.time), value)
+        elif header.kind == "lock":
+            window.waiting.append((rank, header.ticket))
         else:
-            served.part.mutex.give_back()
-            self._answer(rank, done)
+            window.part.mutex.give_back()
+            self._send(rank, done)
 
     def _grant(self) -> bool:
         """Grant free mutexes to the ranks that wait for them; return whether any was granted."""
-        moved = False
-        for served in list(self._open.values()):
-            while served.waiting and served.part.mutex_of(served.waiting[0][0]).take(0):
-                rank, ticket = served.waiting.popleft()
-                self._answer(rank, Order("done", 0, ticket))
-                moved = True
-        return moved
+        progressed = False
+        for window in list(self._open.values()):
+            while window.waiting and window.part.mutex_of(window.waiting[0][0]).take(0):
+                rank, ticket = window.waiting.popleft()
+                self._send(rank, RequestHeader("done", 0, ticket))
+                progressed = True
+        return progressed
 
     # -- progress ------------------------------------------------------------------------------
 
     def progress(self) -> bool:
         """Handle requests, called by the engine; return whether there were any."""
-        if self._post is None or self._pauses:
+        if self._transport is None or self._pauses:
             return False
-        self._turn += 1
-        return not self._turn % self._every and self.look()
+        self._calls += 1
+        return not self._calls % self._calls_per_poll and self.poll()
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Handle pending requests unless another thread is; return whether there were any."""
         if self._error is not None:
             raise self._error
-        if self._post is None or not self._lock.acquire(blocking=False):
+        if self._transport is None or not self._lock.acquire(blocking=False):
             return False
         try:
-            moved = self._post.take_in()
-            for rank, order, message in self._post.arrived():
-                self._take(rank, order, message)
-                moved = True
-            return self._grant() or moved
+            progressed = self._transport.receive_first_packet()
+            for rank, header, message in self._transport.arrived():
+                self._dispatch(rank, header, message)
+                progressed = True
+            return self._grant() or progressed
         finally:
             self._lock.release()
 
     def _serve(self) -> None:
+        """Poll for requests in the thread, less often the longer none arrives."""
         pause = _SHORTEST
         try:
             while not self._stop.wait(pause):
-                moved = self.look()
-                busy = moved or (self._post is not None and self._post.busy)
+                progressed = self.poll()
+                busy = progressed or (self._transport is not None and self._transport.busy)
                 pause = _SHORTEST if busy else min(1.5 * pause, _LONGEST)
         except BaseException as error:  # re-raised when the program waits
             self._error = error
@@ -289,7 +301,7 @@ class WindowService:
         if threading.current_thread() is self._thread:
             while not line.take(PATIENCE):
                 if self._stop.is_set() and self._engine.failed:
-                    raise Stopped
+                    raise ServiceStopped
             return
         self._pauses += 1
         try:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool.backends.mpi.memory._shared_memory import Place, SharedMemory, attach
+from dectool.backends.mpi.memory._shared_memory import MemoryHandle, SharedMemory, attach
 from dectool.backends.mpi.messages._receipts import MPIReceipt
 from dectool.backends.mpi.messages._wire import as_bytes
 from dectool.backends.mpi.windows._cells import (
@@ -30,7 +30,7 @@ from dectool.backends.mpi.windows._cells import (
     part_size,
     write_sources,
 )
-from dectool.backends.mpi.windows._messages import NOTHING, Freed, Order
+from dectool.backends.mpi.windows._messages import NOTHING, FreedWindow, RequestHeader
 from dectool.backends.mpi.windows._on_devices import DeviceValues
 from dectool.backends.mpi.windows._service import WindowService
 from dectool.communicator import Channel, Message, Pending
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 _INVITATION = struct.Struct("<3q16sq?")
 """The memory's location (process 0 if unmappable), window number, and an on-device flag."""
 
-_NOWHERE = Place(0, 0, 0, b"")
+_NOWHERE = MemoryHandle(0, 0, 0, b"")
 
 
 @final
@@ -106,12 +106,13 @@ class MPIStore(Store):
                     write(cell, opening.buffers, 1.0, self.layout.dtypes)
                 elif self._device is not None:
                     clear(cell)
-        self._near: dict[int, Region] = {ops.rank: self._part}
-        self._far: dict[int, int] = {}
+        self._mapped: dict[int, Region] = {ops.rank: self._part}
+        self._remote: dict[int, int] = {}
         self._held: dict[int, Line | None] = {}
         service.enter(self._number, self, self._part)
 
     def _part_in(self, memory: Any) -> Region:
+        """Return the cells of a rank's part that lies in this memory."""
         # The cells must not refer to the store: a reference cycle would delay freeing both.
         service = self._service
         channel = self._channel
@@ -134,13 +135,13 @@ class MPIStore(Store):
             memory = None
             world = self._ops.world(rank)
             if world in node and make_line is not None and on_device == (device is not None):
-                memory = _attach(Place(*place))
+                memory = _attach(MemoryHandle(*place))
             if memory is None or (device is not None and not device.reach(rank, memory)):
-                self._far[rank] = number
+                self._remote[rank] = number
             else:
-                self._near[rank] = self._part_in(memory)
-        if self._far:
-            self._service.reach_far(self._number)
+                self._mapped[rank] = self._part_in(memory)
+        if self._remote:
+            self._service.serve_remote(self._number)
 
     def serving(self) -> AbstractContextManager[None]:
         """Return the context in which requests of other ranks are handled."""
@@ -148,8 +149,8 @@ class MPIStore(Store):
 
     def settle(self) -> None:
         """Handle pending requests; writes through shared memory have already been applied."""
-        if self._far:
-            self._service.look()
+        if self._remote:
+            self._service.poll()
 
     # -- operations ----------------------------------------------------------------------------
 
@@ -160,21 +161,21 @@ class MPIStore(Store):
         self._engine.messages += len(shares)
         self._engine.bytes += len(shares) * (message.nbytes + extra)
         pending: list[Pending] = []
-        mine = message.buffers is self.own.buffers
-        if self._far and any(dest in self._far for dest, _ in shares):
-            kept = all_of_host(look(self.own).buffers if mine else own(message.buffers))
+        is_own_value = message.buffers is self.own.buffers
+        if self._remote and any(dest in self._remote for dest, _ in shares):
+            snapshot = all_of_host(look(self.own).buffers if is_own_value else own(message.buffers))
             for dest, remote in shares:
-                if dest in self._far:
-                    order = Order("write", self._far[dest], 0, self._ops.rank, remote)
-                    pending.append(self._ask(dest, order, Message(kept, None)))
-        near = [(dest, remote) for dest, remote in shares if dest in self._near]
-        if near:
+                if dest in self._remote:
+                    header = RequestHeader("write", self._remote[dest], 0, self._ops.rank, remote)
+                    pending.append(self._ask(dest, header, Message(snapshot, None)))
+        mapped = [(dest, remote) for dest, remote in shares if dest in self._mapped]
+        if mapped:
             buffers = self.decode(message)
             # Neighbors may add to this value concurrently. Lock it before the target's cell to
             # avoid deadlock; see the lock order in _cells.py.
-            with self.own.exclusive() if mine else nullcontext():
-                for dest, remote in near:
-                    part = self._near[dest]
+            with self.own.exclusive() if is_own_value else nullcontext():
+                for dest, remote in mapped:
+                    part = self._mapped[dest]
                     slot = part.slots[self._ops.rank]
                     start = 0.0 if self._engine.recorder is None else time.perf_counter()
                     apply(part.own, slot, remote, buffers, self.layout.dtypes)
@@ -190,10 +191,10 @@ class MPIStore(Store):
 
     def read_at_once(self, source: int, into: Sequence[Any]) -> bool:
         """Copy the value of a mapped rank; return ``False`` if ``source`` is not mapped."""
-        if source in self._far:
+        if source in self._remote:
             return False
         start = time.perf_counter()
-        cell = self._near[source].own
+        cell = self._mapped[source].own
         with cell.exclusive():
             copy(into, cell.buffers)
         nbytes = sum(buffer.nbytes for buffer in into)
@@ -204,12 +205,13 @@ class MPIStore(Store):
         return True
 
     def _read_one(self, source: int) -> MPIReceipt:
-        number = self._far.get(source)
+        """Return a receipt for a rank's value: complete if it is mapped, else for a request."""
+        number = self._remote.get(source)
         if number is not None:
-            return self._ask(source, Order("read", number, 0), NOTHING)
+            return self._ask(source, RequestHeader("read", number, 0), NOTHING)
         receipt = MPIReceipt(self._ops.world(source), self._channel)
         start = 0.0 if self._engine.recorder is None else time.perf_counter()
-        receipt.content = look(self._near[source].own)
+        receipt.content = look(self._mapped[source].own)
         if start:
             self._record(source, self._ops.rank, sum(b.nbytes for b in self.own.buffers), start)
         return receipt
@@ -232,10 +234,10 @@ class MPIStore(Store):
             ]
 
     def _ask(
-        self, dest: int, order: Order, message: Message, what: tuple[str, ...] = ()
+        self, dest: int, header: RequestHeader, message: Message, what: tuple[str, ...] = ()
     ) -> MPIReceipt:
         channel = (*self._channel, *what)
-        return self._service.ask(self._ops.world(dest), order, message, channel)
+        return self._service.ask(self._ops.world(dest), header, message, channel)
 
     def wait(self, done: Callable[[], bool], sources: Sequence[int]) -> None:
         """Make progress on everything else until ``done()``."""
@@ -253,16 +255,16 @@ class MPIStore(Store):
 
     def acquire(self, owner: int) -> None:
         """Lock the mutex of a rank."""
-        number = self._far.get(owner)
+        number = self._remote.get(owner)
         if number is None:
-            line = self._near[owner].mutex
+            line = self._mapped[owner].mutex
             if not line.take(PATIENCE):
                 self._service.block_for(line, (*self._channel, "lock"))
             self._held[owner] = line
             return
-        receipt = self._ask(owner, Order("lock", number, 0), NOTHING, ("lock",))
+        receipt = self._ask(owner, RequestHeader("lock", number, 0), NOTHING, ("lock",))
         (answer,) = self._engine.wait([receipt])
-        if isinstance(answer, Freed):
+        if isinstance(answer, FreedWindow):
             raise WindowError(answer.message)
         self._held[owner] = None
 
@@ -272,12 +274,12 @@ class MPIStore(Store):
         if line is not None:
             line.give_back()
         else:
-            self._ask(owner, Order("unlock", self._far[owner], 0), NOTHING)
+            self._ask(owner, RequestHeader("unlock", self._remote[owner], 0), NOTHING)
 
     def close(self) -> None:
         """Release the memory; neighbors that have mapped it may still write to it."""
         self._service.leave(self._number)
-        self._near.clear()
+        self._mapped.clear()
         if self._device is not None:
             self._device.close(_map(self._shared)[0], self._shared)
         self._shared = None
@@ -308,7 +310,7 @@ def _memory(size: int, ops: MPIOperations) -> SharedMemory | mmap.mmap | None:
     return mmap.mmap(-1, size)
 
 
-def _attach(place: Place) -> Any:
+def _attach(place: MemoryHandle) -> Any:
     """Map a neighbor's memory; ``None`` if it cannot be mapped or was freed."""
     if not place.process:
         return None
@@ -318,7 +320,7 @@ def _attach(place: Place) -> Any:
         return None
 
 
-def _map(memory: SharedMemory | mmap.mmap | None) -> tuple[Any, Place]:
+def _map(memory: SharedMemory | mmap.mmap | None) -> tuple[Any, MemoryHandle]:
     if isinstance(memory, SharedMemory):
         return memory.map, memory.place
     return memory, _NOWHERE

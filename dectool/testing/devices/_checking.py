@@ -40,7 +40,7 @@ from dectool.backends.devices._device import (
     Memory,
     Ranks,
 )
-from dectool.backends.mpi.memory._shared_memory import Place, SharedMemory, attach
+from dectool.backends.mpi.memory._shared_memory import MemoryHandle, SharedMemory, attach
 from dectool.communicator.arrays._packing import _FAST
 from dectool.testing.devices._checked_connection import (
     CheckedConnection,
@@ -339,7 +339,7 @@ class CheckingDevice(Device):
 
     def reach(self, handle: bytes) -> Memory | None:
         """Map the memory of another process."""
-        return self._mapped(attach(Place(*_PLACE.unpack_from(handle))), None)
+        return self._mapped(attach(MemoryHandle(*_PLACE.unpack_from(handle))), None)
 
     def _mapped(self, buffer: Any, shared: SharedMemory | None) -> Memory:
         self._shared[ctypes.addressof(buffer)] = buffer, shared

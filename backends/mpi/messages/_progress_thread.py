@@ -25,9 +25,9 @@ from dectool.communicator import Channel
 if TYPE_CHECKING:
     from dectool.backends.mpi.messages._engine import MPIEngine
 
-_URGENT = 5e-4
-_PAUSE = 2e-3
-_AT_REST = 1e-2
+_URGENT_POLL = 5e-4
+_BUSY_POLL = 2e-3
+_IDLE_POLL = 1e-2
 """Polling intervals [s]: while the program waits for the thread, with pending messages, idle."""
 
 STREAMING = 5e-2
@@ -48,11 +48,11 @@ def threads_may_call() -> bool:
 class ThreadFuture(MPIReceipt):
     """A future for an operation on the progress thread; reading it re-raises any error."""
 
-    __slots__ = ("_error", "_result", "_seen")
+    __slots__ = ("_error", "_result", "_was_raised")
 
     def __init__(self, source: int, channel: Channel, task: BackgroundTask) -> None:
         self._error: BaseException | None = None
-        self._seen = False
+        self._was_raised = False
         super().__init__(source, channel, task)
 
     @property
@@ -63,13 +63,13 @@ class ThreadFuture(MPIReceipt):
     @property
     def consumed(self) -> bool:
         """Whether the operation is complete and its error, if any, was raised in the program."""
-        return self.complete and (self._error is None or self._seen)
+        return self.complete and (self._error is None or self._was_raised)
 
     @property
     def content(self) -> Any:
         """The result."""
         if self._error is not None:
-            self._seen = True
+            self._was_raised = True
             raise self._error
         return self._result
 
@@ -83,7 +83,7 @@ class ThreadFuture(MPIReceipt):
 
 
 @final
-class Beside:
+class ProgressThread:
     """Runs the background operations of a rank on a progress thread.
 
     Args:
@@ -94,52 +94,52 @@ class Beside:
     def __init__(self, engine: MPIEngine, program: MPIEngine) -> None:
         self.engine = engine
         self._program = program
-        self._new: deque[tuple[Callable[[], Any], ThreadFuture]] = deque()
-        self._left: list[ThreadFuture] = []
+        self._submitted: deque[tuple[Callable[[], Any], ThreadFuture]] = deque()
+        self._futures: list[ThreadFuture] = []
         self._thread: threading.Thread | None = None
-        self._stop = False
+        self._is_stopping = False
         self._wake = engine.wake
         self._finished = threading.Event()
-        self._urgent = False
+        self._is_awaited = False
 
     def start(self, work: Callable[[], Any]) -> ThreadFuture:
         """Start an operation; return a receipt for its result."""
         future = ThreadFuture(self.engine.comm.rank, ("background",), BackgroundTask())
-        self._left = [earlier for earlier in self._left if not earlier.consumed]
-        self._left.append(future)
-        self._new.append((work, future))
+        self._futures = [earlier for earlier in self._futures if not earlier.consumed]
+        self._futures.append(future)
+        self._submitted.append((work, future))
         self._wake.set()
-        self.look()
+        self.ensure_running()
         return future
 
-    def look(self) -> None:
+    def ensure_running(self) -> None:
         """Start the thread if necessary; it polls for messages until :meth:`end`."""
-        if self._thread is None and not self._stop:
+        if self._thread is None and not self._is_stopping:
             self._thread = threading.Thread(target=self._serve, name="dectool", daemon=True)
             self._thread.start()
 
     def wait(self) -> None:
         """Sleep until an operation completes, but briefly enough not to delay other messages."""
-        self._urgent = True
-        rest = STREAMING if self.engine.awaits_only_streams else _AT_REST / 2
-        self._finished.wait(_PAUSE if self._program.awaits_any else rest)
+        self._is_awaited = True
+        idle_interval = STREAMING if self.engine.awaits_only_streams else _IDLE_POLL / 2
+        self._finished.wait(_BUSY_POLL if self._program.awaits_any else idle_interval)
         self._finished.clear()
-        self._urgent = False
+        self._is_awaited = False
 
     @property
-    def left(self) -> list[ThreadFuture]:
+    def incomplete(self) -> list[ThreadFuture]:
         """The operations that are not complete."""
-        return [future for future in self._left if not future.complete]
+        return [future for future in self._futures if not future.complete]
 
     def check(self) -> None:
         """Raise the error of a failed operation that was never waited for."""
-        for future in self._left:
+        for future in self._futures:
             if future.complete and not future.consumed:
                 future.content  # noqa: B018 (raises)
 
     def end(self) -> None:
         """Stop the thread and cancel the incomplete operations."""
-        self._stop = True
+        self._is_stopping = True
         self._wake.set()
         if self._thread is not None:
             self._thread.join()
@@ -152,22 +152,28 @@ class Beside:
             self.engine.comm.Free()
 
     def _serve(self) -> None:
+        """Start the submitted operations and poll MPI until :meth:`end`; runs in the thread."""
         engine = self.engine
-        while not self._stop:
+        while not self._is_stopping:
             # Clear before draining the queue, or a wake-up from start() could be lost.
             self._wake.clear()
-            while self._new:
-                self._begin(*self._new.popleft())
+            while self._submitted:
+                self._begin(*self._submitted.popleft())
             if not engine.progress():
                 program = self._program
-                awaits = engine.awaits_any or (program.awaits_any and not program.is_polling)
-                for _ in range(_POLLS if awaits else 0):
+                needs_polling = engine.awaits_any or (program.awaits_any and not program.is_polling)
+                for _ in range(_POLLS if needs_polling else 0):
                     engine.comm.Iprobe()
-                rest = STREAMING if engine.awaits_only_streams else _AT_REST
-                self._wake.wait(rest if not awaits else _URGENT if self._urgent else _PAUSE)
+                if needs_polling:
+                    interval = _URGENT_POLL if self._is_awaited else _BUSY_POLL
+                else:
+                    interval = STREAMING if engine.awaits_only_streams else _IDLE_POLL
+                self._wake.wait(interval)
         engine.drop_background()
 
     def _begin(self, work: Callable[[], Any], future: ThreadFuture) -> None:
+        """Run an operation in a greenlet of the thread's engine, with its result in ``future``."""
+
         def guarded() -> None:
             try:
                 future.content = work()

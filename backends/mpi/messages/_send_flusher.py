@@ -2,7 +2,8 @@
 
 MPI may need further calls by the sender to deliver a message (in MPICH, from about 8 KB). A rank
 may finish its part of an operation and then block in another library, such as the Gloo group of a
-training script. Its receivers would wait forever. In multi-node jobs, ``_beside.py`` prevents this.
+training script. Its receivers would wait forever. In multi-node jobs, the progress thread
+prevents this.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ _PAUSE = 1e-3
 
 
 @final
-class Courier:
+class SendFlusher:
     """A thread that starts with the first incomplete send, and sleeps while there is none.
 
     Args:
@@ -46,6 +47,7 @@ class Courier:
             self._thread.join()
 
     def _serve(self) -> None:
+        """After each wake-up and a delay, call MPI until all sends are complete."""
         while self._needed.wait() and not self._stopped.wait(_DELAY):
             self._needed.clear()
             # Back off, since a receiver that is computing may not receive for a long time.

@@ -1,0 +1,256 @@
+"""Sending the messages of a rank, and matching those that arrive to their receipts.
+
+Nothing here blocks. Messages are received only while the engine (`_engine.py`) polls.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from dectool.backends._jobs._endings import (
+    RETURNED,
+)
+from dectool.backends.bulk._streams import StreamedMessage
+from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
+from dectool.backends.mpi.messages import _wire
+from dectool.backends.mpi.messages._incoming import IncomingMessage, begin
+from dectool.backends.mpi.messages._receipts import (
+    MPIReceipt,
+)
+from dectool.communicator import Channel, Message
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from dectool.backends._jobs._trace import TraceRecorder
+    from dectool.backends.mpi.messages._progress_thread import ProgressThread
+    from dectool.backends.mpi.messages._send_flusher import SendFlusher
+    from dectool.backends.mpi.messages._streams import HostStreams
+
+
+class MPIMailbox:
+    """The messages of one rank, by MPI, in shared memory and on streams.
+
+    Args:
+        comm: A dedicated MPI communicator.
+        shared_buffers: Messages in shared memory with the ranks of the node.
+
+    Attributes:
+        streams: The path of large arrays to other hosts, if there is one.
+        wake: Set when a transfer ends, so that nothing has to poll for it.
+        unclaimed: Messages that have arrived before their receipt, by source and channel.
+        ended: How each rank ended whose last message has arrived.
+        failed: Whether any rank has ended otherwise than by returning.
+        messages: Messages that the program has sent.
+        bytes: Their payload.
+    """
+
+    def __init__(self, comm: MPI.Intracomm, shared_buffers: SharedBuffers) -> None:
+        from mpi4py import MPI
+
+        self._mpi = MPI
+        self.comm = comm
+        self.shared_buffers = shared_buffers
+        self.progress_thread: ProgressThread | None = None
+        self.send_flusher: SendFlusher | None = None
+        self._test_lock = threading.Lock()
+        self.recorder: TraceRecorder | None = None
+        self._status = MPI.Status()
+        self.unclaimed: dict[Any, deque[Message]] = {}
+        self._expected: dict[Any, deque[MPIReceipt]] = {}
+        self._incoming: dict[int, deque[IncomingMessage]] = {}
+        self.streams: HostStreams | None = None
+        self.wake = threading.Event()
+        self._completed_packets = 0
+        self._pending_sends: deque[tuple[Any, Any]] = deque()
+        self.ended: dict[int, int] = {}
+        self.failed = False
+        self.messages = 0
+        self.bytes = 0
+
+    # -- sending ---------------------------------------------------------------------------------
+
+    def post(self, message: Message, dest: int, channel: Channel, *, counted: bool = True) -> None:
+        """Send a message without blocking, in shared memory if possible.
+
+        The buffers must not be modified afterwards.
+        """
+        self._count(message, dest, channel, counted=counted)
+        if dest == self.comm.rank:
+            self._deliver(dest, channel, message)
+            return
+        outbox = self.shared_buffers.written.get(channel)
+        is_near = dest in self.shared_buffers.near
+        packet_size = _wire.CUT if is_near else _wire.PIECE
+        if outbox is None or not is_near:
+            manifest = self.streams and self.streams.start_transfers(message, dest)[0]
+            first, rest = _wire.encode(message, channel, packet_size, manifest=manifest)
+        elif outbox.put(message, dest):
+            return
+        else:
+            first, rest = _wire.encode(
+                message, channel, packet_size, *outbox.count_mpi_message(dest)
+            )
+        self.send(first, dest, _wire.FIRST)
+        for piece in rest:
+            self.send(piece, dest, _wire.DATA)
+        self._keep_sending()
+
+    def post_copy(
+        self, message: Message, values: np.ndarray[Any, Any], dests: Sequence[int], channel: Channel
+    ) -> None:
+        """Copy values to the one large buffer of a message, and send it to ranks on other hosts.
+
+        Each packet leaves as soon as it is copied, to all ranks in turn. A connection that started
+        ahead of the others would keep a larger share of the link, and leave it idle at the end.
+        """
+        first, packets = _wire.encode(message, channel, _wire.PIECE)
+        for dest in dests:
+            self._count(message, dest, channel, counted=True)
+            self.send(first, dest, _wire.FIRST)
+        for packet, content in zip(packets, _wire.raw([values], _wire.PIECE), strict=True):
+            np.copyto(packet, content)
+            for dest in dests:
+                self.send(packet, dest, _wire.DATA)
+        self._keep_sending()
+
+    def _count(self, message: Message, dest: int, channel: Channel, *, counted: bool) -> None:
+        """Add a send to the counters and to the trace."""
+        if counted:
+            self.messages += 1
+            self.bytes += message.nbytes
+        if self.recorder is not None:
+            self.recorder.sent(dest, channel, message.nbytes if counted else None)
+
+    def _keep_sending(self) -> None:
+        """Let a thread advance the sends that are not complete."""
+        self.release_sent()
+        if self._pending_sends and self.progress_thread is not None:
+            self.progress_thread.ensure_running()
+        elif self._pending_sends and self.send_flusher is not None:
+            self.send_flusher.wake()
+
+    def send(self, data: np.ndarray[Any, Any], dest: int, tag: int) -> None:
+        """Send a packet."""
+        self._pending_sends.append((self.comm.Isend([data, self._mpi.BYTE], dest, tag), data))
+
+    def release_sent(self) -> bool:
+        """Release completed sends; return whether all have completed. Thread-safe."""
+        with self._test_lock:
+            while self._pending_sends and self._pending_sends[0][0].Test():
+                self._pending_sends.popleft()
+                self._completed_packets += 1
+            return not self._pending_sends
+
+    # -- receiving -------------------------------------------------------------------------------
+
+    def expect(self, source: int, channel: Channel) -> MPIReceipt:
+        """Return a receipt for the next message from ``source`` on ``channel``."""
+        receipt = MPIReceipt(source, channel, None, self)
+        key = (source, channel)
+        arrived = self.unclaimed.get(key)
+        if arrived:
+            receipt.content = arrived.popleft()
+            if not arrived:
+                del self.unclaimed[key]
+        else:
+            self._expected.setdefault(key, deque()).append(receipt)
+            if key in self.shared_buffers.read:
+                self._read_shared_buffer(key)
+        return receipt
+
+    def expects(self, sources: Sequence[int], channel: Channel) -> bool:
+        """Return whether a receive from one of the sources is pending on the channel."""
+        return bool(self._expected) and any((s, channel) in self._expected for s in sources)
+
+    def peek(self, receipt: MPIReceipt) -> tuple[Message | None, int]:
+        """Return a message that has begun to arrive, and at most how many bytes its end lacks."""
+        if receipt.complete:
+            return receipt.content, 0
+        queue = self._incoming.get(receipt.source)
+        is_next = self._expected[receipt.source, receipt.channel][0] is receipt
+        if not (is_next and queue and queue[0].header.channel == receipt.channel):
+            return None, 0
+        return queue[0].message, len(queue[0].requests) * queue[0].header.piece
+
+    def has_received_all(self, source: int) -> bool:
+        """Return whether a rank has ended and all its messages have arrived."""
+        return source in self.ended and source not in self._incoming
+
+    def _deliver(self, source: int, channel: Channel, message: Message) -> None:
+        """Complete the oldest receipt that expects a message, or keep that for a later one."""
+        if self.recorder is not None and type(message) is not StreamedMessage:
+            self.recorder.arrived(channel, source)
+        key = (source, channel)
+        expected = self._expected.get(key)
+        if expected is None:
+            self.unclaimed.setdefault(key, deque()).append(message)
+            return
+        expected.popleft().content = message
+        if not expected:
+            del self._expected[key]
+
+    def _read_shared_buffer(self, key: tuple[int, Channel]) -> bool:
+        """Complete receipts from a neighbor's shared buffer; return whether there was a message."""
+        reader = self.shared_buffers.read[key]
+        progressed = False
+        while key in self._expected and (message := reader.take()) is not None:
+            self._deliver(*key, message)
+            progressed = True
+        return progressed
+
+    def _receive_first_packet(self) -> bool:
+        """Receive one first packet or last message; return whether one had arrived."""
+        # Data receives are posted when the first packet arrives, so a probe never matches data.
+        message = self.comm.Improbe(status=self._status)
+        if message is None:
+            return False
+        source = self._status.Get_source()
+        is_last_message = self._status.Get_tag() == _wire.END
+        first = np.empty(self._status.Get_count(self._mpi.BYTE), np.uint8)
+        message.Recv([first, self._mpi.BYTE])
+        if is_last_message:
+            self.ended[source] = int(first[0])
+            self.failed = self.failed or first[0] != RETURNED
+        else:
+            self._begin_receive(source, first)
+        return True
+
+    def _begin_receive(self, source: int, first: np.ndarray[Any, Any]) -> None:
+        """Deliver a message, or start receiving its data packets, in the order of its source."""
+        incoming = begin(self.comm, source, first, self.streams)
+        for transfer in incoming.transfers:
+            transfer.call_when_done(self.wake.set)
+        if incoming.requests or incoming.transfers or source in self._incoming:
+            self._incoming.setdefault(source, deque()).append(incoming)
+        else:
+            self._on_message_complete(source, incoming.header, incoming.message)
+
+    def _on_message_complete(self, source: int, header: _wire.Header, message: Message) -> None:
+        """Deliver a message; a numbered one takes its turn among those in shared memory."""
+        channel = header.channel
+        if header.number < 0:
+            self._deliver(source, channel, message)
+        else:
+            self.shared_buffers.arrive(source, channel, header.number, message, header.ticket)
+            self._read_shared_buffer((source, channel))
+
+    def _complete_incoming(self) -> bool:
+        """Deliver the messages whose data have all arrived; return whether there were any."""
+        progressed = False
+        for source, queue in list(self._incoming.items()):
+            missing_packets = len(queue[0].requests)
+            while queue and queue[0].advance():
+                first = queue.popleft()
+                self._on_message_complete(source, first.header, first.message)
+                progressed = True
+            if queue:
+                self._completed_packets += len(queue[0].requests) != missing_packets
+            else:
+                del self._incoming[source]
+        return progressed
