@@ -21,7 +21,8 @@ is a *member*. A *generation* is one start of the program on all workers; its fi
 - ``_options``, ``_events``: settings and addresses; the log, and the closing report.
 - ``_status``, ``_link_check``: ``dectool status`` and ``dectool doctor --join``. They find the
   workers with a ``_run_reader``, and use their ``_meter`` and ``_link_services``; without a run,
-  the doctors of several sites have an ``_appointment``. ``_ranges`` formats their ranks and ports.
+  the doctors of several sites meet in ``_doctor_rendezvous``. ``_ranges`` formats their ranks and
+  ports.
 """
 
 __all__: list[str] = []

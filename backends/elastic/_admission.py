@@ -21,30 +21,30 @@ from typing import NamedTuple, NoReturn, final
 from dectool.backends.elastic import _wire
 from dectool.backends.elastic._events import logger
 from dectool.backends.elastic._mailbox import WorkerMailbox
-from dectool.backends.elastic._peers import EncodedTicket, Peer, Phase, Request
-from dectool.backends.elastic._transfer import Assembly, send_pieces
+from dectool.backends.elastic._peers import EncodedTicket, JoinRequest, Peer, WorkerPhase
+from dectool.backends.elastic._transfer import StateAssembler, send_pieces
 from dectool.communicator import Message
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import STEP, Ticket, first_number
 from dectool.errors import PeerLostError
 
-_WITH_ITS_UNIT = "fails together with the other ranks of its node"
+_UNIT_FAILURE = "fails together with the other ranks of its node"
 
 _LONGEST_CATCH_UP = 60.0
 """Longest time for which members wait for a joiner whose dry steps are as slow as theirs [s]."""
 
 
-class _Position(NamedTuple):
+class _Progress(NamedTuple):
     """What a peer tells of its progress; see the attributes of :class:`Admission`."""
 
     highest: int
     step: int
     trained: int
     position: int | None
-    cleared: int
+    last_unpaused_step: int
 
 
-class _Sample(NamedTuple):
+class _CatchUpSample(NamedTuple):
     """The positions of this worker and of the slowest member at a time [s]."""
 
     time: float
@@ -63,7 +63,8 @@ class Admission:
         step: The step of its loop over ``comm.steps``; -1 before any.
         trained: Optimizer steps of the run at its position; -1 without a distributed optimizer.
         highest: Highest number of a neighbor operation that it has begun.
-        cleared: The latest ``trained``, or else ``step``, after which it has not paused.
+        last_unpaused_step: The last step after which it did not wait for ``min_workers``: a value
+            of ``trained``, or of ``step`` without a distributed optimizer.
         tickets: The latest lives of each rank that were admitted, with their tickets.
         needs_state: Whether :meth:`admit` answers the requests to join, or those for a description.
         allowed: The only ranks that it admits now, if it holds a shard.
@@ -81,7 +82,7 @@ class Admission:
         self.step = -1
         self.trained = -1
         self.highest = -1
-        self.cleared = -2
+        self.last_unpaused_step = -2
         self.tickets: defaultdict[int, deque[tuple[int, Ticket]]]
         self.tickets = defaultdict(lambda: deque(maxlen=8))
         self.get_position: Callable[[], int | None] = lambda: None
@@ -90,8 +91,8 @@ class Admission:
         self._served: dict[int, tuple[int, int]] = {}
         self.needs_state = True
         self.allowed: set[int] | None = None
-        self._arriving: tuple[Ticket, Assembly] | None = None
-        self._samples: list[_Sample] = []
+        self._incoming_state: tuple[Ticket, StateAssembler] | None = None
+        self._samples: list[_CatchUpSample] = []
         self._seen_version = -1
         self._paused_at = 0.0
         self._has_warned = False
@@ -128,12 +129,13 @@ class Admission:
             else:  # a donor that has died may have told only the members of its admission
                 is_gone = bool(mate and mate.lost and mate.status.get("donor") is not None)
             if is_gone:
-                self.leave(_WITH_ITS_UNIT)
+                self.leave(_UNIT_FAILURE)
         # At once, or the rest of that unit could cost a second timeout, or feign a majority.
         if peer.lost and not peer.has_finished and peer.unit not in (None, me.unit):
             for other in mailbox.others:
                 if other.unit == peer.unit and not other.has_finished:
-                    mailbox.mark_lost(other, _WITH_ITS_UNIT)
+                    mailbox.mark_lost(other, _UNIT_FAILURE)
+        # A joiner without a running member has nobody to get its state from.
         if not me.has_joined and me.ticket is None:
             members = [member for member in mailbox.peers.values() if member.ticket is not None]
             if not any(member.lost is None and not member.has_finished for member in members):
@@ -141,52 +143,57 @@ class Admission:
                     self.dismiss()
                 self.leave("has no member left to rejoin")
 
-    def _enroll(self, peer: Peer, floor: int, described: EncodedTicket) -> None:
+    def _enroll(self, peer: Peer, floor: int, encoded: EncodedTicket) -> None:
         """Count on a worker from a neighbor operation and the collectives of a ticket on."""
         if peer.ticket is None:  # the donor and the joiner both announce it
-            ticket = _decode_ticket(described)  # first, so that a malformed one changes nothing
+            ticket = _decode_ticket(encoded)  # first, so that a malformed one changes nothing
             peer.floor = floor
             peer.ticket = ticket
             self.tickets[peer.rank].append((peer.start, peer.ticket))
-            kept = peer.abandoned.items()  # gossip from before its floor will never come
+            abandoned = peer.abandoned.items()  # gossip from before its floor will never come
             peer.abandoned = {
-                key: labels for key, labels in kept if (labels[0].number or 0) >= floor
+                key: labels for key, labels in abandoned if (labels[0].number or 0) >= floor
             }
             if peer is self._me:
                 for other in self._mailbox.peers.values():
                     self._mailbox.discard(other, self._mailbox.is_stale)
 
     def _on_is_admitted(self, peer: Peer, message: None, call: str, rank: int, start: int) -> None:
+        """Answer whether this worker knows of the admission of the worker ``start`` of a slot."""
         known = self._mailbox.peers.get(rank)
         self._mailbox.answer(peer, call, bool(known and known.start == start and known.ticket))
 
-    def _collect_positions(self) -> dict[Peer, _Position]:
+    def _collect_progress(self) -> dict[Peer, _Progress]:
+        """Ask all peers for their progress; those that are lost meanwhile are left out."""
         mailbox = self._mailbox
         peers = mailbox.others
         answers = mailbox.wait([mailbox.call(peer, "position") for peer in peers])
         pairs = zip(peers, answers, strict=True)
         return {
-            peer: _Position(*answer) for peer, answer in pairs if not isinstance(answer, Missing)
+            peer: _Progress(*answer) for peer, answer in pairs if not isinstance(answer, Missing)
         }
 
     def _on_position(self, peer: Peer, message: None, call: str) -> None:
+        """Answer a peer's question about this worker's progress."""
         with self._mailbox.lock:
             position = self.get_position() if self._me.has_joined else None
-            own = _Position(self.highest, self.step, self.trained, position, self.cleared)
+            own = _Progress(
+                self.highest, self.step, self.trained, position, self.last_unpaused_step
+            )
             self._mailbox.answer(peer, call, *own)
 
-    def _listen(self, *, holds: bool = False) -> list[_Position]:
+    def _subscribe_to_gossip(self, *, holds: bool = False) -> list[_Progress]:
         """Make all peers send their gossip from now on; return their positions."""
         # Packets are ordered, so each peer has seen this status when it tells its position.
         self._mailbox.publish(listens=True, holds=holds)
-        positions = self._collect_positions()
+        positions = self._collect_progress()
         for peer, position in positions.items():
             peer.missed = position.highest
         return [*positions.values()]
 
     def resume(self) -> None:
         """Take part in the steps from here on."""
-        self.cleared = self.trained if self.trained >= 0 else self.step - 1
+        self.last_unpaused_step = self.trained if self.trained >= 0 else self.step - 1
         self._mailbox.publish(joined=True, holds=False, request=None, steps=self.count_steps())
 
     # -- plain loops -----------------------------------------------------------------------------
@@ -195,7 +202,7 @@ class Admission:
         """Begin a step and return it; a joiner begins the next that no peer has begun."""
         mailbox = self._mailbox
         if not self._me.has_joined:
-            positions = self._listen(holds=True)
+            positions = self._subscribe_to_gossip(holds=True)
             if any(position.trained >= 0 for position in positions):
                 mailbox.publish(listens=False, holds=False)
                 return step  # it rejoins when it creates its optimizer
@@ -215,21 +222,23 @@ class Admission:
         """Return whether members would wait too long if they admitted this worker now."""
         now = time.monotonic()
         samples = self._samples
+        # Asking costs a round trip, so an answer from the last second is used again.
         if samples and position < samples[-1].theirs - 1 and now < samples[-1].time + 1.0:
             return True
-        known = [progress.position for progress in self._collect_positions().values()]
-        theirs = min((reported for reported in known if reported is not None), default=0)
-        if theirs - position <= 1:
+        answers = [progress.position for progress in self._collect_progress().values()]
+        slowest = min((reported for reported in answers if reported is not None), default=0)
+        if slowest - position <= 1:
             return False
         if position:  # the time before the first step says nothing about the others
-            self._samples = [*samples[:1], _Sample(now, position, theirs)]
+            self._samples = [*samples[:1], _CatchUpSample(now, position, slowest)]
+        # Its speed is not known until it has made progress over two seconds.
         if not samples or now < samples[0].time + 2.0 or position == samples[0].own:
             return True
         first = samples[0]
-        if theirs - first.theirs < 0.8 * (position - first.own):
+        if slowest - first.theirs < 0.8 * (position - first.own):
             return True  # it is gaining on them
-        needed = (theirs - position) * (now - first.time) / (position - first.own)
-        if needed <= _LONGEST_CATCH_UP:
+        catch_up_seconds = (slowest - position) * (now - first.time) / (position - first.own)
+        if catch_up_seconds <= _LONGEST_CATCH_UP:
             return False
         if not self._has_warned:
             self._has_warned = True
@@ -237,7 +246,7 @@ class Admission:
                 "rank %d is %d steps behind, and its dry steps are too slow to catch up; loop over "
                 "comm.steps(), or resume from a recent checkpoint",
                 self._me.rank,
-                theirs - position,
+                slowest - position,
             )
         return True
 
@@ -251,24 +260,25 @@ class Admission:
                 self._me.rank,
             )
         if joins:
-            self._listen()
+            self._subscribe_to_gossip()
         self._donors = donors
         is_joint = joins and mailbox.unit and not self._me.status.get("is_shard")
         ranks = [*mailbox.unit] if is_joint else [self._me.rank]
-        mailbox.publish(request=Request(next(self._requests), joins, ranks), donor=None)
+        mailbox.publish(request=JoinRequest(next(self._requests), joins, ranks), donor=None)
         mailbox.block(lambda: self._has_state() or self._has_lost_donor(), timeout=math.inf)
-        if self._arriving is None or not self._has_state():
+        if self._incoming_state is None or not self._has_state():
             self.leave("has lost the rank that was to send its state")
-        ticket, assembly = self._arriving
-        self._arriving = None
+        ticket, assembler = self._incoming_state
+        self._incoming_state = None
         if not joins:
             mailbox.publish(request=None, donor=None)
-        return ticket, assembly.message
+        return ticket, assembler.message
 
     def _has_state(self) -> bool:
-        return self._arriving is not None and self._arriving[1].is_complete
+        return self._incoming_state is not None and self._incoming_state[1].is_complete
 
     def _has_lost_donor(self) -> bool:
+        """Return whether the donor that this joiner has accepted is lost or has finished."""
         ticket = self._me.ticket
         rank = self._me.status["donor"] if ticket is None else ticket.donor
         donor = None if rank is None else self._mailbox.peers.get(rank)
@@ -279,6 +289,7 @@ class Admission:
         if (request := peer.request) is None:
             return []
         unit = [self._mailbox.peers.get(rank) for rank in request.ranks]
+        # All ranks of a unit must ask for the same; only the numbers of their requests may differ.
         ready = [
             applicant
             for applicant in unit
@@ -287,14 +298,15 @@ class Admission:
         return ready if len(ready) == len(unit) and unit[0] is peer else []
 
     def _on_offer(self, peer: Peer, message: None, number: int) -> None:
+        """Accept a member's offer for request ``number``, if it is the nearest possible donor."""
         with self._mailbox.lock:
             me = self._me
-            is_open = self._list_applicants(me) and me.status["donor"] is None
-            able = [
+            awaits_offer = self._list_applicants(me) and me.status["donor"] is None
+            candidates = [
                 member
                 for member in self._mailbox.others
                 if member.rank in self._donors
-                and member.phase is Phase.TRAINING
+                and member.phase is WorkerPhase.TRAINING
                 and (
                     member.status.get("is_shard")
                     or member.status.get("unit", member.rank) == member.rank
@@ -303,10 +315,10 @@ class Admission:
             ]
             # Members' local states differ, so a replay needs the same donor: the lowest rank.
             nearest = min(
-                able, key=lambda member: (self._is_remote(member), member.rank), default=None
+                candidates, key=lambda member: (self._is_remote(member), member.rank), default=None
             )
             # An offer may be late, and answer an earlier request.
-            if is_open and me.request and me.request.number == number and peer is nearest:
+            if awaits_offer and me.request and me.request.number == number and peer is nearest:
                 self._mailbox.publish(donor=peer.rank)
 
     def _is_remote(self, peer: Peer) -> bool:
@@ -320,11 +332,12 @@ class Admission:
         floor: int,
         ticket: EncodedTicket,
     ) -> None:
+        """Enroll the workers, given by rank and start, that a donor has admitted."""
         mailbox = self._mailbox
         with mailbox.lock:
-            known = [mailbox.peers.get(rank) for rank, _ in workers]
+            candidates = [mailbox.peers.get(rank) for rank, _ in workers]
             peers = [
-                joiner for joiner in known if joiner and [joiner.rank, joiner.start] in workers
+                joiner for joiner in candidates if joiner and [joiner.rank, joiner.start] in workers
             ]
             for peer in peers:  # all before any update, since a unit must be complete
                 self._enroll(peer, floor, ticket)
@@ -341,15 +354,17 @@ class Admission:
         trained: int,
         buffers: list[_wire.EncodedBuffer],
     ) -> None:
+        """Allocate the state that a donor announces; its pieces follow."""
         if self._me.ticket is not None:  # else this is only a description of the run
             self.trained = trained
-        self._arriving = _decode_ticket(ticket), Assembly(buffers)
+        self._incoming_state = _decode_ticket(ticket), StateAssembler(buffers)
         self._mailbox.wake_all()
 
     def _on_piece(self, donor: Peer, piece: Message, call: str) -> None:
+        """Acknowledge a piece of the state, and copy it to its place."""
         self._mailbox.answer(donor, call)
-        if self._arriving is not None:
-            self._arriving[1].add(piece)
+        if self._incoming_state is not None:
+            self._incoming_state[1].add(piece)
         if self._has_state():
             self._mailbox.wake_all()
 
@@ -371,14 +386,16 @@ class Admission:
         with self._mailbox.lock:
             return [peer.rank for peer, request in self._list_waiting() if request.joins]
 
-    def _list_accepted(self) -> list[tuple[Peer, Request]]:
+    def _list_accepted(self) -> list[tuple[Peer, JoinRequest]]:
+        """Return those of :meth:`_list_waiting` that this worker may serve now."""
         return [
             (peer, request)
             for peer, request in self._list_waiting()
             if self.allowed is None or not request.joins or peer.rank in self.allowed
         ]
 
-    def _list_waiting(self) -> list[tuple[Peer, Request]]:
+    def _list_waiting(self) -> list[tuple[Peer, JoinRequest]]:
+        """Return the unserved requests whose workers have accepted this one as their donor."""
         return [
             (peer, request)
             for peer in self._mailbox.others
@@ -395,7 +412,7 @@ class Admission:
         Its buffers may change once this returns. If they cannot be read, the workers start again.
         """
         mailbox = self._mailbox
-        described = _encode_ticket(ticket)
+        encoded = _encode_ticket(ticket)
         receivers = []
         with mailbox.lock:
             for peer, (number, joins, _) in self._list_accepted():
@@ -405,13 +422,13 @@ class Admission:
                 receivers += (unit := self._list_applicants(peer))
                 if joins:  # before this worker's next vote, as `Membership.roster` requires
                     workers = [[joiner.rank, joiner.start] for joiner in unit]
-                    admitted = workers, first_number(self.trained), described
+                    admitted = workers, first_number(self.trained), encoded
                     mailbox.broadcast("admitted", *admitted)
                     self._on_admitted(self._me, None, *admitted)
         buffers = [*map(_wire.describe_buffer, state.buffers)]
         for peer in receivers:
             mailbox.count(1, state.nbytes)
-            mailbox.send(peer, "state", described, self.trained, buffers)
+            mailbox.send(peer, "state", encoded, self.trained, buffers)
         try:
             send_pieces(mailbox, receivers, state)
         except Exception as error:
@@ -432,21 +449,23 @@ class Admission:
         """
         mailbox = self._mailbox
         needed = self._mailbox.settings.min_workers
-        own = self.trained if self.trained >= 0 else self.step
+        own_step = self.trained if self.trained >= 0 else self.step
 
-        def count() -> int:
+        def count_present() -> int:
             return sum(peer.is_member or peer.has_finished for peer in [*mailbox.peers.values()])
 
-        positions = self._collect_positions() if count() < needed else {}
+        positions = self._collect_progress() if count_present() < needed else {}
         with mailbox.lock:
-            present = count()
+            present = count_present()
+            # A member that has gone past this step will wait for this worker in the next one.
             is_passed = any(
-                peer.is_member and position.cleared >= own for peer, position in positions.items()
+                peer.is_member and position.last_unpaused_step >= own_step
+                for peer, position in positions.items()
             )
             # A rank of its node that has returned serves no joiner, and leaves once this goes on.
             is_passed |= any(peer.has_finished for peer in positions if peer.rank in mailbox.unit)
             if present >= needed or is_passed:
-                self.cleared = own
+                self.last_unpaused_step = own_step
                 return False
             if self._seen_version != mailbox.version:
                 self._seen_version = mailbox.version

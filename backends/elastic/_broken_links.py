@@ -12,11 +12,19 @@ from __future__ import annotations
 
 import itertools
 import threading
-from typing import final
+from typing import NamedTuple, final
 
 from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._peers import Peer
 from dectool.backends.elastic._store import Keys
+
+
+class _LossReport(NamedTuple):
+    """The value of a key: a worker, and the rank and start of each peer that it has lost."""
+
+    rank: int
+    start: int
+    lost: list[list[int]]
 
 
 @final
@@ -27,7 +35,7 @@ class BrokenLinks:
         self._mailbox = mailbox
         self._keys = keys
         self._generation = generation
-        self._read = 0
+        self._next_key = 0
         self._listed = set[tuple[int, int]]()
         self._lock = threading.Lock()
 
@@ -40,8 +48,8 @@ class BrokenLinks:
                 return
             with mailbox.lock:
                 lost = [[other.rank, other.start] for other in mailbox.peers.values() if other.lost]
-            entry = [me.rank, me.start, lost]
-            for number in itertools.count(self._read):  # another worker may take a number first
+            entry = list(_LossReport(me.rank, me.start, lost))  # a list, as the store returns it
+            for number in itertools.count(self._next_key):  # another worker may take a number first
                 if self._keys.setdefault(self._name(number), entry, 0.0) == entry:
                     break
             self._listed.update([(peer.rank, peer.start), *((a, b) for a, b in lost)])
@@ -50,11 +58,11 @@ class BrokenLinks:
         """Read the new lists, and give up the silent peers that have listed this worker."""
         mailbox = self._mailbox
         me = self._mailbox.me
-        while (entry := self._keys.get(self._name(self._read), 0.0)) is not None:
-            self._read += 1
-            rank, start, lost = entry
-            peer = mailbox.peers.get(rank)
-            if peer is not None and peer.start == start and [me.rank, me.start] in lost:
+        while (entry := self._keys.get(self._name(self._next_key), 0.0)) is not None:
+            self._next_key += 1
+            report = _LossReport(*entry)
+            peer = mailbox.peers.get(report.rank)
+            if peer and peer.start == report.start and [me.rank, me.start] in report.lost:
                 mailbox.mark_silent_lost(peer)
 
     def _name(self, number: int) -> str:

@@ -100,13 +100,14 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
         super().__init__()
         self._connection = connection
         self._observes = assignment.observes
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
         self._signals = SignalLog()
         self._progress = mmap.mmap(progress, PROGRESS.size)
 
     def send(self, *fields: object) -> None:
+        """Send a message to the launcher; its first field names its kind."""
         data = dumps(fields)
-        with self._sending:
+        with self._send_lock:
             self._connection.send_bytes(data)
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -125,6 +126,7 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
         return self._signals.read()
 
     def observe(self, step: int, *record: object) -> None:
+        """Send a record to the launcher; a live observer answers whether the run stops."""
         if self._observes is not None:
             self.send("record", step, *record)
         if self._observes and unpickle(self._connection.recv_bytes(), "parent or child"):
@@ -161,13 +163,17 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
     try:
         assign_gpu(assignment.local_rank)
         program, args, settings = unpack_job(assignment.job)
-        rank, local_rank, options, location = assignment[:4]
-        token = read_token(location)
-        location = location._replace(descriptor=keys)
         worker = Worker(
-            rank, local_rank, options, settings, location, token, assignment.directory, launcher
+            rank=assignment.rank,
+            local_rank=assignment.local_rank,
+            options=assignment.options,
+            settings=settings,
+            location=assignment.location._replace(descriptor=keys),
+            token=read_token(assignment.location),
+            directory=assignment.directory,
+            host=launcher,
         )
-        with seeded_process(settings.seed, rank):
+        with seeded_process(settings.seed, assignment.rank):
             launcher.send("returned", run_program(worker, program, args))
     except BaseException as error:
         is_member = worker is not None and worker.mailbox.me.has_joined
@@ -209,7 +215,8 @@ def run_program(
             else "write the loop as `for step in comm.steps(...)`, or give a script a --strategy",
         )
         worker.host.end(restarts=False)
-    times = worker.comm.now(), time.time()
+    seconds = worker.comm.now()
+    ended = time.time()
     if mailbox.recorder is not None:
         mailbox.recorder.start = began
         mailbox.recorder.end = time.perf_counter()
@@ -219,8 +226,17 @@ def run_program(
     has_left = worker.departure.has_left
     steps = None if has_left else worker.admission.count_steps()
     is_interrupted = worker.host.was_terminated() if has_left else not worker.departure.is_complete
-    sent = mailbox.messages, mailbox.bytes
-    return RankResult(packed, *times, *sent, unreceived, mailbox.recorder, steps, is_interrupted)
+    return RankResult(
+        value=packed,
+        seconds=seconds,
+        ended=ended,
+        messages=mailbox.messages,
+        bytes=mailbox.bytes,
+        unreceived=unreceived,
+        recorder=mailbox.recorder,
+        steps=steps,
+        is_interrupted=is_interrupted,
+    )
 
 
 def describe_failure(error: BaseException, worker: Worker | None) -> Failure:

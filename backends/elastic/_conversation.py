@@ -60,13 +60,13 @@ class Conversation:
         self._sender: Sender | None = None
         self._is_up = False
         self._has_ended = False
-        self._kept: deque[list[_wire.Frame]] = deque()
-        self._held: deque[tuple[_wire.Packet, list[IncomingTransfer]]] = deque()
+        self._unconfirmed: deque[list[_wire.Frame]] = deque()
+        self._undelivered: deque[tuple[_wire.Packet, list[IncomingTransfer]]] = deque()
         self.in_flight = 0
         self._sent = 0
         self._received = 0
         self._reported = 0
-        self._unreported = 0
+        self._unreported_bytes = 0
 
     @property
     def is_full(self) -> bool:
@@ -79,15 +79,15 @@ class Conversation:
         if self._has_ended:
             self._signal("lost")
         elif is_up:
-            for frames in self._kept:
+            for frames in self._unconfirmed:
                 self.link.send(frames)
             self.send_count()
 
     def end(self) -> None:
         """Drop all packets and transfers, and tell the peer so whenever the link is up."""
         self._has_ended = True
-        self._kept.clear()
-        self._held.clear()
+        self._unconfirmed.clear()
+        self._undelivered.clear()
         if self._sender is not None:
             self._sender.close()
         self._sockets.streams.find_inbox(self._address.name).close()
@@ -113,13 +113,14 @@ class Conversation:
             manifest, transfers = start_transfers(message, self._sender or self._open_sender())
         frames = _wire.encode(_wire.Packet(self._own, kind, args, message, self._sent, manifest))
         self._sent += 1
-        self._kept.append(frames)
+        self._unconfirmed.append(frames)
         self.in_flight += sum(map(len, frames)) + sum(transfer.size for transfer in transfers)
         if self._is_up:
             self.link.send(frames)
         return transfers
 
     def _open_sender(self) -> Sender:
+        """Create the streams to the peer; a Unix socket needs only one."""
         listener = self._address.locate_streams(is_near=self._sockets.is_near(self._address))
         self._sender = Sender(
             self._sockets.streams.listener,
@@ -131,15 +132,15 @@ class Conversation:
 
     def confirm(self, count: int) -> None:
         """Forget the packets that the peer has received."""
-        while self._kept and self._sent - len(self._kept) < count:
-            self.in_flight -= sum(map(len, self._kept.popleft()))
+        while self._unconfirmed and self._sent - len(self._unconfirmed) < count:
+            self.in_flight -= sum(map(len, self._unconfirmed.popleft()))
 
     # -- receiving -------------------------------------------------------------------------------
 
     def send_count(self) -> None:
         """Tell the peer how many of its packets have arrived."""
         self._reported = self._received
-        self._unreported = 0
+        self._unreported_bytes = 0
         self._signal("confirm", self._received)
 
     def receive(self, packet: _wire.Packet, nbytes: int) -> list[IncomingTransfer]:
@@ -152,26 +153,26 @@ class Conversation:
         if packet.number != self._received or self._has_ended:
             return []
         transfers = list[IncomingTransfer]()
-        about = packet.message
-        if packet.manifest is not None and isinstance(about, _wire.Announced):
+        announced = packet.message
+        if packet.manifest is not None and isinstance(announced, _wire.AnnouncedMessage):
             inbox = self._sockets.streams.find_inbox(self._address.name)
             message, transfers = claim(
-                inbox, packet.manifest, about.described, about.layout, about.sequence
+                inbox, packet.manifest, announced.described, announced.layout, announced.sequence
             )
             packet = packet._replace(message=message)
-        self._held.append((packet, transfers))
+        self._undelivered.append((packet, transfers))
         self._received += 1
-        self._unreported += nbytes
+        self._unreported_bytes += nbytes
         # A sender whose queue is full waits for this count, so it must leave well before that.
-        most = min(_BYTES, self._options.queue_bytes // 4)
-        if self._received - self._reported >= _PACKETS or self._unreported > most:
+        confirm_after = min(_BYTES, self._options.queue_bytes // 4)
+        if self._received - self._reported >= _PACKETS or self._unreported_bytes > confirm_after:
             self.send_count()
         return transfers
 
     def take(self) -> _wire.Packet | None:
         """Return the next packet, if it is complete; only one thread at a time may ask."""
         try:
-            is_complete = all(transfer.is_done for transfer in self._held[0][1])
-            return self._held.popleft()[0] if is_complete else None
+            is_complete = all(transfer.is_done for transfer in self._undelivered[0][1])
+            return self._undelivered.popleft()[0] if is_complete else None
         except IndexError:  # also if the conversation has just ended
             return None

@@ -92,6 +92,7 @@ class Departure:
         mailbox.follow_peers(self._observe)
 
     def _observe(self, peer: Peer) -> None:
+        """Keep the steps at which members have finished, or have found the run incomplete."""
         if peer.ticket is not None:  # a restart replaces the peer, and its status with it
             self._unfinished_at = max(self._unfinished_at, peer.status.get("unfinished_at", -1))
             if peer.has_finished:
@@ -137,6 +138,7 @@ class Departure:
         self._flush()
 
         def others_go_on() -> bool:
+            """Return whether a member has sent an operation that this one has not begun."""
             queues = (queue for peer in self._list_members() for queue in peer.early.values())
             return highest is not None and any(
                 label.view is not None or (label.number is not None and label.number > highest)
@@ -177,24 +179,24 @@ class Departure:
         me = self._mailbox.me
         step = self._count_steps()
         self.has_left = True
-        theirs = list[int]()
+        peer_steps = list[int]()
         with mailbox.lock:
             members = [
                 (peer.rank, peer.start) for peer in self._list_members() if not peer.has_finished
             ]
-            notice = {"unfinished_at": step} if unfinished else {}
-            mailbox.broadcast("status", {**me.status, **notice, "finished": False})
+            unfinished_status = {"unfinished_at": step} if unfinished else {}
+            mailbox.broadcast("status", {**me.status, **unfinished_status, "finished": False})
             # To its own threads it has finished, so that no loss ends the process as it saves.
             me.status = {**me.status, "finished": True}
         with suppress(Exception):  # an earlier error is raised by every wait
-            theirs = self._flush()
+            peer_steps = self._flush()
         mailbox.close()
         mailbox.fail(BackendError(f"rank {me.rank} cannot communicate, since it {cause}"))
         event = LogEntry(me.rank, me.start, kind, time.time(), step, cause)
         with suppress(BackendError):
             write_ending(self._keys, event)
         self._report(event)
-        return RemainingRun(self._generation, step, max([step, *theirs]) > 0, members)
+        return RemainingRun(self._generation, step, max([step, *peer_steps]) > 0, members)
 
     def record_finish(self, *, is_complete: bool) -> None:
         """Tell the store that this worker has ended; a complete run takes no more workers."""

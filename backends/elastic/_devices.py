@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 @final
-class _Ranks:
+class _WorkerRanks:
     """The workers of a group, as :class:`dectool.backends.devices._device.Ranks`."""
 
     node = 0
@@ -42,6 +42,7 @@ class _Ranks:
         self.directory = str(Path(ops.mailbox.links.address.path).parent)
 
     def tell(self, content: object, dest: int, topic: Hashable) -> None:
+        """Send an object as JSON, since workers unpickle nothing from each other."""
         if isinstance(content, tuple):
             content = tuple({"identity": x} if isinstance(x, DeviceInfo) else x for x in content)
         data = np.frombuffer(json.dumps(to_json(content, repr)).encode(), np.uint8)
@@ -70,6 +71,7 @@ class _Ranks:
 
 
 def _restore_identity(content: object) -> object:
+    """Rebuild each ``DeviceInfo`` that ``tell`` has written as a dict."""
     if not isinstance(content, tuple):
         return content
     return tuple(DeviceInfo(*x["identity"]) if isinstance(x, dict) else x for x in content)
@@ -84,7 +86,7 @@ def run_collective(
         ContractError: Ranks have passed different arrays, which NCCL would not notice.
     """
     session = ops.worker.devices
-    ranks = _Ranks(ops)
+    ranks = _WorkerRanks(ops)
     n = ops.size
     if ranks.members not in session.links:
         session.links[ranks.members] = Links(session, ranks)
@@ -92,10 +94,10 @@ def run_collective(
     if not links.by_themselves:
         return None
     channel = (*ops.context, name)
-    before = (ops.rank - 1) % n
+    left = (ops.rank - 1) % n
     ops.post(Message((), layout), (ops.rank + 1) % n, channel)
-    (other,) = ops.wait([ops.expect(before, channel)])
-    same_layout(layout, other.layout, f"rank {ops.rank} and rank {before} in {name}")
+    (other,) = ops.wait([ops.expect(left, channel)])
+    same_layout(layout, other.layout, f"rank {ops.rank} and rank {left} in {name}")
     # The terms of a mean are divided first, so that half precision does not overflow.
     inputs = Scratch(x.scaled(1.0, n) for x in buffers) if name.endswith("(mean)") else buffers
     if call.name in ("all_reduce", "broadcast") and inputs is buffers:

@@ -62,7 +62,7 @@ class RunLostError(OSError):
 
 
 @dataclass(frozen=True)
-class Credentials:
+class EtcdCredentials:
     """A login, and the absolute paths of PEM files; what is not set is empty."""
 
     user: str = field(repr=False)  # it may include a password by mistake
@@ -72,13 +72,13 @@ class Credentials:
     key: str
 
 
-def read_credentials() -> Credentials:
+def read_credentials() -> EtcdCredentials:
     """Return what etcdctl would take from the environment."""
     user, password = (os.environ.get(f"ETCDCTL_{name}", "") for name in ("USER", "PASSWORD"))
     if not password:
         user, _, password = user.partition(":")
     paths = (os.environ.get(f"ETCDCTL_{name}", "") for name in ("CACERT", "CERT", "KEY"))
-    return Credentials(user, password, *(path and os.path.abspath(path) for path in paths))
+    return EtcdCredentials(user, password, *(path and os.path.abspath(path) for path in paths))
 
 
 @final
@@ -96,7 +96,7 @@ class Etcd:
     """
 
     def __init__(
-        self, location: Location, timeout: float, credentials: Credentials, first: str
+        self, location: Location, timeout: float, credentials: EtcdCredentials, first: str
     ) -> None:
         self._members = list(location.servers)
         self._prefix = f"dectool/{location.name}/"
@@ -106,7 +106,8 @@ class Etcd:
         self._context = _create_context(credentials) if location.has_tls else None
         self._tokens: dict[_Member, str] = {}
 
-    def _name(self, key: str, value: bytes | None = None) -> dict[str, str]:
+    def _encode_entry(self, key: str, value: bytes | None = None) -> dict[str, str]:
+        """Return a key of this run and its value, if any, as the gateway takes them: in base64."""
         fields = {"key": (self._prefix + key).encode(), "value": value}
         return {name: base64.b64encode(raw).decode() for name, raw in fields.items() if raw}
 
@@ -118,16 +119,18 @@ class Etcd:
             RefusalError: A member has refused, and no other has accepted.
             OSError: No member can answer at present.
         """
-        read = {"request_range": self._name(key)}
+        read = {"request_range": self._encode_entry(key)}
         checks: list[_Json] = []
         if run is not None:
-            checks.append({**self._name(self._first, run), "target": "VALUE"})
+            checks.append({**self._encode_entry(self._first, run), "target": "VALUE"})
         if value is not None:  # a key that does not exist has revision 0
-            checks.append({**self._name(key), "target": "CREATE", "create_revision": 0})
+            checks.append({**self._encode_entry(key), "target": "CREATE", "create_revision": 0})
         transaction = {
             "compare": [{**check, "result": "EQUAL"} for check in checks],
-            "success": [read] if value is None else [{"request_put": self._name(key, value)}, read],
-            "failure": [{"request_range": self._name(self._first)}, read],
+            "success": [read]
+            if value is None
+            else [{"request_put": self._encode_entry(key, value)}, read],
+            "failure": [{"request_range": self._encode_entry(self._first)}, read],
         }
         reply = self._post("txn", transaction)
         values = [
@@ -174,6 +177,7 @@ class Etcd:
         raise refusal or OSError("; ".join(dict.fromkeys(reasons)))
 
     def _call(self, member: _Member, path: str, request: _Json) -> _Json:
+        """Send a request to one member, and log in first if there is no valid token."""
         token = self._tokens.get(member)
         if token is not None:
             status, reply = self._exchange(member, path, request, token)
@@ -283,7 +287,8 @@ def start_thread(function: Callable[..., None], *args: object) -> None:
         function(*args)
 
 
-def _create_context(credentials: Credentials) -> ssl.SSLContext:
+def _create_context(credentials: EtcdCredentials) -> ssl.SSLContext:
+    """Return the TLS context of a client; raise ``RefusalError`` if a file cannot be loaded."""
     authority = credentials.authority
     certificate = credentials.certificate
     key = credentials.key
@@ -318,4 +323,5 @@ def _read_error(status: int, reply: _Json) -> str:
 
 
 def _read_range(response: _Json) -> bytes | None:
+    """Return the value in the response to a read; ``None`` if the key does not exist."""
     return base64.b64decode(response["kvs"][0]["value"]) if response.get("kvs") else None

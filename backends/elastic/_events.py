@@ -43,7 +43,7 @@ class LogEntry(NamedTuple):
 
 
 @final
-class Journal:
+class EventLog:
     """Logs each event once, however many workers report it.
 
     Args:
@@ -79,23 +79,25 @@ class Journal:
         events = sorted(self._events.values(), key=lambda event: event.time)
         origin = min([event.time for event in events if event.kind == "join"] or [events[0].time])
         outages = list[Outage]()
-        away = dict[int, int]()
+        open_outages = dict[int, int]()
         for rank, _, kind, time, step, cause in events:
             time = max(0.0, time - origin)
-            if kind in (*LOSSES, "absent") and rank not in away:
-                away[rank] = len(outages)
+            if kind in (*LOSSES, "absent") and rank not in open_outages:
+                open_outages[rank] = len(outages)
                 outages.append(Outage(rank, cause, time, None, step, None))
-            elif kind in ("rejoin", "join") and rank in away:
-                index = away.pop(rank)
+            elif kind in ("rejoin", "join") and rank in open_outages:
+                index = open_outages.pop(rank)
                 outages[index] = outages[index]._replace(stop=time, stop_step=step)
         stalls = [(a - origin, min(b, end) - origin) for a, b in self._stalls if a < end]
         duration = end - origin
         wasted = 0.0
         for rank in range(self._size):
-            own = [
+            own_outages = [
                 (outage.start, outage.stop or duration) for outage in outages if outage.rank == rank
             ]
-            wasted += sum(min(b, duration) - a for a, b in _merge(own + stalls) if a < duration)
+            wasted += sum(
+                min(b, duration) - a for a, b in _merge(own_outages + stalls) if a < duration
+            )
         return FaultReport(
             tuple(
                 RankEvent(
@@ -115,6 +117,7 @@ class Journal:
 
 
 def _describe(event: LogEntry) -> str:
+    """Return the log line of an event."""
     rank = f"rank {event.rank}"
     step = f"after step {event.step}"
     return {

@@ -96,6 +96,7 @@ class Arbiter:
         return self._mailbox.me.has_finished or self.stranded is not None
 
     def _watch_clock(self) -> None:
+        """Wake up regularly, so that a long gap shows that this process was frozen."""
         while not self._is_over:
             time.sleep(self._timeout / 4)
             self._detect_freeze()
@@ -122,6 +123,7 @@ class Arbiter:
             time.sleep(self._timeout)
 
     def _watch_outages(self) -> None:
+        """While a peer is silent, read whether it has given this worker up."""
         while not self._is_over:
             time.sleep(self._timeout / 10)
             if any(peer.is_suspect for peer in self._mailbox.others):
@@ -130,18 +132,19 @@ class Arbiter:
 
     def leave(self, cause: str) -> NoReturn:
         """End this worker as if it had crashed: no handler of the program runs."""
-        verdict = self._describe(self._mailbox.me, cause)
+        verdict = self._build_verdict(self._mailbox.me, cause)
         with suppress(BackendError):
             verdict = write_ending(self._keys, verdict)  # a peer's verdict may have been first
         self._report(verdict)
         self._end()
 
-    def _describe(self, peer: Peer, cause: str) -> LogEntry:
+    def _build_verdict(self, peer: Peer, cause: str) -> LogEntry:
         return LogEntry(peer.rank, peer.start, "left out", time.time(), self._count_steps(), cause)
 
     # -- broken links ----------------------------------------------------------------------------
 
     def _observe(self, peer: Peer) -> None:
+        """Start deciding on a newly lost peer, or fail the run if it survives no loss."""
         mailbox = self._mailbox
         if peer.lost is None or peer.is_judged or peer in self._undecided:
             return
@@ -152,7 +155,7 @@ class Arbiter:
             mailbox.fail(PeerLostError(f"{text}; pass missing='self' to continue without it"))
         else:
             self._undecided.add(peer)
-            verdict = self._describe(peer, f"{peer.lost}, as seen by rank {mailbox.me.rank}")
+            verdict = self._build_verdict(peer, f"{peer.lost}, as seen by rank {mailbox.me.rank}")
             threading.Thread(target=self._await_verdict, args=(peer, verdict), daemon=True).start()
 
     def _await_verdict(self, peer: Peer, verdict: LogEntry) -> None:
@@ -241,14 +244,15 @@ class Arbiter:
     def _is_admitted(self, peer: Peer) -> bool:
         """Return whether a lost peer is a member, which its link may have broken before it said."""
         mailbox = self._mailbox
-        name = (peer.rank, peer.start)
+        worker = (peer.rank, peer.start)
         if peer.ticket is not None:
             return True
         members = [member for member in mailbox.others if member.ticket is not None]
-        answers = mailbox.wait([mailbox.call(member, "is_admitted", *name) for member in members])
+        answers = mailbox.wait([mailbox.call(member, "is_admitted", *worker) for member in members])
         return any(isinstance(answer, Missing) or answer[0] for answer in answers)
 
     def _check_own_verdict(self) -> None:
+        """End this worker if the store says that it was left out, or that a new generation runs."""
         me = self._mailbox.me
         if read_ending(self._keys, me.rank, me.start, 0.0) and not me.has_finished:
             self.leave("was left out")
@@ -263,6 +267,7 @@ class Arbiter:
                 for peer in self._mailbox.peers.values()
                 if peer.ticket is not None and not peer.is_judged
             )
+        # The members that it reaches, minus those that it does not.
         surplus = 2 * sum(is_reached for _, is_reached in members) - len(members)
         if surplus == 0 and members and members[0][1]:
             return _Side.HALF_WITH_LOWEST_RANK
@@ -327,6 +332,7 @@ class Arbiter:
         self._probes = {peer: probe for peer, probe in self._probes.items() if peer.lost is None}
 
     def _on_probe(self, peer: Peer, message: None, call: str) -> None:
+        """Answer a probe, or end this worker if its program has been idle for too long."""
         idle = time.monotonic() - self._mailbox.active_at
         if idle >= self._patience:
             faulthandler.dump_traceback(2)

@@ -21,7 +21,7 @@ from typing import NamedTuple, NoReturn, final
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends.devices._choice import read_local_rank
 from dectool.backends.elastic._departure import RECOVERED, SignalLog
-from dectool.backends.elastic._events import Journal, LogEntry, logger
+from dectool.backends.elastic._events import EventLog, LogEntry, logger
 from dectool.backends.elastic._options import (
     ElasticOptions,
     Location,
@@ -87,7 +87,7 @@ class LaunchedWorker(WorkerProcess):
         check_port_count(options.ports, int(env.get("LOCAL_WORLD_SIZE") or 1))
         self._temporary = create_private_directory()
         self._directory = self._temporary.name
-        self._journal = Journal(size)
+        self._event_log = EventLog(size)
         self._worker = None
         try:
             one_host = (
@@ -123,6 +123,7 @@ class LaunchedWorker(WorkerProcess):
         self.comm: Communicator = self._worker.comm
 
     def _locate_store(self, size: int, *, one_host: bool) -> Location:
+        """Return the store that ``join`` names, or else that of the launcher's variables."""
         env = os.environ
         if self._options.join:
             location = parse_join(self._options.join)
@@ -165,11 +166,11 @@ class LaunchedWorker(WorkerProcess):
         """Log an event."""
         if event.rank == self._rank and event.kind == "rejoin":
             self._env.pop(_RESTARTS, None)
-        self._journal.add(event, logs=self._is_first())
+        self._event_log.add(event, logs=self._is_first())
 
     def report_stall(self, start: float, end: float) -> None:
         """Record a wait that a failure has caused."""
-        self._journal.add_stall(start, end)
+        self._event_log.add_stall(start, end)
 
     def was_terminated(self) -> bool:
         """Return whether the process has received SIGTERM."""
@@ -206,7 +207,7 @@ class LaunchedWorker(WorkerProcess):
                 if worker.departure.has_left:
                     self._keep_store(worker)
                     return
-                if is_first and (report := self._journal.summarize(end, 0, 0)).outages:
+                if is_first and (report := self._event_log.summarize(end, 0, 0)).outages:
                     logger.warning("%s", report)
                 if self._store is not None:
                     await_endings(worker.keys, size, patience)
@@ -221,26 +222,29 @@ class LaunchedWorker(WorkerProcess):
 
     def _recover(self, worker: Worker, error: BaseException) -> None:
         """Start again after an exception, if the other members go on."""
-        rest = worker.abandon(error)
+        remaining = worker.abandon(error)
         worker.close_training(finished=False)
-        if rest is None or not rest.has_begun or not isinstance(error, Exception):
+        if remaining is None or not remaining.has_begun or not isinstance(error, Exception):
             return
         deadline = time.monotonic() + GRACE
-        while not (has_failed := rest.has_failed(worker.keys)) and time.monotonic() < deadline:
+        while not (has_failed := remaining.has_failed(worker.keys)) and time.monotonic() < deadline:
             time.sleep(0.1)
-        earlier = (
+        earlier_exceptions = (
             0 if time.monotonic() > self._began + RECOVERED else self._restart_state.exceptions
         )
         if has_failed or self.was_terminated():
             return
         if self._store is not None:  # a new start would empty it
             self._keep_store(worker)
-        elif earlier < self._options.max_restarts and not worker.keys.get("finished", 0.0):
-            self._restart_state = self._restart_state._replace(exceptions=earlier + 1)
+        elif earlier_exceptions < self._options.max_restarts and not worker.keys.get(
+            "finished", 0.0
+        ):
+            self._restart_state = self._restart_state._replace(exceptions=earlier_exceptions + 1)
             sys.stdout.flush()  # `exec` drops Python's buffers
             self.end(restarts=True)
 
     def _keep_store(self, worker: Worker) -> None:
+        """If this process hosts the store, serve it until the other workers have ended."""
         if self._store is not None and not self.was_terminated():
             patience = self._options.collective_timeout
             serve_remaining(worker.keys, self.comm.size, patience, threading.Event())
@@ -259,6 +263,7 @@ def _kill_children() -> None:
 
 
 def _read_rank() -> tuple[int, int]:
+    """Return rank and size from the launcher's variables, and set torchrun's to the same."""
     env = os.environ
     rank = env.get("RANK") or env.get("OMPI_COMM_WORLD_RANK") or env.get("PMI_RANK") or "0"
     size = env.get("WORLD_SIZE") or env.get("OMPI_COMM_WORLD_SIZE") or env.get("PMI_SIZE") or "1"

@@ -33,7 +33,7 @@ from dectool.backends._jobs._trace import TraceRecorder, merged_trace
 from dectool.backends.elastic._child import PROGRESS, Assignment, Ending, RankResult, run_child
 from dectool.backends.elastic._departure import RECOVERED, RemainingRun
 from dectool.backends.elastic._errors import LeftBehindError
-from dectool.backends.elastic._events import VERDICTS, Journal, LogEntry, logger
+from dectool.backends.elastic._events import VERDICTS, EventLog, LogEntry, logger
 from dectool.backends.elastic._rendezvous import (
     await_endings,
     name_ending,
@@ -60,7 +60,7 @@ _POLL = 0.25
 
 
 @dataclass(eq=False)
-class _Process:
+class _ChildProcess:
     """A worker, as its launcher sees it.
 
     Attributes:
@@ -110,8 +110,8 @@ class Launcher:
         self._options = template.options
         self._survives = settings.missing != "error"
         self._actions: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._journal = Journal(settings.size)
-        self._processes: dict[int, _Process] = {}
+        self._event_log = EventLog(settings.size)
+        self._processes: dict[int, _ChildProcess] = {}
         self._restart_at: dict[int, float] = {}
         self._attempts = dict.fromkeys(progress, 0)
         self._results: dict[int, RankResult] = {}
@@ -120,9 +120,9 @@ class Launcher:
         self._raised: dict[int, tuple[Failure, RemainingRun]] = {}  # until the slot has rejoined
         self._exceptions = dict.fromkeys(progress, 0)
         self._kill_at: float | None = None
-        self._observed = -1
-        self._stops = False
-        self._dead: list[_Process] = []
+        self._last_observed_step = -1
+        self._observer_stops = False
+        self._dead: list[_ChildProcess] = []
         self._has_ended = threading.Event()
         self._is_terminated = threading.Event()
 
@@ -135,11 +135,13 @@ class Launcher:
                 for watch in (self._watch_verdicts, self._watch_exceptions):
                     threading.Thread(target=watch, daemon=True).start()
             while self._processes or self._restart_at:
-                self._step()
+                self._handle_next_action()
         finally:
             self._has_ended.set()
-            if self._journal.has_losses and (self._failures or not self._results):
-                logger.warning("%s", self._journal.summarize(time.time(), 0, 0))  # no result has it
+            if self._event_log.has_losses and (self._failures or not self._results):
+                logger.warning(
+                    "%s", self._event_log.summarize(time.time(), 0, 0)
+                )  # no result has it
             for process in self._processes.values():
                 self._server.send_signal(process.handle, signal.SIGKILL)
         if hosts and not self._is_terminated.is_set():
@@ -156,6 +158,7 @@ class Launcher:
         return not is_complete and any(result.is_interrupted for result in results)
 
     def _keep_store(self) -> None:
+        """Serve the store for as long as the workers of other sites need it."""
         size = self._settings.size
         patience = self._options.collective_timeout
         if self._failures:
@@ -165,7 +168,8 @@ class Launcher:
         else:
             serve_remaining(self._keys, size, patience, self._is_terminated)
 
-    def _step(self) -> None:
+    def _handle_next_action(self) -> None:
+        """Start and kill the workers that are due; then run one queued action, if one comes."""
         now = time.monotonic()
         for rank in [rank for rank, due in self._restart_at.items() if due <= now]:
             del self._restart_at[rank]
@@ -191,6 +195,7 @@ class Launcher:
         self._actions.put(self._terminate)
 
     def _terminate(self) -> None:
+        """Send SIGTERM to all workers, which have ``shutdown_timeout`` to end."""
         self._stop(self._options.shutdown_timeout)
         for process in self._processes.values():
             self._server.send_signal(process.handle, signal.SIGTERM)
@@ -198,11 +203,12 @@ class Launcher:
     # -- workers ---------------------------------------------------------------------------------
 
     def _start(self, rank: int) -> None:
+        """Fork a worker for a slot, with a thread that reads its messages."""
         # Or a death before it has registered would be recorded for the slot's previous worker.
         os.pwrite(self._progress[rank], PROGRESS.pack(-1, 0), 0)
         ours, theirs = socket.socketpair()
-        process = _Process(rank, Connection(ours.detach()), {}, self._observed < 0)
-        reader = threading.Thread(target=self._read, args=(process,), daemon=True)
+        process = _ChildProcess(rank, Connection(ours.detach()), {}, self._last_observed_step < 0)
+        reader = threading.Thread(target=self._forward_messages, args=(process,), daemon=True)
 
         def exited(code: int) -> None:
             threading.Thread(
@@ -218,7 +224,8 @@ class Launcher:
             process.handle = self._server.fork(run_child, preload, descriptors, exited)
         self._processes[rank] = process
 
-    def _read(self, process: _Process) -> None:
+    def _forward_messages(self, process: _ChildProcess) -> None:
+        """Send a worker its assignment, and queue its messages until its connection ends."""
         rank = process.rank
         with suppress(EOFError, OSError):
             process.connection.send(
@@ -228,17 +235,19 @@ class Launcher:
                 data = process.connection.recv_bytes()
                 self._actions.put(functools.partial(self._handle_message, process, data))
 
-    def _handle_message(self, process: _Process, data: bytes) -> None:
+    def _handle_message(self, process: _ChildProcess, data: bytes) -> None:
+        """Apply one message of a worker; see ``_child.Ending`` for its last ones."""
         match unpickle_result(data, "parent or child"):
             case "log", level, text:
                 logger.log(level, "%s", text)
             case "event", event:
                 self._handle_event(event)
             case "stall", start, end:
-                self._journal.add_stall(start, end)
+                self._event_log.add_stall(start, end)
             case "record", *fields:
+                record = StepRecord(*fields)
                 process.is_observed = True
-                process.records[fields[0]] = StepRecord(*fields)
+                process.records[record.step] = record
                 self._forward_observations()
             case ("saving",):
                 process.kill_at = time.monotonic() + self._options.shutdown_timeout
@@ -253,7 +262,8 @@ class Launcher:
                 process.outcome = values[0] if values else None
 
     def _handle_event(self, event: LogEntry) -> None:
-        self._journal.add(event)
+        """Log an event, and act on one that concerns a running worker of this site."""
+        self._event_log.add(event)
         # An event may be about another site, or about an earlier worker of the slot.
         if event.rank in self._processes and event.start == self._read_progress(event.rank)[0]:
             process = self._processes[event.rank]
@@ -267,10 +277,10 @@ class Launcher:
     # -- exceptions ------------------------------------------------------------------------------
 
     def _handle_exception(
-        self, process: _Process, failure: Failure, rest: RemainingRun | None
+        self, process: _ChildProcess, failure: Failure, remaining: RemainingRun | None
     ) -> None:
         """Prepare the restart of a member that has raised, or stop the site."""
-        if rest is None or not rest.has_begun:
+        if remaining is None or not remaining.has_begun:
             self._failures[process.rank] = failure
             # Without the store, the other workers are about to save their checkpoints.
             saves = isinstance(failure.error, MembershipError)
@@ -279,10 +289,10 @@ class Launcher:
             return
         if all(failure.text != other.text for other, _ in self._raised.values()):
             logger.error("rank %d has raised an exception:\n%s", process.rank, failure.text.strip())
-        process.remainder = rest
-        self._raised[process.rank] = (failure, rest)
-        is_rare = time.monotonic() > process.began + RECOVERED
-        self._exceptions[process.rank] = 1 if is_rare else self._exceptions[process.rank] + 1
+        process.remainder = remaining
+        self._raised[process.rank] = (failure, remaining)
+        has_recovered = time.monotonic() > process.began + RECOVERED
+        self._exceptions[process.rank] = 1 if has_recovered else self._exceptions[process.rank] + 1
 
     def _watch_exceptions(self) -> None:
         while not self._has_ended.wait(_POLL):
@@ -294,9 +304,9 @@ class Launcher:
         if not raised or not {*self._processes, *self._restart_at} <= raised.keys():
             return
         with suppress(BackendError):
-            for _, rest in raised.values():
-                key = f"failed {rest.generation}"
-                if self._keys.get(key, 0.0) or rest.has_failed(self._keys):
+            for _, remaining in raised.values():
+                key = f"failed {remaining.generation}"
+                if self._keys.get(key, 0.0) or remaining.has_failed(self._keys):
                     self._actions.put(self._fail_site)
                     self._keys.setdefault(key, True, 0.0)
                     return
@@ -308,6 +318,7 @@ class Launcher:
     # -- losses ----------------------------------------------------------------------------------
 
     def _read_progress(self, rank: int) -> tuple[int, int]:
+        """Return the start and the steps that a slot's latest worker has recorded."""
         return PROGRESS.unpack(os.pread(self._progress[rank], PROGRESS.size, 0))
 
     def _watch_verdicts(self) -> None:
@@ -320,7 +331,7 @@ class Launcher:
                         event = LogEntry(*ending)._replace(time=time.time())  # by this clock
                         self._actions.put(functools.partial(self._handle_event, event))
 
-    def _record_exit(self, process: _Process, reader: threading.Thread, code: int) -> None:
+    def _record_exit(self, process: _ChildProcess, reader: threading.Thread, code: int) -> None:
         """Tell the other sites why a worker has died; the store may be slow, so in a thread."""
         event = None
         with suppress(BackendError, OSError):
@@ -332,13 +343,13 @@ class Launcher:
                 recorded = self._keys.setdefault(name_ending(process.rank, start), event, 0.0)
                 event = LogEntry(*recorded)._replace(time=event.time)
         reader.join(GRACE)  # a child that has left the worker's group may keep the connection open
-        heard = threading.Event()
-        self._actions.put(heard.set)
-        heard.wait(GRACE)  # until the main thread has handled its last messages
+        handled = threading.Event()
+        self._actions.put(handled.set)
+        handled.wait(GRACE)  # until the main thread has handled its last messages
         self._check_exceptions()  # before the restart, or the program would begin anew
         self._actions.put(functools.partial(self._handle_exit, process, code, event))
 
-    def _handle_exit(self, process: _Process, code: int, event: LogEntry | None) -> None:
+    def _handle_exit(self, process: _ChildProcess, code: int, event: LogEntry | None) -> None:
         """Keep the result of a process that has ended, restart its slot, or stop the site."""
         rank = process.rank
         self._dead.append(self._processes.pop(rank))
@@ -346,7 +357,7 @@ class Launcher:
         kind = process.ending
         value = process.outcome
         if event is not None and kind != "dismissed":
-            self._journal.add(event)
+            self._event_log.add(event)
         failure = value if isinstance(value, Failure) else Failure("ended", None, str(code))
         if isinstance(value, RankResult):
             self._results[rank] = value
@@ -370,12 +381,13 @@ class Launcher:
         self._forward_observations()
 
     def _has_members(self, rank: int) -> bool:
+        """Return whether another running worker of this site has completed a step."""
         return any(self._read_progress(other)[1] for other in self._processes if other != rank)
 
     def _restart(self, rank: int, kind: Ending | None, code: int, failure: Failure) -> None:
         """Schedule the next worker of a slot, unless that would be of no use."""
         attempts = self._attempts[rank]
-        most = self._options.max_restarts
+        max_restarts = self._options.max_restarts
         if kind == "failed":
             attempts = max(attempts, self._exceptions[rank] - 1)
         is_hopeless = kind == "late" or (kind == "cut off" and not self._has_members(rank))
@@ -389,8 +401,8 @@ class Launcher:
             logger.warning("rank %d is not started again after sys.exit()", rank)
         elif code == -signal.SIGTERM:
             logger.warning("rank %d is not started again after SIGTERM", rank)
-        elif attempts >= most:
-            logger.error("rank %d is not started again, since max_restarts=%d", rank, most)
+        elif attempts >= max_restarts:
+            logger.error("rank %d is not started again, since max_restarts=%d", rank, max_restarts)
         else:
             self._attempts[rank] += 1
             self._restart_at[rank] = time.monotonic() + min(
@@ -408,7 +420,7 @@ class Launcher:
             steps := [min(process.records) for process in everyone if process.records]
         ):
             step = min(steps)
-            is_new = step > self._observed and not self._stops
+            is_new = step > self._last_observed_step and not self._observer_stops
             if is_new and any(process.is_observed and not process.records for process in live):
                 break
             at_step = {
@@ -420,26 +432,29 @@ class Launcher:
                 records = [StepRecord(step, None, 0.0, 0, 0)] * self._settings.size
                 for process, record in at_step.items():
                     records[process.rank] = record
-                self._observed = step
-                self._stops = observer.collect(observation(records))
+                self._last_observed_step = step
+                self._observer_stops = observer.collect(observation(records))
             for process in at_step if observer.live else ():
                 with suppress(OSError):
-                    process.connection.send(self._stops)
+                    process.connection.send(self._observer_stops)
         self._dead = dead
 
     def _build_outcome(self) -> Outcome:
+        """Return the outcome of this site's ranks, or raise the error that has ended the run."""
         settings = self._settings
         results = self._results
-        last = max(
+        last_step = max(
             (result.steps for result in results.values() if result.steps is not None), default=None
         )
         # An exception after the last step, as in saving the result, is not made good by the others.
-        late = {
+        late_failures = {
             rank: failure
-            for rank, (failure, rest) in self._raised.items()
-            if last is None or rest.step >= last
+            for rank, (failure, remaining) in self._raised.items()
+            if last_step is None or remaining.step >= last_step
         }
-        failures = self._failures or late or ({} if results else self._recoverable_failures)
+        failures = (
+            self._failures or late_failures or ({} if results else self._recoverable_failures)
+        )
         if failures or not results:
             errors = (failure.error for failure in failures.values() if failure.error is not None)
             error = error_of(failures, settings.size, {}) or next(errors, None)
@@ -463,7 +478,7 @@ class Launcher:
             else None,
             unreceived=[lost for result in results.values() for lost in result.unreceived],
             observer=settings.observer,
-            faults=self._journal.summarize(ended, messages, nbytes) if self._survives else None,
+            faults=self._event_log.summarize(ended, messages, nbytes) if self._survives else None,
         )
 
 

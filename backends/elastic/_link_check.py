@@ -24,7 +24,7 @@ from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.bulk._listener import Listener
 from dectool.backends.bulk._streams import StreamServer
 from dectool.backends.elastic import _link_services as services
-from dectool.backends.elastic._appointment import POLL, Appointment, Seat
+from dectool.backends.elastic._doctor_rendezvous import POLL, DoctorRendezvous, SiteEntry
 from dectool.backends.elastic._links import (
     LinkState,
     PeerAddress,
@@ -54,7 +54,7 @@ _CALLS = 32
 
 
 @dataclass
-class Link:
+class CheckedLink:
     """What is known of the link to another host; what could not be measured is ``None``.
 
     Attributes:
@@ -97,7 +97,7 @@ class LinkReport:
     address: str | None = None
     bind: str | None = None
     ports: list[int] = field(default_factory=list)
-    links: list[Link] = field(default_factory=list)
+    links: list[CheckedLink] = field(default_factory=list)
     fixes: list[str] = field(default_factory=list)
 
 
@@ -116,7 +116,7 @@ def check_links(
         ArgumentError: The token is missing, or an option is invalid.
     """
     with ExitStack() as stack:
-        check = _Check(options, wait, notify, stack)
+        check = _LinkChecker(options, wait, notify, stack)
         try:
             check.run(sites)
         except StoreUnreachableError as error:
@@ -127,7 +127,7 @@ def check_links(
 
 
 @final
-class _Check:
+class _LinkChecker:
     """One check, whose sockets close with ``stack``."""
 
     def __init__(
@@ -161,18 +161,18 @@ class _Check:
         report.store = "no run" if self._hosted is None else "hosted by this command"
         if not addresses:
             with ExitStack() as meeting:
-                own = Seat(
+                own = SiteEntry(
                     self._listen(meeting, encrypts=self._options.encrypt), sites, self._settings
                 )
                 keys = self._open_keys(location._replace(name=f"{location.name}/doctor"))
-                appointment = Appointment(keys, own)
-                meeting.callback(appointment.leave, 0.0 if self._hosted is None else 5.0)
+                rendezvous = DoctorRendezvous(keys, own)
+                meeting.callback(rendezvous.leave, 0.0 if self._hosted is None else 5.0)
                 has_notified = False
                 while not addresses:
-                    if (seats := appointment.list_seats()) is not None:
-                        self._check_doctors(appointment, seats)
+                    if (seats := rendezvous.list_seats()) is not None:
+                        self._check_doctors(rendezvous, seats)
                         return
-                    self._pause(appointment.sites, has_notified=has_notified)
+                    self._pause(rendezvous.sites, has_notified=has_notified)
                     has_notified = True
                     reader, addresses = self._find_workers()
         assert reader is not None
@@ -191,6 +191,7 @@ class _Check:
         )
 
     def _await_store(self) -> tuple[RunReader | None, dict[int, PeerAddress]]:
+        """Do :meth:`_find_workers`, and retry while the store is unreachable and time is left."""
         has_notified = False
         while True:
             try:
@@ -212,7 +213,7 @@ class _Check:
                 f"a site has begun a run in this command's store at {self._location}, which ends "
                 "now; start `dectool run` on this machine, and then again at that site"
             )
-        occupants = reader.list_occupants()
+        occupants = reader.list_workers()
         return reader, {
             occupant.rank: occupant.address
             for occupant in occupants
@@ -220,6 +221,7 @@ class _Check:
         }
 
     def _pause(self, sites: int, *, has_notified: bool) -> None:
+        """Sleep between two looks for the other sites; raise once the time is up."""
         command = f"`dectool doctor --join {self._location}`"
         if time.monotonic() >= self._deadline:
             port = f" and that port {self._location.servers[0][1]} is open" if self._hosted else ""
@@ -236,6 +238,7 @@ class _Check:
         time.sleep(2 * POLL)
 
     def _compare(self, who: str, theirs: Mapping[str, object]) -> None:
+        """Add a fix for each setting in which another site or the run differs from this site."""
         self.report.fixes += [
             f"{who} has {name}={theirs[name]!r}, but this site has {name}={value!r}; use the same "
             "at every site"
@@ -246,6 +249,7 @@ class _Check:
     # -- the other ends --------------------------------------------------------------------------
 
     def _check_workers(self, reader: RunReader, addresses: dict[int, PeerAddress]) -> None:
+        """Check the link to each other machine that has workers of the run."""
         self.report.store = (
             f"a run of {reader.run['n']} slots, of which {len(addresses)} have a worker"
         )
@@ -264,22 +268,23 @@ class _Check:
         for link, listener in ends:
             self._measure(link, listener)
 
-    def _check_doctors(self, appointment: Appointment, seats: list[Seat]) -> None:
+    def _check_doctors(self, rendezvous: DoctorRendezvous, seats: list[SiteEntry]) -> None:
+        """Check the links to the other doctors in turn, and add the fixes that they have found."""
         fixes = self.report.fixes
-        others = {k: seat for k, seat in enumerate(seats) if k != appointment.index}
+        others = {k: seat for k, seat in enumerate(seats) if k != rendezvous.index}
         for seat in others.values():
             self._compare(seat.address.host, seat.settings)
         ends = [] if fixes else self._connect([([], [seat.address]) for seat in others.values()])
         # One site measures at a time, or two transfers would share a link.
         turn = _TURN * len(others)
         began = time.monotonic()
-        if ends and appointment.index:
-            appointment.await_result(appointment.index - 1, began + turn * appointment.index)
+        if ends and rendezvous.index:
+            rendezvous.await_result(rendezvous.index - 1, began + turn * rendezvous.index)
         for link, listener in ends:
             self._measure(link, listener)
-        appointment.publish(fixes)
+        rendezvous.publish(fixes)
         for index, seat in others.items():
-            their_fixes = appointment.await_result(index, began + turn * (index + 1))
+            their_fixes = rendezvous.await_result(index, began + turn * (index + 1))
             if their_fixes is None:
                 their_fixes = ["its doctor has not finished; start it again at every site"]
             fixes += [f"on {seat.address.host}: {fix}" for fix in their_fixes]
@@ -299,9 +304,9 @@ class _Check:
         services.offer_link_services(self._streams, options.streams)
         listener = self._streams.listener
         self._port = take_port(partial(listener.listen, self._bind), self._bind, options.ports)
-        place = _identify_machine(), socket.gethostname(), os.getpid()
+        process = _identify_machine(), socket.gethostname(), os.getpid()
         return PeerAddress(
-            *place, "", f"{self._host}:{self._port}", None, self._port, listener.name
+            *process, "", f"{self._host}:{self._port}", None, self._port, listener.name
         )
 
     def _listen_on_range(self, stack: ExitStack) -> list[int]:
@@ -329,7 +334,7 @@ class _Check:
 
     def _connect(
         self, hosts: Sequence[tuple[list[int], list[PeerAddress]]]
-    ) -> list[tuple[Link, Address]]:
+    ) -> list[tuple[CheckedLink, Address]]:
         """Try all ports in both directions; return the links that have a listener to measure."""
         # The range is held only for a moment, since a worker of this machine may need a port.
         with ExitStack() as stack, ThreadPoolExecutor(_CALLS) as pool:
@@ -342,7 +347,8 @@ class _Check:
 
     def _try_ports(
         self, ranks: list[int], addresses: list[PeerAddress]
-    ) -> tuple[Link, Address | None]:
+    ) -> tuple[CheckedLink, Address | None]:
+        """Try a host's ports, and have it try this one's; return the link and an open listener."""
         own = self._streams.listener
         listeners = [address.locate_streams(is_near=False) for address in addresses]
         tries: dict[int, Callable[[], str | None]] = {}
@@ -354,7 +360,7 @@ class _Check:
             failures = dict(
                 zip(tries, pool.map(lambda attempt: attempt(), tries.values()), strict=True)
             )
-        link = Link(addresses[0].host, listeners[0].host, ranks, sorted(tries))
+        link = CheckedLink(addresses[0].host, listeners[0].host, ranks, sorted(tries))
         link.closed = {port: why for port, why in sorted(failures.items()) if why}
         for listener in (listener for listener in listeners if listener.port not in link.closed):
             with suppress(OSError):
@@ -364,9 +370,10 @@ class _Check:
                 return link, listener
         return link, None
 
-    def _advise(self, link: Link) -> list[str]:
+    def _advise(self, link: CheckedLink) -> list[str]:
+        """Return a fix for each reason for which ports are closed, in either direction."""
         fixes = []
-        for why, ports in _group(link.closed).items():
+        for why, ports in _group_by_reason(link.closed).items():
             fixes.append(
                 f"cannot connect to {link.host} at {link.address}, {ports} ({why}); open its "
                 "ports= to this machine in its firewall, and check that it still runs and that its "
@@ -377,7 +384,7 @@ class _Check:
                 f"{link.host} accepts connections, but does not finish a request; check that it "
                 "still runs, and try again"
             )
-        for why, ports in _group(link.closed_back or {}).items():
+        for why, ports in _group_by_reason(link.closed_back or {}).items():
             fix = f"open these ports to {link.address} in this site's firewall or NAT"
             if self._options.ports is None:
                 fix = "pass ports= with a range that this site's firewall opens"
@@ -389,7 +396,8 @@ class _Check:
             fixes.append(f"{link.host} cannot connect back to {self._host}, {ports} ({why}); {fix}")
         return fixes
 
-    def _measure(self, link: Link, address: Address) -> None:
+    def _measure(self, link: CheckedLink, address: Address) -> None:
+        """Fill in the latency and the rates of a link, or add a fix if a transfer fails."""
         back = Address(self._host, self._port, self._streams.listener.name)
         is_open = self._port not in (link.closed_back or ())
         try:
@@ -410,7 +418,7 @@ def _knock_for_messages(address: PeerAddress) -> str | None:
     return words.get(probe(address, services.TIMEOUT))
 
 
-def _group(failures: dict[int, str]) -> dict[str, str]:
+def _group_by_reason(failures: dict[int, str]) -> dict[str, str]:
     """Return for each reason the ports that have failed for it, as text."""
     groups = {why: [p for p in failures if failures[p] == why] for why in failures.values()}
     return {

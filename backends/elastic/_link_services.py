@@ -47,7 +47,7 @@ _DURATION = 1.0
 _ECHOES = 8
 
 
-class Speed(NamedTuple):
+class LinkSpeed(NamedTuple):
     """What a link has achieved.
 
     Attributes:
@@ -127,6 +127,7 @@ def request_call_back(
 
 
 def _serve_call_back(credentials: Credentials, connection: Connection, hello: object) -> None:
+    """Try the ports that the caller lists; answer with its address and each port's failure."""
     connection.deadline = time.monotonic() + 3 * TIMEOUT
     host, ports, name = connection.read_json(1 << 12)
     if not 0 < len(ports) <= MOST_PORTS:
@@ -139,6 +140,7 @@ def _serve_call_back(credentials: Credentials, connection: Connection, hello: ob
 
 
 def _parse_address(host: object, port: object, name: object) -> Address:
+    """Return a TCP address from a caller's JSON values, or raise ``ValueError``."""
     # Without a port, the host would be the path of a Unix socket.
     if not (isinstance(host, str) and host and type(port) is int and 0 < port < 1 << 16):
         raise ValueError(f"the address {host!r}:{port!r}")
@@ -150,7 +152,7 @@ def _parse_address(host: object, port: object, name: object) -> Address:
 
 def measure_link(
     address: Address, own: StreamServer, back: Address | None, count: int | None
-) -> Speed:
+) -> LinkSpeed:
     """Measure the link to a process, one direction after the other.
 
     Args:
@@ -166,23 +168,24 @@ def measure_link(
     credentials = own.listener.credentials
     with call(address, credentials, "measure") as connection:
         connection.deadline += STALL
-        theirs = connection.read_json()
+        their_count = connection.read_json()
         echoes = list[float]()
         while len(echoes) < _ECHOES and sum(echoes) < 0.5:
             began = time.perf_counter()
             connection.write_json(None)
             connection.read_json()
             echoes.append(time.perf_counter() - began)
-        count = count or theirs
+        count = count or their_count
         round_trip = min(echoes)
         connection.write_json([back, count, round_trip])
         sent = _send_load(connection, credentials, address, count, round_trip)
-        return Speed(round_trip, sent, None if back is None else _receive_load(connection, own))
+        return LinkSpeed(round_trip, sent, None if back is None else _receive_load(connection, own))
 
 
 def _serve_measurement(
     streams: StreamServer, own_count: int | None, connection: Connection, hello: object
 ) -> None:
+    """Do the callee's part of :func:`measure_link`."""
     connection.deadline = time.monotonic() + STALL
     connection.write_json(own_count)
     while (request := connection.read_json(1 << 12)) is None:
@@ -234,7 +237,7 @@ def _send_load(
 
 
 @final
-class _Drain:
+class _NullSink:
     """A sink that drops its frames."""
 
     def find_target(self, start: int, stop: int) -> None:
@@ -254,7 +257,7 @@ def _receive_load(connection: Connection, streams: StreamServer) -> float:
                 raise ValueError(f"a transfer of {size!r} bytes, when {left} are left")
             transfer = inbox.claim(request["number"], size)
             arrived = threading.Event()
-            transfer.attach(_Drain())
+            transfer.attach(_NullSink())
             transfer.call_when_done(arrived.set)
             connection.write_json(None)
             if not arrived.wait(STALL):

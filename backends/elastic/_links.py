@@ -178,7 +178,7 @@ class Sockets:
         process = _identify_machine(), socket.gethostname(), os.getpid()
         self.address = PeerAddress(*process, path, None, None, name=self.streams.listener.name)
         try:
-            self._listen_here()
+            self._listen_locally()
             if tcp is not None:
                 self._listen(*tcp, options.ports)
         except BaseException:
@@ -206,7 +206,8 @@ class Sockets:
         self._wake_read.close()
         self._wake_write.close()
 
-    def _listen_here(self) -> None:
+    def _listen_locally(self) -> None:
+        """Bind the Unix sockets for packets and for streams."""
         restore_private_directory(str(Path(self.address.path).parent))
         self._pull.bind(f"ipc://{self.address.path}")
         # Unlike ZeroMQ, a plain socket does not replace the file of an earlier one.
@@ -214,6 +215,7 @@ class Sockets:
         self.streams.listener.listen(path, None)
 
     def _listen(self, interface: str, host: str, ports: Sequence[int] | None) -> None:
+        """Listen on a TCP port for packets and on one for streams; add both to the address."""
         # These options apply to later calls of bind, so the Unix socket stays unencrypted.
         public, self._pull.curve_secretkey = zmq.curve_keypair()
         self._pull.curve_server = True
@@ -230,6 +232,7 @@ class Sockets:
         )
 
     def _create_socket(self, kind: int, timeout: float) -> zmq.Socket[bytes]:
+        """Return a socket whose heartbeats end a link after ``timeout`` seconds of silence."""
         created = self._context.socket(kind)
         milliseconds = max(5, int(1000 * timeout))
         # The timer starts at the first ping after the last sign of life.
@@ -280,6 +283,7 @@ class Sockets:
         return link
 
     def _receive(self) -> None:
+        """Deliver packets, answer authentication requests and report link events, until closed."""
         # ZeroMQ's descriptors only signal that a socket may have changed; then it is drained.
         poller = select.poll()
         watched = dict[int, zmq.Socket[bytes]]()
@@ -288,10 +292,10 @@ class Sockets:
         for descriptor in (wake, zap, self._pull.fileno()):
             poller.register(descriptor, select.POLLIN)
         ready = {zap}
-        inspected = time.monotonic()
+        path_checked_at = time.monotonic()
         while not self._is_closed:
-            if time.monotonic() >= inspected + _PATH_CHECK_INTERVAL:
-                inspected = time.monotonic()
+            if time.monotonic() >= path_checked_at + _PATH_CHECK_INTERVAL:
+                path_checked_at = time.monotonic()
                 self._restore_path()
             if wake in ready:
                 self._wake_read.recv(4096)
@@ -303,7 +307,7 @@ class Sockets:
                 self._authenticate()
             self._drain()
             for descriptor in ready.intersection(watched):
-                if not self._report(watched[descriptor]):
+                if not self._report_link_events(watched[descriptor]):
                     poller.unregister(descriptor)
                     watched.pop(descriptor).close()
             ready = {descriptor for descriptor, _ in poller.poll(1000 * _PATH_CHECK_INTERVAL)}
@@ -315,16 +319,17 @@ class Sockets:
             with suppress(OSError, zmq.ZMQError):
                 self._pull.curve_server = False
                 self._pull.zap_domain = _LOCAL
-                self._listen_here()
+                self._listen_locally()
 
     def _drain(self) -> None:
+        """Deliver all packets that have arrived."""
         while _is_readable(self._pull):
             frames = [self._pull.recv(copy=False)]
             while frames[-1].more:
                 frames.append(self._pull.recv(copy=False))
             self._deliver(cast("list[Frame]", frames))  # they have the buffer protocol
 
-    def _report(self, monitor: zmq.Socket[bytes]) -> bool:
+    def _report_link_events(self, monitor: zmq.Socket[bytes]) -> bool:
         """Pass on the events of a link; return whether there can be more."""
         while _is_readable(monitor):
             event = parse_monitor_message(monitor.recv_multipart())["event"]
@@ -374,6 +379,7 @@ class _LinkMonitor:
                     start_thread("probe", self._check)
 
     def _check(self) -> None:
+        """Probe the worker's port, and report if it is closed."""
         is_refused = self._probe() is LinkState.REFUSED
         with self._lock:
             self._is_probing = False
@@ -451,7 +457,8 @@ def _close_inherited() -> None:
                 address = inherited.getsockname()
             finally:
                 inherited.detach()
-            if address[1] in ports if isinstance(address, tuple) else address in paths:
+            is_workers = address[1] in ports if isinstance(address, tuple) else address in paths
+            if is_workers:
                 with open(os.devnull, "rb") as null:  # ZeroMQ's objects still have the number
                     os.dup2(null.fileno(), int(name), inheritable=False)
     socket.setdefaulttimeout(default)

@@ -21,7 +21,7 @@ from dectool.backends.bulk._streams import StreamedMessage
 from dectool.backends.elastic import _wire
 from dectool.backends.elastic._mesh import Mesh
 from dectool.backends.elastic._options import ElasticOptions
-from dectool.backends.elastic._peers import PENDING, Convert, Label, Peer, WorkerReceipt
+from dectool.backends.elastic._peers import PENDING, ChannelLabel, Convert, Peer, WorkerReceipt
 from dectool.communicator import Channel, Message, Settings
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Reliable
@@ -45,7 +45,7 @@ class WorkerMailbox(Mesh):
         self.on_stall: Callable[[float, float], None] = lambda start, end: None
         self.messages = 0
         self.bytes = 0
-        self._unclaimed = 0
+        self._unclaimed_bytes = 0
         self._revoked: set[str] = set()
         self._calls = itertools.count()
         self.handlers.update(
@@ -80,7 +80,7 @@ class WorkerMailbox(Mesh):
     def post(self, message: Message, dest: int, channel: Channel, *, counted: bool = True) -> None:
         """Send a message of the program, unless the peer cannot use it."""
         peer = self.find(dest, channel)
-        label = Label.of(channel)
+        label = ChannelLabel.of(channel)
         is_internal = peer is self.me and label.view is not None
         if counted and not is_internal:
             self.count(1, message.nbytes)
@@ -100,7 +100,8 @@ class WorkerMailbox(Mesh):
     def _on_data(
         self, peer: Peer, message: Message, key: str, view: str | None, number: int | None
     ) -> None:
-        label = Label(key, view, number)
+        """Complete the receipt that awaits a message, or keep the message if it is of use."""
+        label = ChannelLabel(key, view, number)
         if self.recorder is not None and type(message) is not StreamedMessage:
             self.recorder.arrived(_wire.decode_channel(label.key), peer.rank)
         with self.lock:
@@ -110,52 +111,55 @@ class WorkerMailbox(Mesh):
                 receipt = _pop(peer.awaited, label.key)
                 receipt.complete(message)
             elif label.view not in self._revoked and not self.is_stale(label):
-                self._unclaimed += _measure(message)
+                self._unclaimed_bytes += _estimate_bytes(message)
                 peer.early.setdefault(label.key, deque()).append((label, message))
                 # The latest message does not count, so that a single one may exceed the limit.
-                if self._unclaimed - _measure(message) > self.options.queue_bytes:
+                if self._unclaimed_bytes - _estimate_bytes(message) > self.options.queue_bytes:
                     self.fail(self._describe_overflow(peer))
 
     def _describe_overflow(self, peer: Peer) -> BackendError:
         return BackendError(
-            f"rank {self.me.rank} holds {format_size(self._unclaimed)} of messages that it has not "
-            f"received, the latest from rank {peer.rank}; receive them sooner, or raise "
+            f"rank {self.me.rank} holds {format_size(self._unclaimed_bytes)} of messages that it "
+            f"has not received, the latest from rank {peer.rank}; receive them sooner, or raise "
             f"queue_bytes={self.options.queue_bytes}"
         )
 
-    def is_stale(self, label: Label) -> bool:
+    def is_stale(self, label: ChannelLabel) -> bool:
         """Return whether a message is gossip from before this worker's first operation."""
         return label.number is not None and label.number < self.me.floor < math.inf
 
-    def discard(self, peer: Peer, chosen: Callable[[Label], bool]) -> None:
+    def discard(self, peer: Peer, chosen: Callable[[ChannelLabel], bool]) -> None:
         """Drop some of a peer's early messages; the caller holds the lock."""
         for key in [key for key, queue in peer.early.items() if chosen(queue[0][0])]:
-            self._unclaimed -= sum(_measure(message) for _, message in peer.early.pop(key))
+            self._unclaimed_bytes -= sum(
+                _estimate_bytes(message) for _, message in peer.early.pop(key)
+            )
 
     def expect(self, source: int, channel: Channel) -> WorkerReceipt:
         """Return the receipt of the next message from a rank on a channel."""
-        receipt = WorkerReceipt(source, channel, Label.of(channel))
+        receipt = WorkerReceipt(source, channel, ChannelLabel.of(channel))
         with self.lock:
             peer = self.find(source, channel)
             if receipt.label.key in peer.early:
                 _, receipt.content = _pop(peer.early, receipt.label.key)
-                self._unclaimed -= _measure(receipt.content)
+                self._unclaimed_bytes -= _estimate_bytes(receipt.content)
             else:
-                self._await(peer, receipt)
+                self._register(peer, receipt)
         return receipt
 
-    def _await(self, peer: Peer, receipt: WorkerReceipt) -> None:
+    def _register(self, peer: Peer, receipt: WorkerReceipt) -> None:
+        """Let a receipt wait for a peer, unless its message is already known to be missing."""
         if not self._give_up(peer, receipt):
             peer.awaited.setdefault(receipt.label.key, deque()).append(receipt)
             receipt.was_late = not peer.has_joined
 
     def expect_transfer(self, transfer: Transfer, rank: int, channel: Channel) -> WorkerReceipt:
         """Return a receipt for the end of a transfer to or from a rank, on a channel."""
-        label = Label(str(next(self._calls)), Label.of(channel).view)
+        label = ChannelLabel(str(next(self._calls)), ChannelLabel.of(channel).view)
         receipt = WorkerReceipt(rank, channel, label)
         receipt.convert = lambda values, message: None  # like an answer, it comes after a return
         with self.lock:
-            self._await(peer := self.find(rank, channel), receipt)
+            self._register(peer := self.find(rank, channel), receipt)
         transfer.call_when_done(lambda: self._on_answer(peer, None, label.key, ()))
         return receipt
 
@@ -170,11 +174,11 @@ class WorkerMailbox(Mesh):
         is_urgent: bool = False,
     ) -> WorkerReceipt:
         """Send a request; its handler gets a name for :meth:`answer` before the arguments."""
-        receipt = WorkerReceipt(peer.rank, channel, Label(str(next(self._calls))))
+        receipt = WorkerReceipt(peer.rank, channel, ChannelLabel(str(next(self._calls))))
         receipt.convert = convert
         receipt.is_urgent = is_urgent
         with self.lock:  # first, since the answer may arrive before `send` returns
-            self._await(peer, receipt)
+            self._register(peer, receipt)
         if receipt.content is PENDING:
             self.send(peer, kind, receipt.label.key, *args, message=message)
         return receipt
@@ -186,6 +190,7 @@ class WorkerMailbox(Mesh):
         self.send(peer, "answer", call, values, message=message)
 
     def _on_answer(self, peer: Peer, message: Message | None, call: str, values: object) -> None:
+        """Complete the receipt of a call with its converted answer."""
         with self.lock:
             if call in peer.awaited:  # else the call has been given up
                 receipt = _pop(peer.awaited, call)
@@ -205,6 +210,7 @@ class WorkerMailbox(Mesh):
                 self._give_up_awaited(peer)
 
     def _give_up_awaited(self, peer: Peer) -> None:
+        """Give up a peer's receipts whose messages will not come, oldest first for each key."""
         for key in [*peer.awaited]:
             while key in peer.awaited and self._give_up(peer, peer.awaited[key][0]):
                 _pop(peer.awaited, key).was_late = not peer.has_finished
@@ -253,20 +259,20 @@ class WorkerMailbox(Mesh):
 
     def wait(self, receipts: Sequence[WorkerReceipt], timeout: float | None = None) -> list[Any]:
         """Block until all receipts are complete; return their contents, or raise one of them."""
-        left = [receipt for receipt in reversed(receipts) if receipt.content is PENDING]
-        if left:
+        pending = [receipt for receipt in reversed(receipts) if receipt.content is PENDING]
+        if pending:
             start = time.time()
             waiter = threading.Condition(self.lock)
 
             def done() -> bool:
-                while left and left[-1].content is not PENDING:
-                    left.pop()
-                for receipt in left[-1:]:  # only the next one wakes this thread
+                while pending and pending[-1].content is not PENDING:
+                    pending.pop()
+                for receipt in pending[-1:]:  # only the next one wakes this thread
                     receipt.waiter = waiter
-                return not left
+                return not pending
 
             def missing() -> list[WorkerReceipt]:
-                return [receipt for receipt in reversed(left) if receipt.content is PENDING]
+                return [receipt for receipt in reversed(pending) if receipt.content is PENDING]
 
             self.block(done, missing, timeout, waiter)
             if any(receipt.was_late for receipt in receipts) and self.me.has_joined:
@@ -288,7 +294,7 @@ class WorkerMailbox(Mesh):
             ]
 
 
-def _measure(message: Message) -> int:
+def _estimate_bytes(message: Message) -> int:
     """Return the memory of a message, with an estimate of its objects; meta tensors have none."""
     if type(message) is StreamedMessage:
         return message.nbytes
@@ -296,6 +302,7 @@ def _measure(message: Message) -> int:
 
 
 def _pop(queues: dict[str, deque[_T]], key: str) -> _T:
+    """Return the first item of a key's queue, and remove the queue once it is empty."""
     first = queues[key].popleft()
     if not queues[key]:
         del queues[key]

@@ -80,7 +80,7 @@ class Mesh:
         self.origin = time.time()
         self._excluded: dict[int, int] = {}
         self._waiters: dict[threading.Condition, Callable[[], Sequence[WorkerReceipt]] | None] = {}
-        self._delivering = threading.RLock()
+        self._delivery_lock = threading.RLock()
         timeout = options.collective_timeout
         self._heartbeat_timeout = options.gossip_timeout if self.survives else timeout / 2
         # What is left of the timeout once a link is down; a reset link needs some to reconnect.
@@ -127,6 +127,7 @@ class Mesh:
                 self.mark_lost(self.peers[rank], "was left out")
 
     def _replace(self, peer: Peer) -> None:
+        """Make a peer the worker of its slot; the previous one is lost."""
         if (old := self.peers.get(peer.rank)) is not None:
             self.mark_lost(old, "was replaced by a new worker")
             if old.conversation is not None:
@@ -137,6 +138,7 @@ class Mesh:
     def mark_lost(self, peer: Peer, cause: str) -> None:
         """Stop talking to a peer for good."""
         with self.lock:
+            # The first cause is final.
             if peer.lost is not None or peer is self.me:
                 return
             peer.changed_at = time.monotonic()  # first, since `is_back` reads both without the lock
@@ -156,6 +158,7 @@ class Mesh:
     # -- outages ---------------------------------------------------------------------------------
 
     def _on_link_state(self, peer: Peer, state: LinkState) -> None:
+        """Track whether a peer is silent; one whose port is closed is lost at once."""
         with self.lock:
             assert peer.conversation is not None  # `add_peer` has had the lock
             is_up = state is LinkState.UP
@@ -180,10 +183,12 @@ class Mesh:
             peer.needed_at = min(peer.needed_at, time.monotonic())
 
     def _is_needed(self, peer: Peer) -> bool:
+        """Return whether a peer's silence holds up a receive or a wait of this worker."""
         # Only members have state that is worth waiting out an outage for.
         if peer.awaited or not (self.me.has_joined and peer.has_joined):
             return True
         waits = self._waiters.values()
+        # A wait without receipts is for news of any peer.
         return any(
             missing is None or peer.rank in {r.source for r in missing()} for missing in waits
         )
@@ -213,6 +218,7 @@ class Mesh:
                     self.mark_lost(other, "has fallen silent")
 
     def _is_steadily_up(self, peer: Peer) -> bool:
+        """Return whether the link to a peer has been up for a whole timeout."""
         age = time.monotonic() - peer.changed_at
         return age > self.options.collective_timeout and not peer.is_suspect
 
@@ -232,6 +238,7 @@ class Mesh:
             self.update(self.me)
 
     def _on_status(self, peer: Peer, message: None, status: Status) -> None:
+        """Keep a peer's new status, unless it is from another generation."""
         with self.lock:
             theirs = status.get("generation")
             own = self.me.status.get("generation")
@@ -277,9 +284,12 @@ class Mesh:
             if message is not None:
                 self.mark_needed(peer)
             for transfer in peer.conversation.send(kind, args, message):
-                transfer.call_when_done(partial(self._on_departed, peer.conversation, transfer))
+                transfer.call_when_done(
+                    partial(self._on_transfer_done, peer.conversation, transfer)
+                )
 
-    def _on_departed(self, conversation: Conversation, transfer: OutgoingTransfer) -> None:
+    def _on_transfer_done(self, conversation: Conversation, transfer: OutgoingTransfer) -> None:
+        """Take a transfer out of the bytes in flight, and wake a program that waits for room."""
         with self.lock:
             if conversation.is_full:
                 self.wake_all()
@@ -297,6 +307,7 @@ class Mesh:
             self.block(lambda: not conversation.is_full or peer.lost, lambda: [receipt])
 
     def _on_confirm(self, peer: Peer, message: None, count: int) -> None:
+        """Drop the packets that a peer has counted, and wake a program that waits for room."""
         with self.lock:
             assert peer.conversation is not None
             if peer.conversation.is_full:
@@ -305,7 +316,7 @@ class Mesh:
 
     def deliver(self, frames: Sequence[_wire.Frame]) -> None:
         """Take the frames of a packet; one that is malformed changes nothing."""
-        with self._guard():
+        with self._catch_errors():
             packet = _wire.decode(frames)
             rank, start = packet.sender
             # Only its hello tells of a worker that registered after this one read the store.
@@ -327,13 +338,14 @@ class Mesh:
     def _dispatch(self, peer: Peer) -> None:
         """Call the handlers of a peer's packets, up to the first whose arrays are incomplete."""
         assert peer.conversation is not None
-        with self._delivering:
+        with self._delivery_lock:
             while (packet := peer.conversation.take()) is not None:
-                with self._guard():
+                with self._catch_errors():
                     self.handlers[packet.kind](peer, packet.message, *packet.args)
 
     @contextmanager
-    def _guard(self) -> Iterator[None]:
+    def _catch_errors(self) -> Iterator[None]:
+        """Log the error of a malformed packet; pass any other on to the program's waits."""
         try:
             yield
         except (ValueError, TypeError, LookupError) as error:
@@ -404,6 +416,7 @@ class Mesh:
                     self.active_at = time.monotonic()
 
     def _on_long_wait(self, peers: list[Peer], waited: float) -> None:
+        """Send this worker's count to the awaited peers after a timeout, and call ``on_delay``."""
         for peer in peers if waited > self.options.collective_timeout else ():
             if peer.conversation is not None:  # which tells it of a link that works only one way
                 peer.conversation.send_count()

@@ -14,14 +14,16 @@ _WINDOW = 10.0
 """Time that a rate covers at least, once the worker is that old [s]."""
 
 
-class _Reading(NamedTuple):
+class _MeterSample(NamedTuple):
+    """The time [s] of a step, the steps recorded before it, and the bytes sent so far."""
+
     time: float
     steps: int
     nbytes: int
 
 
 @final
-class Meter:
+class RateMeter:
     """Follows the steps of one thread; any other may ask for the rates.
 
     A strategy such as DiLoCo sends nearly everything in one step of many, so a window of fixed
@@ -29,9 +31,9 @@ class Meter:
     """
 
     def __init__(self) -> None:
-        self._rounds = deque[_Reading]()
-        self._first: _Reading | None = None
-        self._last: _Reading | None = None
+        self._rounds = deque[_MeterSample]()
+        self._first: _MeterSample | None = None
+        self._last: _MeterSample | None = None
         self._step = -1
 
     def record(self, now: float, step: int, nbytes: int) -> None:
@@ -43,11 +45,12 @@ class Meter:
         rounds = self._rounds
         self._step = step
         # It counts calls, since the run's step jumps when a checkpoint is loaded.
-        self._last = reading = _Reading(now, 0 if last is None else last.steps + 1, nbytes)
+        self._last = reading = _MeterSample(now, 0 if last is None else last.steps + 1, nbytes)
         if first is None or last is None:
             self._first = reading
             rounds.append(reading)
         elif nbytes - last.nbytes > (nbytes - first.nbytes) / reading.steps / 2:
+            # A step that sends more than half of the average ends a round.
             rounds.append(reading)
             while rounds[1].time <= now - _WINDOW:
                 rounds.popleft()

@@ -27,13 +27,13 @@ class Notes:
     def __init__(self, mailbox: WorkerMailbox) -> None:
         self._mailbox = mailbox
         self._kept: dict[str, bytes] = {}
-        self._room = min(mailbox.options.queue_bytes, 1 << 26)
+        self._free_bytes = min(mailbox.options.queue_bytes, 1 << 26)
         mailbox.handlers["note"] = self._on_request
 
     def write(self, key: str, data: bytes) -> None:
         """Keep a value; the earliest ones, of a script's set-up, matter most."""
-        if key not in self._kept and self._room > 0:
-            self._room -= len(data) + 256
+        if key not in self._kept and self._free_bytes > 0:
+            self._free_bytes -= len(data) + 256
             self._kept[key] = data
 
     def read(self, key: str) -> bytes | None:
@@ -62,6 +62,7 @@ class VersionedStore:
         self._latest: dict[str, tuple[int, bytes | None]] = {}
 
     def _read(self, key: str) -> tuple[int, bytes | None]:
+        """Return the latest version of a key and its value; 0 and ``None`` if it has none."""
         version, value = self._latest.get(key, (0, None))
         while (stored := self._keys.get(f"{self._prefix} {version + 1} {key}")) is not None:
             version += 1
@@ -76,8 +77,8 @@ class VersionedStore:
             new = change(old)
             # The random part tells this write from an equal one by another worker, such as an
             # `add`.
-            mine = [None if new is None else new.hex(), np.random.default_rng().bytes(8).hex()]
-            if self._keys.setdefault(f"{self._prefix} {version + 1} {key}", mine) == mine:
+            proposal = [None if new is None else new.hex(), np.random.default_rng().bytes(8).hex()]
+            if self._keys.setdefault(f"{self._prefix} {version + 1} {key}", proposal) == proposal:
                 return new
 
     def set(self, key: str, value: str | bytes) -> None:

@@ -194,8 +194,10 @@ class ElasticOperations(StreamingOperations):
             return self.pack(x, rows)
         peers = [mailbox.peers.get(self.world(rank)) for rank in range(self.size)]
         machines = {peer and peer.address and peer.address.machine for peer in peers}
-        is_fixed = not mailbox.survives or all(peer and peer.rank in mailbox.unit for peer in peers)
-        return pack(x, rows, dtypes if is_fixed and len(machines) == 1 else ())
+        cannot_shrink = not mailbox.survives or all(
+            peer and peer.rank in mailbox.unit for peer in peers
+        )
+        return pack(x, rows, dtypes if cannot_shrink and len(machines) == 1 else ())
 
     def start_collective(
         self, work: Callable[[Self, Sequence[Buffer]], object], buffers: Sequence[Buffer]
@@ -305,8 +307,9 @@ class FallibleOperations(ElasticOperations, Fallible):
         ranks = options.slots or [
             peer.rank for peer in peers if peer.address and peer.address.machine == own
         ]
-        kept = options.checkpoint_dir, options.checkpoint_every, options.resume, options.command
-        return Site(ranks, *kept)
+        return Site(
+            ranks, options.checkpoint_dir, options.checkpoint_every, options.resume, options.command
+        )
 
     # -- numbers ---------------------------------------------------------------------------------
 

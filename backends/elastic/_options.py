@@ -234,15 +234,15 @@ def place_store(location: Location, options: ElasticOptions) -> Location:
     if location.kind != "tcp":
         return location
     try:
-        named = resolve_interface(location.servers[0][0])
+        store_interface = resolve_interface(location.servers[0][0])
     except OSError:
         return location  # another site's name may appear while this one waits for the store
-    if not is_local(named):
-        is_own = named == address
+    if not is_local(store_interface):
+        is_own = store_interface == address
         return location._replace(
             interface=find_own_address(location, options)[0] if is_own else None
         )
-    if bind not in (None, named, EVERY_INTERFACE) and named != EVERY_INTERFACE:
+    if bind not in (None, store_interface, EVERY_INTERFACE) and store_interface != EVERY_INTERFACE:
         raise ArgumentError(
             f"bind={options.bind!r} would keep the other sites from the store at {location}, which "
             f"is another address of this machine; join at {bind}, or pass address={bind} instead "
@@ -252,6 +252,7 @@ def place_store(location: Location, options: ElasticOptions) -> Location:
 
 
 def _resolve_option(name: str, host: str | None) -> str | None:
+    """Return the IPv4 address of an option's host, or ``None`` if the option is not set."""
     try:
         return resolve_interface(host) if host else None
     except (OSError, UnicodeError):
@@ -263,12 +264,12 @@ def _resolve_option(name: str, host: str | None) -> str | None:
 
 def _find_route(hosts: list[str]) -> tuple[str, str]:
     """Return the interface that leads to any of the hosts, and this machine's name on it."""
-    inward = list[tuple[str, str]]()
+    local_routes = list[tuple[str, str]]()
     problem = ""
     for host in hosts:
         try:
             if (address := resolve_interface(host)) == EVERY_INTERFACE:
-                inward.insert(0, (address, host))
+                local_routes.insert(0, (address, host))
                 continue
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
                 probe.connect((address, 9))  # only looks up the route; nothing is sent
@@ -278,10 +279,10 @@ def _find_route(hosts: list[str]) -> tuple[str, str]:
             continue
         if not is_loopback(own):
             return own, own
-        inward.append((own, own))
-    if not inward:
+        local_routes.append((own, own))
+    if not local_routes:
         raise ArgumentError(
             f"cannot find a route to {problem}; pass a host with an IPv4 address in join=, or the "
             "address of the interface to listen on in bind="
         )
-    return inward[0]
+    return local_routes[0]

@@ -29,7 +29,7 @@ Convert = Callable[[Any, Message | None], object]
 """Returns the content of a receipt from the JSON values and the message of an answer."""
 
 
-class Label(NamedTuple):
+class ChannelLabel(NamedTuple):
     """What the mailbox knows of a channel.
 
     Attributes:
@@ -43,7 +43,7 @@ class Label(NamedTuple):
     number: int | None = None
 
     @classmethod
-    def of(cls, channel: Channel) -> Label:
+    def of(cls, channel: Channel) -> ChannelLabel:
         """Return the label of a channel."""
         key = _wire.encode_channel(channel)
         if type(channel[0]) is Reliable:
@@ -73,10 +73,10 @@ class WorkerReceipt(Pending):
         "was_late",
     )
 
-    def __init__(self, source: int, channel: Channel, label: Label | None = None) -> None:
+    def __init__(self, source: int, channel: Channel, label: ChannelLabel | None = None) -> None:
         self.source = source
         self.channel = channel
-        self.label = label or Label("")
+        self.label = label or ChannelLabel("")
         self.content: Any = PENDING
         self.convert: Convert | None = None
         self.is_urgent = self.label.number is not None
@@ -90,7 +90,7 @@ class WorkerReceipt(Pending):
             self.waiter.notify()
 
 
-class Request(NamedTuple):
+class JoinRequest(NamedTuple):
     """What a joiner asks the members for.
 
     Attributes:
@@ -109,7 +109,7 @@ class Status(TypedDict, total=False):
 
     Attributes:
         generation: The one that it has entered; ``None`` until then.
-        request: The fields of its open :class:`Request`.
+        request: The fields of its open :class:`JoinRequest`.
         donor: The rank whose offer it has accepted for that.
         listens: Whether it wants gossip before it is admitted.
         holds: Whether members must not begin a step of a plain loop, since it is choosing one.
@@ -140,7 +140,7 @@ class Status(TypedDict, total=False):
     reported: bool
 
 
-class Phase(enum.Enum):
+class WorkerPhase(enum.Enum):
     """Where a worker is in its life; the manual's page on the architecture draws the changes."""
 
     WAITING = "has not entered a generation"
@@ -190,26 +190,30 @@ class Peer:
     was_reached: bool = False
     was_silent: bool = False
     is_judged: bool = False
-    early: dict[str, deque[tuple[Label, Message]]] = field(default_factory=dict)
+    early: dict[str, deque[tuple[ChannelLabel, Message]]] = field(default_factory=dict)
     awaited: dict[str, deque[WorkerReceipt]] = field(default_factory=dict)
-    abandoned: dict[str, deque[Label]] = field(default_factory=dict)
+    abandoned: dict[str, deque[ChannelLabel]] = field(default_factory=dict)
 
     @property
-    def phase(self) -> Phase:
+    def phase(self) -> WorkerPhase:
         """Where it is in its life, as far as this worker knows."""
         if self.lost is not None:
-            return Phase.LOST
+            return WorkerPhase.LOST
         if self.has_finished:
-            return Phase.FINISHED
+            return WorkerPhase.FINISHED
         if self.ticket is not None:
-            return Phase.TRAINING if self.has_joined else Phase.ADMITTED
-        return Phase.WAITING if self.status.get("generation") is None else Phase.CATCHING_UP
+            return WorkerPhase.TRAINING if self.has_joined else WorkerPhase.ADMITTED
+        return (
+            WorkerPhase.WAITING
+            if self.status.get("generation") is None
+            else WorkerPhase.CATCHING_UP
+        )
 
     @property
-    def request(self) -> Request | None:
+    def request(self) -> JoinRequest | None:
         """What it asks for while it catches up."""
         fields = self.status.get("request")
-        return Request(*fields) if fields and self.phase is Phase.CATCHING_UP else None
+        return JoinRequest(*fields) if fields and self.phase is WorkerPhase.CATCHING_UP else None
 
     @property
     def unit(self) -> tuple[int, int] | None:

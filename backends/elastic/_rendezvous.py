@@ -126,6 +126,7 @@ def _hash_weights(graph: Topology | Schedule) -> str:
 
 
 def _compare(keys: Keys, mine: Mapping[str, object], theirs: Mapping[str, object]) -> None:
+    """Raise a ``BackendError`` for the first setting in which this site differs from the run."""
     for name, value in mine.items():
         if theirs.get(name) != value:
             raise BackendError(
@@ -237,11 +238,12 @@ def _check_reachable(mailbox: WorkerMailbox, keys: Keys, leave: Callable[[str], 
     own = mailbox.links.address
     if own.tcp is None or (reporter := keys.get(_name_unreachable(me.rank, me.start))) is None:
         return
-    peer = mailbox.peers.get(reporter[0])
+    reporter_rank, reporter_start = reporter
+    peer = mailbox.peers.get(reporter_rank)
     if (
         peer
         and peer.address
-        and peer.start == reporter[1]
+        and peer.start == reporter_start
         and peer.was_reached
         and not peer.was_silent
     ):
@@ -275,7 +277,7 @@ def enter_generation(
     began = time.monotonic()
     has_reported = False
     latest: Generation | None = None
-    calls: RollCall | None = None
+    roll_call: RollCall | None = None
     reported: set[Peer] = set()
     _add_listed_peers(mailbox, keys)
     while True:
@@ -286,7 +288,7 @@ def enter_generation(
         has_met_members = bool(mailbox.generations)  # a peer may found one while the store answers
         if (fields := keys.get(f"generation {number}")) is not None:
             latest = Generation(*fields)
-            calls = RollCall(keys, number, mailbox.options.collective_timeout)
+            roll_call = RollCall(keys, number, mailbox.options.collective_timeout)
             continue
         if latest is not None and _has_members(mailbox, latest):
             _adopt(mailbox, keys, latest)
@@ -305,13 +307,13 @@ def enter_generation(
         if any(map(mailbox.is_back, unreachable)):
             leave("can reach a worker again that it has lost")
         # A worker that is lost but has no ending may be a member behind a partition.
-        is_vacant = not unreachable or calls is None or calls.is_unanswered()
+        is_vacant = not unreachable or roll_call is None or roll_call.is_unanswered()
         # The default excludes a worker whose hello, and so whose status, is still missing.
-        here = [
+        waiting = [
             mailbox.me,
             *(peer for peer in mailbox.others if peer.status.get("generation", 0) is None),
         ]
-        ranks = sorted(peer.rank for peer in here)
+        ranks = sorted(peer.rank for peer in waiting)
         is_late = waited > _GRACE * mailbox.options.collective_timeout
         needed = _count_needed(settings, number) if is_late else settings.size
         if is_vacant and len(ranks) >= needed:
@@ -350,6 +352,7 @@ def _await_hellos(mailbox: WorkerMailbox, keys: Keys, leave: Callable[[str], NoR
 
 
 def _add_listed_peers(mailbox: WorkerMailbox, keys: Keys) -> None:
+    """Connect to each slot's latest worker in the store, if it is newer than the known one."""
     for rank in range(mailbox.settings.size):
         known = mailbox.peers[rank].start if rank in mailbox.peers else -1
         start, address = read_latest(keys, rank, known)
@@ -378,6 +381,7 @@ def _check_not_finished(mailbox: WorkerMailbox, keys: Keys) -> None:
 
 
 def _count_needed(settings: Settings, generation: int) -> int:
+    """Return the fewest workers that may found a generation once the grace period is over."""
     if settings.missing == "error":
         return settings.size
     if settings.min_workers > 1:
@@ -387,11 +391,13 @@ def _count_needed(settings: Settings, generation: int) -> int:
 
 
 def _propose(mailbox: WorkerMailbox, number: int, founders: list[int]) -> Generation:
+    """Return a generation of these founders, with the starts and machines known here."""
     bases = []
     machines = list[str | int]()
     for rank in range(mailbox.settings.size):
         peer = mailbox.peers.get(rank)
         start = 0 if peer is None else peer.start
+        # A slot's worker that is no founder gets life 1, and so joins like a restarted one.
         bases.append(start if rank in founders else start - 1)
         machines.append(peer.address.machine if peer is not None and peer.address else rank)
     sizes = [len([*ranks]) for _, ranks in itertools.groupby(machines)]
@@ -399,6 +405,7 @@ def _propose(mailbox: WorkerMailbox, number: int, founders: list[int]) -> Genera
 
 
 def _adopt(mailbox: WorkerMailbox, keys: Keys, generation: Generation) -> None:
+    """Enter a generation: number the peers' lives, and make its founders members."""
     if len(mailbox.peers) < mailbox.settings.size or any(
         generation.bases[rank] > peer.start for rank, peer in [*mailbox.peers.items()]
     ):

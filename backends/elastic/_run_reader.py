@@ -22,7 +22,7 @@ _READERS = 4
 """Requests to the store at a time; a ``TCPStore`` serves them in turn, within one time limit."""
 
 
-class Occupant(NamedTuple):
+class SlotWorker(NamedTuple):
     """The latest worker of a slot, if it has had one, and why that has ended, if it has."""
 
     rank: int
@@ -51,12 +51,12 @@ class RunReader:
         encrypts = token is not None and run["encrypt"]
         self.credentials = Credentials(derive_key(token, "streams"), encrypts=encrypts)
 
-    def list_occupants(self) -> list[Occupant]:
+    def list_workers(self) -> list[SlotWorker]:
         """Return one for each slot; raises like :meth:`Keys.get`."""
 
-        def read(rank: int) -> Occupant:
+        def read(rank: int) -> SlotWorker:
             start, address = read_latest(self.keys, rank)
-            return Occupant(rank, start, address, address and read_ending(self.keys, rank, start))
+            return SlotWorker(rank, start, address, address and read_ending(self.keys, rank, start))
 
         with ThreadPoolExecutor(_READERS) as pool:
             return [*pool.map(read, range(self.run["n"]))]

@@ -81,17 +81,17 @@ def run_site(
             stack.callback((server := ForkServer(settings.env)).close)
         observes = None if settings.observer is None else settings.observer.live
         template = Assignment(
-            0,
-            0,
-            options,
-            keys.location,
-            job,
-            source_of(program),
-            observes,
-            directory,
-            os.getcwd(),
-            sys.path,
-            {**ONE_THREAD, **os.environ, **settings.env},
+            rank=0,  # the launcher sets both ranks for each worker
+            local_rank=0,
+            options=options,
+            location=keys.location,
+            job=job,
+            source=source_of(program),
+            observes=observes,
+            directory=directory,
+            cwd=os.getcwd(),
+            path=sys.path,
+            env={**ONE_THREAD, **os.environ, **settings.env},
         )
         output = stack.enter_context(forward_output())
         files = {rank: stack.enter_context(TemporaryFile(dir=directory)).fileno() for rank in slots}
@@ -151,6 +151,7 @@ def _open_store(
 
 
 def _check_slots(slots: Sequence[int], settings: Settings, options: ElasticOptions) -> None:
+    """Raise an ``ArgumentError`` if this site's slots do not fit the run or its options."""
     if max(slots) >= settings.size:
         raise ArgumentError(
             f"slots has {max(slots)}, but n={settings.size}; pass as n the number of ranks at all "

@@ -17,9 +17,9 @@ from dectool.backends.elastic._events import LogEntry
 from dectool.backends.elastic._link_services import call, describe_failure
 from dectool.backends.elastic._operations import FallibleOperations
 from dectool.backends.elastic._options import ElasticOptions, parse_join, place_store, read_token
-from dectool.backends.elastic._peers import Phase
+from dectool.backends.elastic._peers import WorkerPhase
 from dectool.backends.elastic._rendezvous import read_ending
-from dectool.backends.elastic._run_reader import Occupant, RunReader, find_run
+from dectool.backends.elastic._run_reader import RunReader, SlotWorker, find_run
 from dectool.backends.elastic._store import Keys, StoreUnreachableError
 from dectool.errors import BackendError
 
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from dectool.backends.elastic._worker import Worker
 
 _STATES = {
-    Phase.WAITING: "waiting",
-    Phase.CATCHING_UP: "catching up",
-    Phase.ADMITTED: "catching up",
-    Phase.TRAINING: "training",
-    Phase.FINISHED: "finished",
+    WorkerPhase.WAITING: "waiting",
+    WorkerPhase.CATCHING_UP: "catching up",
+    WorkerPhase.ADMITTED: "catching up",
+    WorkerPhase.TRAINING: "training",
+    WorkerPhase.FINISHED: "finished",
 }
 
 _MOST_CALLS = 256
@@ -102,12 +102,12 @@ def serve_status(worker: Worker, connection: Connection, hello: object) -> None:
     connection.deadline = now + mailbox.options.collective_timeout
     peers = [peer for peer in [*mailbox.peers.values()] if not peer.has_finished]
     state = _STATES[mailbox.me.phase]
-    steps, nbytes = worker.meter.measure_rates(now)
+    steps_per_second, bytes_per_second = worker.meter.measure_rates(now)
     about = {
         "state": state,
         "step": worker.admission.count_steps() if mailbox.survives and state != "waiting" else None,
-        "steps_per_second": steps,
-        "bytes_per_second": nbytes,
+        "steps_per_second": steps_per_second,
+        "bytes_per_second": bytes_per_second,
         "seconds_since_step": worker.meter.measure_pause(now),
     }
     silent = [(peer.rank, peer.start) for peer in peers if peer.is_suspect or peer.lost]
@@ -118,13 +118,13 @@ def serve_status(worker: Worker, connection: Connection, hello: object) -> None:
     if operations is not None and not mailbox.survives:  # such a run counts no steps
         before = mailbox.bytes
         time.sleep(_SAMPLE)
-        nbytes = (mailbox.bytes - before) / (time.monotonic() - now)
+        bytes_per_second = (mailbox.bytes - before) / (time.monotonic() - now)
     elif (
         isinstance(operations, FallibleOperations)
         and (loop := operations.survivors.loop) is not None
     ):
         site = sorted(operations.site.ranks), loop.describe_checkpoint()
-    connection.write_json([nbytes, site])
+    connection.write_json([bytes_per_second, site])
 
 
 def read_status(options: ElasticOptions, timeout: float) -> RunStatus:
@@ -147,9 +147,9 @@ def read_status(options: ElasticOptions, timeout: float) -> RunStatus:
                 f"the store at {location} has no run; pass the same --join as to `dectool run`, "
                 "with the name of the run for etcd"
             )
-        occupants = reader.list_occupants()
-        with ThreadPoolExecutor(min(len(occupants), _MOST_CALLS)) as pool:
-            answers = [*pool.map(partial(_query_slot, reader, timeout), occupants)]
+        workers = reader.list_workers()
+        with ThreadPoolExecutor(min(len(workers), _MOST_CALLS)) as pool:
+            answers = [*pool.map(partial(_query_slot, reader, timeout), workers)]
         has_finished = bool(keys.get("finished"))
     except StoreUnreachableError as error:
         fix = "check the address, and that etcd is running"
@@ -178,10 +178,10 @@ def read_status(options: ElasticOptions, timeout: float) -> RunStatus:
 
 
 def _query_slot(
-    reader: RunReader, timeout: float, occupant: Occupant
+    reader: RunReader, timeout: float, worker: SlotWorker
 ) -> tuple[SlotStatus, list[list[int]], SiteCheckpoint | None]:
     """Return a slot, the rank and start of the peers that it does not hear, and its checkpoint."""
-    rank, start, address, ending = occupant
+    rank, start, address, ending = worker
     if address is None:
         return SlotStatus(rank, "never came"), [], None
     slot = SlotStatus(rank, "not answering", address.host, address.pid, start)
@@ -194,7 +194,8 @@ def _query_slot(
                 with suppress(OSError):  # the second part may miss the deadline
                     about["bytes_per_second"], site = connection.read_json()
                     if site is not None:
-                        checkpoint = SiteCheckpoint(site[0], address.host, *site[1] or ())
+                        ranks, newest = site
+                        checkpoint = SiteCheckpoint(ranks, address.host, *(newest or ()))
             return replace(slot, **about), silent, checkpoint
         except OSError as error:
             where = "" if listener.port is None else f" at {listener}"
@@ -210,6 +211,7 @@ def _apply_ending(slot: SlotStatus, ending: LogEntry) -> SlotStatus:
 
 
 def _summarize(slots: list[SlotStatus]) -> str:
+    """Return the state of a run that has not finished; see :class:`RunStatus`."""
     states = {slot.state for slot in slots}
     if "training" in states:
         is_whole = states <= {"training", "finished"} and not any(slot.silent for slot in slots)

@@ -65,7 +65,7 @@ def open_key_file(directory: str) -> int:
 
 
 @final
-class _File:
+class _FileStore:
     """A file to which the workers of one machine append; the first line with a key counts.
 
     It needs no socket and no lock, and works through its descriptor when its name is deleted.
@@ -92,6 +92,7 @@ class _File:
             return self._values.get(key)
 
     def _read(self) -> None:
+        """Add the lines that have been appended since the last call."""
         size = os.fstat(self._descriptor).st_size - self._offset
         # A last line without its break may still be growing, and is read again the next time.
         lines, end, _ = os.pread(self._descriptor, size, self._offset).rpartition(b"\n")
@@ -104,6 +105,8 @@ class _File:
 
 @final
 class _TCPStore:
+    """A client of PyTorch's ``TCPStore``."""
+
     def __init__(self, location: Location, timeout: float) -> None:
         ((host, port),) = location.servers
         host = host if location.interface is None else reach_locally(location.interface)
@@ -170,12 +173,14 @@ class Keys:
         return stored
 
     def _sign(self, key: str, text: bytes) -> bytes:
+        """Return the HMAC of a value, as 64 hexadecimal digits."""
         # With the key and the run, so that a value cannot be copied from elsewhere.
         scope = b"" if key == RUN else self.location.run or b""
         signed = b"\0".join([scope, key.encode(), text])
         return hmac.new(self._secret, signed, "sha256").hexdigest().encode()
 
     def _verify(self, key: str, signed: bytes | None) -> Any:
+        """Return the JSON value that follows a signature; raise if that is not this run's."""
         if signed is None:
             return None
         if not hmac.compare_digest(signed[:64], self._sign(key, signed[64:])):
@@ -186,6 +191,7 @@ class Keys:
         return json.loads(signed[64:])
 
     def _access(self, key: str, value: bytes | None, patience: float | None) -> bytes | None:
+        """Do :meth:`_Client.access`, and retry on new connections for ``patience`` seconds."""
         patience = self._patience if patience is None else patience
         deadline = time.monotonic() + patience
         pause = 0.02
@@ -214,6 +220,7 @@ class Keys:
             pause = min(2 * pause, 0.5)
 
     def _report_refusal(self, text: str) -> None:
+        """Raise a refusal of etcd if this site has not joined yet; else log it once."""
         if self.location.run is None:
             raise BackendError(text) from None
         # A run outlasts a short outage of its store, and so a password or quota that is soon fixed.
@@ -226,11 +233,12 @@ class Keys:
             return Etcd(self.location, self._attempt, self._credentials, RUN)
         if self.location.kind == "tcp":
             return _TCPStore(self.location, self._attempt)
-        return _File(self.location)
+        return _FileStore(self.location)
 
     def _run_request(
         self, client: _Client | None, key: str, value: bytes | None, answer: Future[bytes | None]
     ) -> None:
+        """Make one request, after connecting if there is no client; ``answer`` gets the result."""
         try:
             if client is None:
                 client = self._client = self._connect()

@@ -36,6 +36,7 @@ def send_pieces(mailbox: WorkerMailbox, receivers: Sequence[Peer], state: Messag
     in_flight: deque[tuple[Peer, WorkerReceipt]] = deque()
 
     def await_oldest() -> None:
+        """Wait for the oldest piece in flight; its receiver is lost if that takes too long."""
         peer, receipt = in_flight.popleft()
         # The link shows a frozen receiver sooner. This limit is for one that only sends heartbeats.
         timeout = mailbox.options.collective_timeout * _FRAMES
@@ -58,24 +59,24 @@ def send_pieces(mailbox: WorkerMailbox, receivers: Sequence[Peer], state: Messag
 def _cut(buffers: Sequence[Buffer]) -> Iterator[Message]:
     """Yield consecutive slices of the buffers; small ones share a piece."""
     parts = list[Buffer]()
-    room = PIECE
+    free_bytes = PIECE
     for buffer in buffers:
-        at = 0
-        while not isinstance(buffer, Phantom) and at < buffer.shape[0]:
-            if room < buffer.dtype.itemsize:
+        position = 0
+        while not isinstance(buffer, Phantom) and position < buffer.shape[0]:
+            if free_bytes < buffer.dtype.itemsize:
                 yield Message(parts, None)
                 parts = []
-                room = PIECE
-            part = np.asarray(buffer[at : at + room // buffer.dtype.itemsize])
+                free_bytes = PIECE
+            part = np.asarray(buffer[position : position + free_bytes // buffer.dtype.itemsize])
             parts.append(part)
-            at += len(part)
-            room -= part.nbytes
+            position += len(part)
+            free_bytes -= part.nbytes
     if parts:
         yield Message(parts, None)
 
 
 @final
-class Assembly:
+class StateAssembler:
     """The buffers of a state, which its pieces fill in order.
 
     Args:

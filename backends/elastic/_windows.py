@@ -57,6 +57,7 @@ class WindowServer:
     def _serve(
         self, peer: Peer, message: Message, call: str, key: str, number: int | None, *request: Any
     ) -> None:
+        """Apply a request to the window ``key``; a lock is answered when it is granted."""
         mailbox = self._mailbox
         store = self.open.get(key)
         if store is None or number not in (None, store.number):
@@ -90,6 +91,7 @@ class WindowServer:
             self._mailbox.answer(*store.queue[0], 0.0)
 
     def _observe(self, peer: Peer) -> None:
+        """Release the mutexes that a lost peer holds or awaits."""
         for store in [*self.open.values()] if peer.lost else ():
             self._dequeue(store, peer)
 
@@ -145,6 +147,7 @@ class MessageStore(Store):
         return self._mailbox.find(self._ops.world(rank), self._channel)
 
     def _explain_absence(self, rank: int) -> Missing | None:
+        """Return why a neighbor cannot serve requests, or ``None`` if it can."""
         peer = self._find(rank)
         me = self._mailbox.me
         if peer is me or (peer.is_member and peer.has_joined and me.has_joined):
@@ -157,6 +160,7 @@ class MessageStore(Store):
     def _request(
         self, rank: int, kind: str, *args: object, message: Message | None = None
     ) -> WorkerReceipt:
+        """Send a request to a rank's part of the window; return the receipt of its answer."""
         mailbox = self._mailbox
         peer = self._find(rank)
         start = time.perf_counter()
@@ -167,6 +171,7 @@ class MessageStore(Store):
         sent = None if message is None else message.nbytes
 
         def convert(values: list[float], answer: Message | None) -> Snapshot | WindowError | None:
+            """Return the result of an answer; one without values comes from a freed window."""
             if not values:
                 text = f"window {self._channel[-1]!r} was freed by rank {peer.rank}"
                 return WindowError(text) if kind in ("read", "lock") else None
@@ -195,11 +200,11 @@ class MessageStore(Store):
         """Send the value to each destination; each receipt completes once it is applied."""
         self._mailbox.count(len(shares), len(shares) * (message.nbytes + extra))
         is_live = message.buffers is self.own.buffers  # which neighbors may add to meanwhile
-        kept = Message(look(self.own).buffers if is_live else message.buffers, None)
+        snapshot = Message(look(self.own).buffers if is_live else message.buffers, None)
         if any(dest == self._ops.rank for dest, _ in shares):
-            kept = Message(own(kept.buffers), None)
+            snapshot = Message(own(snapshot.buffers), None)
         return [
-            self._request(dest, "write", self._ops.rank, remote, message=kept)
+            self._request(dest, "write", self._ops.rank, remote, message=snapshot)
             for dest, remote in shares
         ]
 

@@ -73,7 +73,7 @@ class Packet(NamedTuple):
     manifest: TransferManifest | None = None
 
 
-class Announced(Message):
+class AnnouncedMessage(Message):
     """The description of a message whose transfers have not been claimed; it has no buffers."""
 
     __slots__ = ("described",)
@@ -87,15 +87,15 @@ def encode(packet: Packet) -> list[Frame]:
     """Return the frames of a packet, which may be views of its buffers."""
     message = packet.message
     arrays = []
-    about = None
+    description = None
     if message is not None:
         if packet.manifest is None:
             arrays = [
                 _view_bytes(buffer) for buffer in message.buffers if isinstance(buffer, np.ndarray)
             ]
         layout = message.layout and _encode_layout(message.layout)
-        about = [int(message.sequence), layout, [*map(describe_buffer, message.buffers)]]
-    fields = [*packet.sender, packet.kind, packet.args, about, packet.number, packet.manifest]
+        description = [int(message.sequence), layout, [*map(describe_buffer, message.buffers)]]
+    fields = [*packet.sender, packet.kind, packet.args, description, packet.number, packet.manifest]
     header = json.dumps(fields).encode()
     parts: list[Frame] = [len(header).to_bytes(4, "little") + header, *arrays]
     if sum(map(len, parts)) <= FRAME:
@@ -106,13 +106,13 @@ def encode(packet: Packet) -> list[Frame]:
 def decode(frames: Sequence[Frame]) -> Packet:
     """Invert :func:`encode`, for any division into frames.
 
-    The message of a packet with a shipment is :class:`Announced`.
+    The message of a packet with a manifest is :class:`AnnouncedMessage`.
 
     Raises:
         MalformedError: The frames are not a message.
     """
     try:
-        return _decode(_Reader(frames))
+        return _decode(_FrameReader(frames))
     except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError) as error:
         raise MalformedError(f"{type(error).__name__}: {error}"[:200]) from None
     except RecursionError:
@@ -129,20 +129,29 @@ def _check_depth(header: bytearray) -> bytearray:
     return header
 
 
-def _decode(reader: _Reader) -> Packet:
+def _decode(reader: _FrameReader) -> Packet:
+    """Read and validate a packet; any error means that it is malformed."""
     length = int.from_bytes(reader.read(4), "little")
     if length > _LARGEST_HEADER:
         raise ValueError(f"a header of {length} bytes")
-    rank, start, kind, args, about, number, shipped = json.loads(_check_depth(reader.read(length)))
-    sequence, layout, specs = about or (0, None, [])
+    rank, start, kind, args, description, number, encoded_manifest = json.loads(
+        _check_depth(reader.read(length))
+    )
+    sequence, layout, specs = description or (0, None, [])
     if [*map(type, (rank, start, kind, args, sequence, number))] != [int, int, str, list, int, int]:
         raise TypeError("a field of the header has another type")
     pairs = [*map(parse_buffer, specs)]
-    known = None if layout is None else _decode_layout(layout)
-    if shipped is not None:
-        manifest = TransferManifest([*map(operator.index, shipped[0])], bool(shipped[1]))
+    parsed_layout = None if layout is None else _decode_layout(layout)
+    if encoded_manifest is not None:
+        numbers = [*map(operator.index, encoded_manifest[0])]
+        manifest = TransferManifest(numbers, is_streamed=bool(encoded_manifest[1]))
         return Packet(
-            (rank, start), kind, args, Announced(pairs, known, sequence), number, manifest
+            (rank, start),
+            kind,
+            args,
+            AnnouncedMessage(pairs, parsed_layout, sequence),
+            number,
+            manifest,
         )
     size = sum(
         math.prod(shape) * dtype.itemsize for shape, dtype in pairs if isinstance(dtype, np.dtype)
@@ -155,11 +164,11 @@ def _decode(reader: _Reader) -> Packet:
         else reader.fill(empty_message(shape, dtype))
         for shape, dtype in pairs
     )
-    message = Message(buffers, known, sequence) if about else None
+    message = Message(buffers, parsed_layout, sequence) if description else None
     return Packet((rank, start), kind, args, message, number)
 
 
-class _Reader:
+class _FrameReader:
     """Frames as one stream of bytes."""
 
     def __init__(self, frames: Sequence[Frame]) -> None:
@@ -177,6 +186,7 @@ class _Reader:
         return array
 
     def _copy_into(self, target: memoryview) -> None:
+        """Fill a buffer with the next bytes, across the borders of frames."""
         self.left -= len(target)
         while target:
             frame = self._frames.popleft()
@@ -246,6 +256,7 @@ def _describe_layout(layout: Layout) -> object:
 
 
 def _build_layout(described: Any) -> Layout:
+    """Invert :func:`_describe_layout`, with a check of every shape."""
     leaves, structure, code = from_json(described, _build_container)
     leaves = tuple(Leaf(origin, dtype, _check_shape([*shape])) for origin, dtype, shape in leaves)
     if structure is not None and structure[0] == BUCKET:
@@ -270,6 +281,7 @@ def _describe_container(kind: object) -> list[object]:
 
 
 def _build_container(described: Any) -> object:
+    """Invert :func:`_describe_container`."""
     match described:
         case ["buckets", about, each]:
             buckets = object.__new__(Buckets)

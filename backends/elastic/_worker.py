@@ -22,7 +22,7 @@ from dectool.backends.elastic._failures import Arbiter
 from dectool.backends.elastic._link_services import offer_link_services
 from dectool.backends.elastic._links import Sockets
 from dectool.backends.elastic._mailbox import WorkerMailbox
-from dectool.backends.elastic._meter import Meter
+from dectool.backends.elastic._meter import RateMeter
 from dectool.backends.elastic._notes import Notes, VersionedStore
 from dectool.backends.elastic._operations import (
     ElasticClock,
@@ -131,7 +131,7 @@ class Worker:
         tcp = None if token is None else find_own_address(location, options)
         self.directory = directory
         mailbox.links = Sockets(options, token, directory, tcp, mailbox.deliver)
-        self.meter = Meter()
+        self.meter = RateMeter()
         mailbox.links.streams.listener.services["status"] = partial(serve_status, self)
         offer_link_services(mailbox.links.streams, options.streams)
         mailbox.links.start()
@@ -164,6 +164,7 @@ class Worker:
         self.comm = self._create_communicator(settings)
 
     def _create_communicator(self, settings: Settings) -> Communicator:
+        """Return the communicator; by default, the workers of a machine are a node."""
         sizes = self.generation.node_sizes
         local_size = settings.local_size
         if local_size is None:
@@ -173,6 +174,7 @@ class Worker:
         return Communicator(kind(self, ElasticClock(self), local_size=local_size), settings)
 
     def _leave(self, cause: str) -> NoReturn:
+        """End this worker so that it is started again, with a verdict if it has a generation."""
         if not hasattr(self, "arbiter"):  # the constructor is still waiting for a generation
             self.host.end(restarts=True)
         self.arbiter.leave(cause)
@@ -196,9 +198,9 @@ class Worker:
     def _report_loss(self, event: LogEntry) -> None:
         """Report a verdict at the time at which this worker saw the loss, if it did."""
         now = time.time()
-        own = self.mailbox.me
-        guess = now if (event.rank, event.start) == (own.rank, own.start) else event.time
-        seen = self._lost_at.get((event.rank, event.start), guess)
+        me = self.mailbox.me
+        fallback = now if (event.rank, event.start) == (me.rank, me.start) else event.time
+        seen = self._lost_at.get((event.rank, event.start), fallback)
         self.host.report(event._replace(time=min(max(seen, self.mailbox.origin), now)))
 
     def _follow_peers(self) -> None:
@@ -210,7 +212,7 @@ class Worker:
             if rank not in generation.founders:
                 cause = "was absent when the run began"
                 self.host.report(LogEntry(rank, -1, "absent", mailbox.origin, 0, cause))
-        again = (
+        restart_note = (
             " as the program begins anew, since all members were lost" if generation.number else ""
         )
 
@@ -223,7 +225,7 @@ class Worker:
             is_news = peer.rank in seen or not peer.has_joined
             seen[peer.rank] = state
             cause = f"process {peer.address.pid} on {peer.address.host}"
-            event = LogEntry(peer.rank, peer.start, "join", mailbox.origin, 0, cause + again)
+            event = LogEntry(peer.rank, peer.start, "join", mailbox.origin, 0, cause + restart_note)
             if peer.life != 0:
                 kind = "rejoin" if peer.has_joined else "restart"
                 steps = peer.status.get("steps")

@@ -15,7 +15,7 @@ from dectool.cli._output import console, print_verdict
 from dectool.cli._tables import print_json
 
 if TYPE_CHECKING:
-    from dectool.backends.elastic._link_check import Link, LinkReport
+    from dectool.backends.elastic._link_check import CheckedLink, LinkReport
     from dectool.backends.elastic._options import ElasticOptions
 
 SiteBackend = Annotated[
@@ -75,7 +75,7 @@ def _show(report: LinkReport) -> None:
     print_verdict(not report.fixes, "The links work.", "The links have problems.")
 
 
-def _format_link(link: Link, own_ports: int) -> list[str]:
+def _format_link(link: CheckedLink, own_ports: int) -> list[str]:
     back = link.closed_back
     return [
         link.host,

@@ -13,7 +13,7 @@ import dectool
 from dectool import FaultReport, sim, topology
 from dectool._runtime._arguments import replay_outages
 from dectool.backends._jobs._meeting import meet_workers
-from dectool.backends.elastic._events import Journal, LogEntry
+from dectool.backends.elastic._events import EventLog, LogEntry
 from dectool.backends.elastic._notes import VersionedStore
 from dectool.backends.elastic._options import Location, parse_join
 from dectool.backends.elastic._rendezvous import agree_on_run
@@ -179,7 +179,7 @@ def test_a_script_store_changes_values_on_write_once_keys(tmp_path):
 
 
 def test_goodput_counts_absent_and_stalled_time_once():
-    journal = Journal(4)
+    journal = EventLog(4)
     for event in [
         *(LogEntry(rank, 0, "join", 100.0, 0, "") for rank in range(4)),
         LogEntry(2, 0, "crash", 110.0, 7, "was killed"),

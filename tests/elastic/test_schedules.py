@@ -245,14 +245,14 @@ def test_a_transfer_holds_only_a_window_of_the_state():
     sizes = [(5, "i8"), (0, "f4"), (16_000_001, "f4"), (3, "u1"), (1 << 20, "f8")]
     buffers = [np.arange(size).astype(dtype) for size, dtype in sizes]
     state = Message([*buffers, Phantom((7,), 2)], None)
-    assembly, queued = _transfer.Assembly([*map(describe_buffer, state.buffers)]), deque()
+    assembler, queued = _transfer.StateAssembler([*map(describe_buffer, state.buffers)]), deque()
     mailbox = SimpleNamespace(
         options=SimpleNamespace(collective_timeout=1.0),
         # Like ZeroMQ, it copies what it is given. The receiver is as slow as it can be.
         call=lambda peer, kind, message: queued.append(
             [*map(bytes, encode(Packet((0, 0), kind, [], message)))]
         ),
-        wait=lambda receipts, timeout: assembly.add(decode(queued.popleft()).message),
+        wait=lambda receipts, timeout: assembler.add(decode(queued.popleft()).message),
     )
     tracemalloc.start()
     try:
@@ -261,8 +261,8 @@ def test_a_transfer_holds_only_a_window_of_the_state():
     finally:
         tracemalloc.stop()
     assert peak < 32 << 20 < state.nbytes / 2
-    assert assembly.is_complete
-    *arrays, phantom = assembly.message.buffers
+    assert assembler.is_complete
+    *arrays, phantom = assembler.message.buffers
     assert phantom.nbytes == 14
     for got, sent in zip(arrays, buffers, strict=True):
         np.testing.assert_array_equal(got, sent, strict=True)

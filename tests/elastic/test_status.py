@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import dectool
-from dectool.backends.elastic._meter import Meter
+from dectool.backends.elastic._meter import RateMeter
 from dectool.backends.elastic._options import parse_join
 from dectool.backends.elastic._store import host_store
 from tests.elastic import programs
@@ -31,7 +31,7 @@ def fill(meter, steps, seconds, sent, start=(0.0, 0, 0)):
 @pytest.mark.parametrize("seconds", [0.01, 2.0])
 @pytest.mark.parametrize("each_step", [0, 8])
 def test_rates_are_the_means_of_a_round_at_any_time_in_it(seconds, each_step):
-    meter = Meter()
+    meter = RateMeter()
     for now, step, _ in fill(meter, 1500, seconds, lambda k: each_step + 10**6 * (k % 50 == 0)):
         if step > 1200:
             expected = 1 / seconds, (each_step + 10**6 / 50) / seconds
@@ -39,7 +39,7 @@ def test_rates_are_the_means_of_a_round_at_any_time_in_it(seconds, each_step):
 
 
 def test_rates_forget_the_past_and_fall_to_zero_in_a_stall():
-    meter = Meter()
+    meter = RateMeter()
     assert meter.measure_rates(0.0) == (None, None)
     *_, end = fill(meter, 1000, 0.1, lambda step: 100)
     *_, (now, _, _) = fill(meter, 30, 0.5, lambda step: 100, end)
@@ -50,7 +50,7 @@ def test_rates_forget_the_past_and_fall_to_zero_in_a_stall():
 
 
 def test_a_loaded_checkpoint_is_no_progress():
-    meter = Meter()
+    meter = RateMeter()
     for now, step in enumerate([0, 5000, 5001, 5001]):
         meter.record(min(now, 2), step, 0)
     assert meter.measure_rates(2.0) == (1, 0)

@@ -24,8 +24,8 @@ POLL = 0.1
 """Time between two questions to the store [s]."""
 
 
-class Seat(NamedTuple):
-    """A site, the number of sites that it expects, and what all of them must agree on."""
+class SiteEntry(NamedTuple):
+    """What a site writes to its seat: its address, the sites that it expects, and its settings."""
 
     address: PeerAddress
     sites: int
@@ -33,7 +33,7 @@ class Seat(NamedTuple):
 
 
 @final
-class Appointment:
+class DoctorRendezvous:
     """Takes a seat in the first meeting that has one left; raises like :meth:`Keys.get`.
 
     Args:
@@ -45,7 +45,7 @@ class Appointment:
         sites: The number of seats, which the first site decides.
     """
 
-    def __init__(self, keys: Keys, own: Seat) -> None:
+    def __init__(self, keys: Keys, own: SiteEntry) -> None:
         self._keys = keys
         self._own = own
         self._number = -1
@@ -54,16 +54,17 @@ class Appointment:
         keys.setdefault(RUN, "doctor")
         self._take_seat()
 
-    def _name(self, what: str) -> str:
+    def _key(self, what: str) -> str:
         return f"{self._number} {what}"
 
     def _take_seat(self) -> None:
+        """Write this site's entry to the first free seat of a meeting that has not begun."""
         while True:
             self._number += 1
-            if self._keys.get(self._name("begins")) is not None:
+            if self._keys.get(self._key("begins")) is not None:
                 continue
             for index in itertools.count():
-                seat = _parse(self._keys.setdefault(self._name(f"seat {index}"), self._own))
+                seat = _parse(self._keys.setdefault(self._key(f"seat {index}"), self._own))
                 self.index = index
                 self.sites = self.sites if index else seat.sites
                 if seat.address == self._own.address:
@@ -71,21 +72,21 @@ class Appointment:
                 if index + 1 >= self.sites:
                     break
 
-    def list_seats(self) -> list[Seat] | None:
+    def list_seats(self) -> list[SiteEntry] | None:
         """Return all sites, once they have come."""
         keys = self._keys
-        begins = self._name("begins")
+        begins = self._key("begins")
         is_last = self.index + 1 == self.sites
         verdict = keys.setdefault(begins, True) if is_last else keys.get(begins)
         if verdict is False:  # a site gave up before the last had come
             self._take_seat()
         if not verdict:
             return None
-        return [_parse(keys.get(self._name(f"seat {k}"))) for k in range(self.sites)]
+        return [_parse(keys.get(self._key(f"seat {k}"))) for k in range(self.sites)]
 
     def publish(self, fixes: list[str]) -> None:
         """Tell the others what this site has found, which also gives the next one its turn."""
-        self._keys.setdefault(self._name(f"result {self.index}"), fixes)
+        self._keys.setdefault(self._key(f"result {self.index}"), fixes)
 
     def await_result(self, index: int, deadline: float) -> list[str] | None:
         """Return what a site has found, or ``None`` at a reading of ``time.monotonic``."""
@@ -96,17 +97,18 @@ class Appointment:
         """Let nobody wait for this site, and wait some time [s] until the others have left."""
         deadline = time.monotonic() + patience
         with suppress(BackendError):
-            if self._keys.setdefault(self._name("begins"), False, 0.0):
+            if self._keys.setdefault(self._key("begins"), False, 0.0):
                 self.publish(["its doctor was interrupted; start it again at every site"])
-                self._keys.setdefault(self._name(f"left {self.index}"), True, 0.0)
+                self._keys.setdefault(self._key(f"left {self.index}"), True, 0.0)
                 for index in range(self.sites if patience else 0):
                     self._await(f"left {index}", deadline)
 
     def _await(self, what: str, deadline: float) -> Any:
-        while (value := self._keys.get(self._name(what))) is None and time.monotonic() < deadline:
+        """Poll a key of this meeting until it has a value; ``None`` at the deadline."""
+        while (value := self._keys.get(self._key(what))) is None and time.monotonic() < deadline:
             time.sleep(POLL)
         return value
 
 
-def _parse(fields: list[Any]) -> Seat:
-    return Seat(PeerAddress(*fields[0]), *fields[1:])
+def _parse(fields: list[Any]) -> SiteEntry:
+    return SiteEntry(PeerAddress(*fields[0]), *fields[1:])
