@@ -3,9 +3,10 @@
 Start with `_device.py` (interface), `_streams.py` (ordering) and `_links.py` (transports).
 """
 
-from dectool.backends.devices._choice import claim_gpu, has_device, own_device, visible
+from dectool.backends.devices._choice import own_device
 from dectool.backends.devices._device import Device
 from dectool.backends.devices._links import Links
 from dectool.backends.devices._session import Session
+from dectool.backends.devices._visibility import claim_gpu, has_device, visible
 
 __all__ = ["Device", "Links", "Session", "claim_gpu", "has_device", "own_device", "visible"]

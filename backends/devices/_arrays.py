@@ -16,8 +16,8 @@ from dectool.backends.devices._device import (
     Device,
     Encode,
     Kernel,
-    Memory,
-    Sum,
+    MemoryRegion,
+    WeightedSum,
 )
 from dectool.backends.devices._streams import Streams
 from dectool.communicator.arrays._devices import DeviceArrays, OnDevice, stored_as
@@ -74,7 +74,7 @@ class Arrays(DeviceArrays):
     def address(self, x: OnDevice) -> int:
         return self.memory(x).address
 
-    def memory(self, x: OnDevice) -> Memory:
+    def memory(self, x: OnDevice) -> MemoryRegion:
         """Return the memory region of a contiguous buffer."""
         return self.device.memory(x.flat)
 
@@ -86,12 +86,14 @@ class Arrays(DeviceArrays):
     def fetch(self, x: OnDevice) -> _Array:
         with self.streams.on_side_stream(x.package):
             if x.nbytes > SLOTS * SLOT:
-                self._copy_by_ring(x, values := empty_message(x.shape, stored_as(x.dtype)), False)
+                self._copy_by_ring(
+                    x, host_values := empty_message(x.shape, stored_as(x.dtype)), False
+                )
                 self.fetched += x.nbytes
             else:
-                values = self._fetching(x)
+                host_values = self._enqueue_fetch(x)
             self.streams.synchronize(x.package)
-        return values
+        return host_values
 
     def _copy_by_ring(self, x: OnDevice, values: _Array, uploads: bool) -> None:
         """Copy to or from contiguous values, and block; the host copies while the device does."""
@@ -114,24 +116,25 @@ class Arrays(DeviceArrays):
             part = host[start : start + SLOT]
             slot = ring[k % SLOTS][: len(part)]
             stream = self._stream(x)
-            there = self.memory(flat[start // x.itemsize : (start + SLOT) // x.itemsize])
+            on_device = self.memory(flat[start // x.itemsize : (start + SLOT) // x.itemsize])
             if uploads:
                 slot[:] = part
-                device.copy(there, device.memory(slot), stream)
+                device.copy(on_device, device.memory(slot), stream)
             else:
-                device.copy(device.memory(slot), there, stream)
+                device.copy(device.memory(slot), on_device, stream)
             running.append((device.record(stream), slot, part))
         while running:
             complete_oldest()
 
     def start_fetch(self, x: OnDevice) -> Callable[[], _Array | None]:
         with self.streams.on_side_stream(x.package) as branch:
-            values = self._fetching(x)
+            values = self._enqueue_fetch(x)
             branch.pinned.append(values)
         branch.join()
         return lambda: values if self.device.is_done(branch.end) else None
 
-    def _fetching(self, x: OnDevice) -> _Array:
+    def _enqueue_fetch(self, x: OnDevice) -> _Array:
+        """Enqueue a copy to pinned memory; the result is valid once the stream has done it."""
         self.streams.refuse_capture(x.package)
         host = self.device.pinned(x.nbytes)
         self.device.copy(self.device.memory(host), self.memory(x), self._stream(x))
@@ -178,11 +181,12 @@ class Arrays(DeviceArrays):
             wide = [term.astype("float32") for term in terms]
             self.convert(out, self.sum(wide[0], weights, wide, zero, divisor))
             return out
+        # The kernel takes a limited number of terms, so a partial sum is the next call's first.
         while len(terms) > MOST_TERMS:
             first = self.sum(out.empty(), weights[:MOST_TERMS], terms[:MOST_TERMS], zero)
             weights = [1.0, *weights[MOST_TERMS:]]
             terms = [first, *terms[MOST_TERMS:]]
-        self._launch(Sum(weights, out.dtype, zero, divisor), out, *terms)
+        self._launch(WeightedSum(weights, out.dtype, zero, divisor), out, *terms)
         return out
 
     def convert(self, out: OnDevice, x: OnDevice) -> None:
@@ -200,8 +204,8 @@ class Arrays(DeviceArrays):
             random = rng.bit_generator.state
             _skip_floats(rng, x.size)
         codes = x.empty((compressor.wire_bytes(x.size, x.dtype),), "uint8")
-        room = x.empty((room_to_encode(x.size, x.dtype),), "uint8")
-        self._launch(Encode(compressor, x.size, x.dtype, random), codes, x, room)
+        workspace = x.empty((room_to_encode(x.size, x.dtype),), "uint8")
+        self._launch(Encode(compressor, x.size, x.dtype, random), codes, x, workspace)
         return codes
 
     def decode(
@@ -231,9 +235,9 @@ class Arrays(DeviceArrays):
 def _skip_floats(rng: np.random.Generator, count: int) -> None:
     """Advance a ``PCG64`` past ``count`` float32 draws; each 64-bit step yields two."""
     bits: Any = rng.bit_generator
-    kept = bits.state["has_uint32"]
-    if count > kept + 2:
-        steps = (count - kept - 1) // 2
+    buffered = bits.state["has_uint32"]
+    if count > buffered + 2:
+        steps = (count - buffered - 1) // 2
         bits.advance(steps)  # also discards a buffered 32-bit half
-        count -= kept + 2 * steps
+        count -= buffered + 2 * steps
     rng.random(count, np.float32)

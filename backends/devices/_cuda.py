@@ -12,15 +12,15 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool._utils._optional import require
-from dectool.backends.devices import _choice, _driver, _nccl
+from dectool.backends.devices import _driver, _nccl, _visibility
 from dectool.backends.devices._device import (
     Bytes,
-    Collective,
-    Connection,
     Device,
+    DeviceCollective,
+    DeviceConnection,
     DeviceInfo,
     Kernel,
-    Memory,
+    MemoryRegion,
     Ranks,
 )
 from dectool.backends.devices._nvrtc import compile_cubin
@@ -32,7 +32,7 @@ _NO_MEMORY = 2
 _NOT_READY = 600
 
 
-class _Foreign(NamedTuple):
+class _ExternalStream(NamedTuple):
     """Wraps a raw stream handle in the ``__cuda_stream__`` protocol."""
 
     handle: int
@@ -82,7 +82,7 @@ class CudaDevice(Device):
         return require("cupy", extra=extra(), purpose="sending GPU arrays")
 
     @property
-    def _own(self) -> int:
+    def _gpu(self) -> int:
         """The number of this rank's GPU; before the first array, that of the current one."""
         if self._number is None:
             self._number = self._cupy.cuda.runtime.getDevice()
@@ -90,7 +90,7 @@ class CudaDevice(Device):
 
     def _on_gpu(self) -> AbstractContextManager[None]:
         """Return a context in which this rank's GPU is the current one of this thread."""
-        own = self._own
+        own = self._gpu
         return nullcontext() if self._cupy.cuda.runtime.getDevice() == own else _driver.use_gpu(own)
 
     def listed(self) -> int | None:
@@ -111,6 +111,7 @@ class CudaDevice(Device):
 
     @cached_property
     def _function(self) -> Any:
+        """A function that returns a compiled kernel by name; the first use loads the module."""
         module = self._cupy.cuda.Module()
         module.load(compile_cubin(self._cupy))
         return cache(module.get_function)
@@ -153,16 +154,17 @@ class CudaDevice(Device):
         try:
             if library == "torch":
                 torch = sys.modules["torch"]
-                return torch.empty(shape, dtype=getattr(torch, dtype), device=self._own)
+                return torch.empty(shape, dtype=getattr(torch, dtype), device=self._gpu)
             with self._on_gpu():
                 return self._cupy.empty(shape, dtype)
         except Exception as error:
             if "OutOfMemory" not in type(error).__name__:
                 raise
             nbytes = math.prod(shape) * itemsize(dtype)
-            raise self._no_room(f"an array of {dtype}{list(shape)}", nbytes) from error
+            raise self._out_of_memory_error(f"an array of {dtype}{list(shape)}", nbytes) from error
 
-    def _no_room(self, what: str, nbytes: int) -> BackendError:
+    def _out_of_memory_error(self, what: str, nbytes: int) -> BackendError:
+        """Return the error for a failed allocation, with the GPU's free memory."""
         with self._on_gpu():
             free, total = self._cupy.cuda.runtime.memGetInfo()
         return BackendError(
@@ -170,13 +172,13 @@ class CudaDevice(Device):
             f"{total} bytes are free; use smaller buckets or fewer neighbors"
         )
 
-    def memory(self, flat: Any) -> Memory:
+    def memory(self, flat: Any) -> MemoryRegion:
         """Return the memory region of a contiguous array."""
         if isinstance(flat, np.ndarray):
-            return Memory(flat.ctypes.data, flat.nbytes)
+            return MemoryRegion(flat.ctypes.data, flat.nbytes)
         if hasattr(flat, "data_ptr"):
-            return Memory(flat.data_ptr(), flat.numel() * flat.element_size())
-        return Memory(flat.data.ptr, flat.nbytes)
+            return MemoryRegion(flat.data_ptr(), flat.numel() * flat.element_size())
+        return MemoryRegion(flat.data.ptr, flat.nbytes)
 
     def pinned(self, nbytes: int) -> Bytes:
         """Allocate pinned memory from CuPy's pool."""
@@ -193,14 +195,14 @@ class CudaDevice(Device):
         with self._on_gpu():
             if library != "torch":
                 return cuda.get_current_stream()
-            current = sys.modules["torch"].cuda.current_stream(self._own)
-            return cuda.Stream.from_external(_Foreign(current.cuda_stream))
+            current = sys.modules["torch"].cuda.current_stream(self._gpu)
+            return cuda.Stream.from_external(_ExternalStream(current.cuda_stream))
 
     @contextmanager
     def as_program(self, library: str, stream: Any) -> Iterator[None]:
         """Return a context in which a stream is the current one of PyTorch or CuPy."""
         if library == "torch":
-            with use_torch_stream(sys.modules["torch"].cuda.ExternalStream(stream.ptr, self._own)):
+            with use_torch_stream(sys.modules["torch"].cuda.ExternalStream(stream.ptr, self._gpu)):
                 yield
         else:
             with self._on_gpu(), stream:
@@ -239,7 +241,7 @@ class CudaDevice(Device):
             status: int = runtime.eventQuery(event.ptr)
         if status not in (0, _NOT_READY):
             raise BackendError(
-                f"GPU {self._own} has failed: {runtime.CUDARuntimeError(status)}; any earlier "
+                f"GPU {self._gpu} has failed: {runtime.CUDARuntimeError(status)}; any earlier "
                 "kernel may be the cause, which CUDA_LAUNCH_BLOCKING=1 helps to find"
             )
         return status == 0
@@ -258,7 +260,7 @@ class CudaDevice(Device):
 
     # -- work --------------------------------------------------------------------------------------
 
-    def copy(self, to: Memory, source: Memory, stream: Any) -> None:
+    def copy(self, to: MemoryRegion, source: MemoryRegion, stream: Any) -> None:
         """Copy bytes; CUDA infers the direction from the addresses."""
         runtime = self._cupy.cuda.runtime
         if to.nbytes:
@@ -267,19 +269,21 @@ class CudaDevice(Device):
                     to.address, source.address, to.nbytes, runtime.memcpyDefault, stream.ptr
                 )
 
-    def clear(self, memory: Memory, stream: Any) -> None:
+    def clear(self, memory: MemoryRegion, stream: Any) -> None:
         """Set bytes to zero."""
         if memory.nbytes:
             with self._on_gpu():
                 self._cupy.cuda.runtime.memsetAsync(memory.address, 0, memory.nbytes, stream.ptr)
 
-    def launch(self, kernel: Kernel, out: Memory, inputs: Sequence[Memory], stream: Any) -> None:
+    def launch(
+        self, kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion], stream: Any
+    ) -> None:
         """Run a kernel."""
         from dectool.backends.devices._launches import launches  # lazy: imports the compressors
 
         with self._on_gpu(), stream:
             for step in launches(kernel, out, inputs):
-                if isinstance(step, Memory):
+                if isinstance(step, MemoryRegion):
                     self.clear(step, stream)
                 else:
                     self._function(step.name)((step.blocks,), (step.threads,), step.arguments)
@@ -289,14 +293,14 @@ class CudaDevice(Device):
     def identity(self) -> DeviceInfo:
         """Return the GPU's PCI address and model, and the driver and NCCL versions."""
         runtime = self._cupy.cuda.runtime
-        model = runtime.getDeviceProperties(self._own)["name"].decode()
-        bus = str(runtime.deviceGetPCIBusId(self._own))
+        model = runtime.getDeviceProperties(self._gpu)["name"].decode()
+        bus = str(runtime.deviceGetPCIBusId(self._gpu))
         driver = runtime.driverGetVersion()
         return DeviceInfo(
-            bus, model, driver, _nccl.version(), _choice.mig(), _choice.count_candidates()
+            bus, model, driver, _nccl.version(), _visibility.mig(), _visibility.count_candidates()
         )
 
-    def connect(self, ranks: Ranks, members: Sequence[int]) -> Connection:
+    def connect(self, ranks: Ranks, members: Sequence[int]) -> DeviceConnection:
         """Create an NCCL communicator, and connect its collectives.
 
         NCCL connects each algorithm at its first use, which blocks until all ranks make that call,
@@ -307,12 +311,15 @@ class CudaDevice(Device):
         connection = _nccl.NcclConnection(ranks, members, self._on_gpu)
         memory = self.memory(word)
         self.wait(stream, self.record(self.program("array")))  # the pool is ordered by that stream
-        for call in (Collective("all_reduce", "float32"), Collective("broadcast", root=members[0])):
+        for call in (
+            DeviceCollective("all_reduce", "float32"),
+            DeviceCollective("broadcast", root=members[0]),
+        ):
             connection.collective(call, memory, memory, stream)
         self.synchronize(self.record(stream))
         return connection
 
-    def share(self, nbytes: int) -> tuple[Memory, bytes]:
+    def share(self, nbytes: int) -> tuple[MemoryRegion, bytes]:
         """Allocate with ``cudaMalloc``; an IPC handle to pooled memory exposes the whole block.
 
         Raises:
@@ -325,26 +332,26 @@ class CudaDevice(Device):
             except runtime.CUDARuntimeError as error:
                 if error.status != _NO_MEMORY:
                     raise
-                raise self._no_room("shared memory", nbytes) from error
-            return Memory(address, nbytes), runtime.ipcGetMemHandle(address)
+                raise self._out_of_memory_error("shared memory", nbytes) from error
+            return MemoryRegion(address, nbytes), runtime.ipcGetMemHandle(address)
 
-    def reach(self, handle: bytes) -> Memory | None:
+    def reach(self, handle: bytes) -> MemoryRegion | None:
         """Map the memory of another process; ``None`` without peer access to its GPU."""
         runtime = self._cupy.cuda.runtime
         with self._on_gpu(), suppress(runtime.CUDARuntimeError):
-            return Memory(runtime.ipcOpenMemHandle(handle), 0)
+            return MemoryRegion(runtime.ipcOpenMemHandle(handle), 0)
         self.is_done(self.record(self.program("array")))  # raises if the GPU itself has failed
         return None
 
-    def view(self, memory: Memory, dtype: np.dtype[Any], owner: object) -> Any:
+    def view(self, memory: MemoryRegion, dtype: np.dtype[Any], owner: object) -> Any:
         """Return a CuPy view of shared memory."""
         cuda = self._cupy.cuda
         shape = (memory.nbytes // dtype.itemsize,)
         with self._on_gpu():
-            lent = cuda.UnownedMemory(memory.address, memory.nbytes, owner, self._own)
+            lent = cuda.UnownedMemory(memory.address, memory.nbytes, owner, self._gpu)
             return self._cupy.ndarray(shape, dtype, cuda.MemoryPointer(lent, 0))
 
-    def release(self, memory: Memory, *, own: bool) -> None:
+    def release(self, memory: MemoryRegion, *, own: bool) -> None:
         """Free this rank's shared memory, or unmap that of another rank."""
         runtime = self._cupy.cuda.runtime
         with self._on_gpu():

@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 
 MOST_TERMS = 16
-"""Maximum number of terms in one :class:`Sum`; must match `cuda_sums.h`."""
+"""Maximum number of terms in one :class:`WeightedSum`; must match `cuda_sums.h`."""
 
 HANDLE = 64
 """Size of a handle of :meth:`Device.share` [byte]."""
 
 
-class Memory(NamedTuple):
+class MemoryRegion(NamedTuple):
     """A region of device or host memory.
 
     Attributes:
@@ -41,9 +41,9 @@ class Memory(NamedTuple):
     nbytes: int
     allocation: Any = None
 
-    def part(self, start: int, nbytes: int) -> Memory:
+    def part(self, start: int, nbytes: int) -> MemoryRegion:
         """Return the region of ``nbytes`` bytes at offset ``start``."""
-        return Memory(self.address + start, nbytes, self.allocation)
+        return MemoryRegion(self.address + start, nbytes, self.allocation)
 
 
 class DeviceInfo(NamedTuple):
@@ -76,7 +76,7 @@ class DeviceInfo(NamedTuple):
         return f"{self.model}, driver for CUDA {cuda}, {nccl}"
 
 
-class Sum(NamedTuple):
+class WeightedSum(NamedTuple):
     """(zero + Σ weight · term) / divisor, rounded as by :func:`dectool.kernels.weighted_sum`."""
 
     weights: Sequence[float]
@@ -116,10 +116,10 @@ class Decode(NamedTuple):
     weight: float | None = None
 
 
-Kernel = Sum | Convert | Encode | Decode
+Kernel = WeightedSum | Convert | Encode | Decode
 
 
-class Collective(NamedTuple):
+class DeviceCollective(NamedTuple):
     """An NCCL collective; those that do not reduce operate on raw bytes.
 
     There is no mean, because NCCL never offloads it to the reduction units of an NVSwitch (NVLS).
@@ -188,7 +188,7 @@ class Ranks(Protocol):
         """Register a callback to run while the rank waits; it returns its pending receipts."""
 
 
-class Connection(abc.ABC):
+class DeviceConnection(abc.ABC):
     """Asynchronous device-to-device communication with NCCL semantics.
 
     The first send to a rank, and the first receive from one, may block the host until that rank
@@ -200,15 +200,17 @@ class Connection(abc.ABC):
         """Return a context that batches sends and receives, and launches them on exit."""
 
     @abc.abstractmethod
-    def send(self, memory: Memory, rank: int, stream: Any) -> None:
+    def send(self, memory: MemoryRegion, rank: int, stream: Any) -> None:
         """Send to a rank, which must receive the same size; may block outside a group."""
 
     @abc.abstractmethod
-    def receive(self, memory: Memory, rank: int, stream: Any) -> None:
+    def receive(self, memory: MemoryRegion, rank: int, stream: Any) -> None:
         """Receive the next message from a rank."""
 
     @abc.abstractmethod
-    def collective(self, call: Collective, out: Memory, x: Memory, stream: Any) -> None:
+    def collective(
+        self, call: DeviceCollective, out: MemoryRegion, x: MemoryRegion, stream: Any
+    ) -> None:
         """Enqueue a collective; ``out`` may alias ``x``."""
 
     @abc.abstractmethod
@@ -262,7 +264,7 @@ class Device(abc.ABC):
         """
 
     @abc.abstractmethod
-    def memory(self, flat: Any) -> Memory:
+    def memory(self, flat: Any) -> MemoryRegion:
         """Return the memory region of a contiguous device or host array."""
 
     @abc.abstractmethod
@@ -318,11 +320,11 @@ class Device(abc.ABC):
     # -- work --------------------------------------------------------------------------------------
 
     @abc.abstractmethod
-    def copy(self, to: Memory, source: Memory, stream: Any) -> None:
+    def copy(self, to: MemoryRegion, source: MemoryRegion, stream: Any) -> None:
         """Copy bytes, in any direction."""
 
     @abc.abstractmethod
-    def clear(self, memory: Memory, stream: Any) -> None:
+    def clear(self, memory: MemoryRegion, stream: Any) -> None:
         """Set bytes to zero."""
 
     def can_compress(self, compressor: Compressor) -> bool:
@@ -330,7 +332,9 @@ class Device(abc.ABC):
         return True
 
     @abc.abstractmethod
-    def launch(self, kernel: Kernel, out: Memory, inputs: Sequence[Memory], stream: Any) -> None:
+    def launch(
+        self, kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion], stream: Any
+    ) -> None:
         """Launch a kernel, bitwise identical to the CPU kernel; ``out`` is not empty."""
 
     # -- other ranks -------------------------------------------------------------------------------
@@ -340,21 +344,21 @@ class Device(abc.ABC):
         """Return the PCI address, model, and driver and NCCL versions."""
 
     @abc.abstractmethod
-    def connect(self, ranks: Ranks, members: Sequence[int]) -> Connection:
+    def connect(self, ranks: Ranks, members: Sequence[int]) -> DeviceConnection:
         """Connect ranks that have distinct devices; collective over ``members``."""
 
     @abc.abstractmethod
-    def share(self, nbytes: int) -> tuple[Memory, bytes]:
+    def share(self, nbytes: int) -> tuple[MemoryRegion, bytes]:
         """Allocate memory that other ranks of the node can map; return it and its handle."""
 
     @abc.abstractmethod
-    def reach(self, handle: bytes) -> Memory | None:
+    def reach(self, handle: bytes) -> MemoryRegion | None:
         """Map the memory of another rank and return its start; ``None`` if inaccessible."""
 
     @abc.abstractmethod
-    def view(self, memory: Memory, dtype: np.dtype[Any], owner: object) -> Any:
+    def view(self, memory: MemoryRegion, dtype: np.dtype[Any], owner: object) -> Any:
         """Return a flat array over shared memory; it and its views keep ``owner`` alive."""
 
     @abc.abstractmethod
-    def release(self, memory: Memory, *, own: bool) -> None:
+    def release(self, memory: MemoryRegion, *, own: bool) -> None:
         """Release shared memory; the owner may do so only after all other ranks have."""

@@ -21,10 +21,10 @@ import torch
 from dectool._utils import _torch_compat
 from dectool.backends.devices._device import (
     Bytes,
-    Collective,
-    Connection,
+    DeviceCollective,
+    DeviceConnection,
     DeviceInfo,
-    Memory,
+    MemoryRegion,
     Ranks,
 )
 from dectool.backends.devices._torch_connection import GroupConnection, Transfers
@@ -39,11 +39,11 @@ _UNUSED_TAG = 1
 
 
 @final
-class _Stream:
+class _HostStream:
     """An emulated stream: runs work in order, inline if possible and otherwise on a thread.
 
     Attributes:
-        given: Number of work items enqueued.
+        enqueued: Number of work items enqueued.
         done: Number of work items completed.
         error: The first exception that a work item raised.
         changed: Notified after each work item.
@@ -51,22 +51,24 @@ class _Stream:
 
     def __init__(self) -> None:
         self._queue: deque[Callable[[], Any]] = deque()
-        self.given = 0
+        self.enqueued = 0
         self.done = 0
         self.error: Exception | None = None
         self.changed = threading.Condition()
 
     def add(self, work: Callable[[], Any], *, blocks: bool = False) -> None:
+        """Enqueue work; it runs at once if the stream is idle, unless it ``blocks``."""
         with self.changed:
             if blocks or self._queue:
                 self._queue.append(work)
-                self.given += 1
+                self.enqueued += 1
                 if len(self._queue) == 1:
                     threading.Thread(target=self._serve, name="dectool gloo", daemon=True).start()
                 return
         work()
 
     def _serve(self) -> None:
+        """Run the queued work in order, until the queue is empty."""
         while True:
             try:
                 self._queue[0]()
@@ -80,16 +82,16 @@ class _Stream:
                     return
 
 
-class _Event(NamedTuple):
+class _HostEvent(NamedTuple):
     """A stream, and the number of work items enqueued on it when the event was recorded."""
 
-    stream: _Stream
-    given: int
+    stream: _HostStream
+    enqueued: int
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait for the event, at most ``timeout`` seconds; return whether it has completed."""
         with self.stream.changed:
-            return self.stream.changed.wait_for(lambda: self.stream.done >= self.given, timeout)
+            return self.stream.changed.wait_for(lambda: self.stream.done >= self.enqueued, timeout)
 
 
 @final
@@ -100,7 +102,7 @@ class GlooDevice(TorchDevice):
 
     def __init__(self) -> None:
         _FAST.clear()  # an earlier run may have cached NumPy arrays as host arrays
-        self._program = _Stream()
+        self._program = _HostStream()
         self._ranks: Ranks | None = None
 
     @property
@@ -129,7 +131,7 @@ class GlooDevice(TorchDevice):
         """Allocate ordinary, pageable memory."""
         return np.empty(nbytes, np.uint8)
 
-    def view(self, memory: Memory, dtype: np.dtype[Any], owner: object) -> Any:
+    def view(self, memory: MemoryRegion, dtype: np.dtype[Any], owner: object) -> Any:
         """Return a NumPy view of the memory."""
         return self.tensor(memory).numpy().view(dtype)
 
@@ -143,7 +145,7 @@ class GlooDevice(TorchDevice):
 
     def stream(self) -> Any:
         """Return a new stream."""
-        return _Stream()
+        return _HostStream()
 
     def as_program(self, library: str, stream: Any) -> AbstractContextManager[Any]:
         """Return a no-op context, since the program's work runs synchronously."""
@@ -151,7 +153,7 @@ class GlooDevice(TorchDevice):
 
     def record(self, stream: Any) -> Any:
         """Record an event on a stream."""
-        return _Event(stream, stream.given)
+        return _HostEvent(stream, stream.enqueued)
 
     def wait(self, stream: Any, event: Any) -> None:
         """Make a stream wait for an event; on the program's stream, this blocks the host."""
@@ -174,7 +176,7 @@ class GlooDevice(TorchDevice):
 
     def is_done(self, event: Any) -> bool:
         """Return whether an event has completed."""
-        return bool(event.stream.done >= event.given)
+        return bool(event.stream.done >= event.enqueued)
 
     def is_waiting(self, event: Any) -> bool:
         """Return whether an event is still pending."""
@@ -188,7 +190,7 @@ class GlooDevice(TorchDevice):
         """Return an identity based on the process ID: each process is a separate device."""
         return DeviceInfo(f"process {os.getpid()}", "CPU with Gloo", 0, 0, by_torch=True)
 
-    def connect(self, ranks: Ranks, members: Sequence[int]) -> Connection:
+    def connect(self, ranks: Ranks, members: Sequence[int]) -> DeviceConnection:
         """Create a Gloo process group."""
         self._ranks = ranks
         return _GlooConnection(self, ranks, members)
@@ -198,7 +200,7 @@ class GlooDevice(TorchDevice):
 class _GlooConnection(GroupConnection):
     """A process group that checks each call across ranks first, since Gloo aborts on a mismatch."""
 
-    _last: _Event | None = None
+    _last: _HostEvent | None = None
     _aborted = False
 
     def _submit(self, stream: Any, work: Any) -> None:
@@ -208,6 +210,7 @@ class _GlooConnection(GroupConnection):
         self._last = self._device.record(stream)
 
     def _unless_aborted(self, work: Callable[[], None]) -> None:
+        """Run work, unless the group is closed; errors that closing it causes are dropped."""
         try:
             if not self._aborted:
                 work()
@@ -216,13 +219,15 @@ class _GlooConnection(GroupConnection):
                 raise
 
     def _transfer(self, transfers: Transfers) -> None:
+        """Check the sizes of the transfers with each peer, and then run them."""
         sizes: dict[tuple[bool, int], list[int]] = {}
         for sends, memory, peer in transfers:
             sizes.setdefault((sends, peer), []).append(memory.nbytes)
         self._compare(sizes)
         super()._transfer(transfers)
 
-    def _collective(self, call: Collective, into: Memory, source: Memory) -> None:
+    def _collective(self, call: DeviceCollective, into: MemoryRegion, source: MemoryRegion) -> None:
+        """Check that all ranks make the same call, and then run it."""
         others = set(range(self._group.size())) - {self._group.rank()}
         about = call, source.nbytes
         self._compare({(sends, peer): about for sends in (True, False) for peer in others})

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, final
 
 from dectool.backends.devices._arrays import Arrays
-from dectool.backends.devices._device import Memory, Ranks
+from dectool.backends.devices._device import MemoryRegion, Ranks
 from dectool.communicator.arrays._devices import OnDevice, stored_as
 from dectool.errors import BackendError
 
@@ -26,7 +26,7 @@ def room_for(buffers: Sequence[OnDevice]) -> int:
 
 
 @final
-class Sharing:
+class IpcMemory:
     """The shared memory that a rank owns or has mapped; released by the end of the run.
 
     Args:
@@ -35,8 +35,8 @@ class Sharing:
 
     def __init__(self, arrays: Arrays) -> None:
         self._device = arrays.device
-        self._own: dict[bytes, Memory] = {}
-        self._reached: dict[bytes, Memory | None] = {}
+        self._own: dict[bytes, MemoryRegion] = {}
+        self._mapped: dict[bytes, MemoryRegion | None] = {}
         self._retired: dict[bytes, Callable[[], bool]] = {}
 
     def share(self, nbytes: int) -> bytes:
@@ -49,13 +49,13 @@ class Sharing:
         self._own[handle] = memory
         return handle
 
-    def reach(self, handle: bytes) -> Memory | None:
+    def reach(self, handle: bytes) -> MemoryRegion | None:
         """Return the memory of a handle, mapping it if needed; ``None`` if inaccessible."""
         if handle in self._own:
             return self._own[handle]
-        if handle not in self._reached:
-            self._reached[handle] = self._device.reach(handle)
-        return self._reached[handle]
+        if handle not in self._mapped:
+            self._mapped[handle] = self._device.reach(handle)
+        return self._mapped[handle]
 
     def buffers(
         self, handle: bytes, like: Sequence[OnDevice], start: int = 0, owner: object = None
@@ -86,13 +86,13 @@ class Sharing:
 
     def leave(self, handle: bytes) -> None:
         """Unmap the memory of another rank."""
-        memory = self._reached.pop(handle, None)
+        memory = self._mapped.pop(handle, None)
         if memory is not None:
             self._device.release(memory, own=False)
 
     def leave_all(self) -> None:
         """Unmap all memory of other ranks."""
-        for handle in list(self._reached):
+        for handle in list(self._mapped):
             self.leave(handle)
 
     def free_all(self) -> None:
@@ -102,7 +102,7 @@ class Sharing:
 
 
 @dataclass
-class _Slot:
+class _MessageSlot:
     """Memory for one message, and a receipt per reader that completes when it has finished."""
 
     handle: bytes
@@ -110,7 +110,7 @@ class _Slot:
     readers: list[Any]
 
 
-class _Loan:
+class _ReadToken:
     """A token that every view of a message in another rank's memory keeps alive."""
 
 
@@ -124,45 +124,46 @@ class IpcMailbox:
         ranks: The processes.
     """
 
-    def __init__(self, arrays: Arrays, sharing: Sharing, ranks: Ranks) -> None:
+    def __init__(self, arrays: Arrays, sharing: IpcMemory, ranks: Ranks) -> None:
         self._arrays = arrays
         self._sharing = sharing
         self._ranks = ranks
-        self._slots: list[_Slot] = []
-        self._read: deque[tuple[int, bytes, Any]] = deque()
+        self._slots: list[_MessageSlot] = []
+        self._finished_reads: deque[tuple[int, bytes, Any]] = deque()
 
     def write(self, buffers: Sequence[OnDevice], readers: Sequence[int]) -> bytes:
         """Copy buffers to shared memory; return the handle that readers pass to :meth:`read`."""
         streams = self._arrays.streams
         library = buffers[0].package
         streams.refuse_capture(library)
-        slot = self._free(room_for(buffers))
+        slot = self._find_free_slot(room_for(buffers))
         slot.readers = [self._ranks.listen(rank, slot.handle) for rank in readers]
         with streams.on_side_stream(library):
-            room = self._sharing.buffers(slot.handle, buffers)
-            for into, buffer in zip(room, buffers, strict=True):
+            shared = self._sharing.buffers(slot.handle, buffers)
+            for into, buffer in zip(shared, buffers, strict=True):
                 into[...] = buffer
             streams.synchronize(library)
-        self._give_back()
+        self._release_read_slots()
         return slot.handle
 
     def read(self, source: int, handle: bytes, like: Sequence[OnDevice]) -> tuple[OnDevice, ...]:
         """Return views of another rank's buffers, which it does not reuse while they exist."""
         self._arrays.streams.refuse_capture(like[0].package)
-        self._give_back()
-        loan = _Loan()
+        self._release_read_slots()
+        token = _ReadToken()
         stream = self._arrays.streams.current(like[0].package)
-        weakref.finalize(loan, self._read.append, (source, handle, stream))
-        return self._sharing.buffers(handle, like, owner=loan)
+        weakref.finalize(token, self._finished_reads.append, (source, handle, stream))
+        return self._sharing.buffers(handle, like, owner=token)
 
-    def _give_back(self) -> None:
+    def _release_read_slots(self) -> None:
+        """Tell the senders of messages that are no longer referenced to reuse their slots."""
         device = self._arrays.device
-        while self._read:
-            source, handle, stream = self._read.popleft()
+        while self._finished_reads:
+            source, handle, stream = self._finished_reads.popleft()
             device.synchronize(device.record(stream))
             self._ranks.tell(None, source, handle)
 
-    def _free(self, nbytes: int) -> _Slot:
+    def _find_free_slot(self, nbytes: int) -> _MessageSlot:
         """Return a free slot; sizes are rounded up to four significant bits to allow reuse."""
         unit = 1 << max(16, nbytes.bit_length() - 4)
         nbytes = -(-nbytes // unit) * unit
@@ -171,5 +172,5 @@ class IpcMailbox:
             fits = nbytes <= slot.nbytes <= 4 * nbytes
             if fits and all(reader.complete for reader in slot.readers):
                 return slot
-        self._slots.append(_Slot(self._sharing.share(nbytes), nbytes, []))
+        self._slots.append(_MessageSlot(self._sharing.share(nbytes), nbytes, []))
         return self._slots[-1]

@@ -15,8 +15,8 @@ from dectool.backends.devices._device import (
     Decode,
     Encode,
     Kernel,
-    Memory,
-    Sum,
+    MemoryRegion,
+    WeightedSum,
 )
 from dectool.communicator.arrays._layout import itemsize
 from dectool.compression import QSGD, Cast, MinMax8, ScaledSign, TopK
@@ -48,21 +48,21 @@ class Launch(NamedTuple):
     arguments: tuple[Any, ...]
 
 
-Steps = Iterator[Launch | Memory]
+Steps = Iterator[Launch | MemoryRegion]
 """Launches, interleaved with memory regions to be zeroed."""
 
 
-def launches(kernel: Kernel, out: Memory, inputs: Sequence[Memory]) -> Steps:
+def launches(kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion]) -> Steps:
     """Return the steps of a kernel."""
     match kernel:
-        case Sum():
+        case WeightedSum():
             return _sum(kernel, out, inputs)
         case Convert(source, target):
             return _convert(source, target, out, inputs[0])
         case Encode(_, size, dtype) if is_half(dtype):
-            wide, room = _split_room(inputs[1], size)
+            wide, workspace = _split_room(inputs[1], size)
             return chain(
-                _convert(dtype, "float32", wide, inputs[0]), _encode(kernel, out, wide, room)
+                _convert(dtype, "float32", wide, inputs[0]), _encode(kernel, out, wide, workspace)
             )
         case Encode():
             return _encode(kernel, out, *inputs)
@@ -74,24 +74,24 @@ def launches(kernel: Kernel, out: Memory, inputs: Sequence[Memory]) -> Steps:
             return _decode(kernel, out, *inputs)
 
 
-def _encode(kernel: Encode, out: Memory, x: Memory, room: Memory) -> Steps:
+def _encode(kernel: Encode, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion) -> Steps:
     """Return the steps that compress ``x``, which is float32 for half precision."""
     compressor, size, dtype, random = kernel
     match compressor:
         case Cast(half):
             return _convert("float32", half, out, x)
         case MinMax8(block):
-            return _encode_minmax(size, min(block or size, size), dtype, out, x, room)
+            return _encode_minmax(size, min(block or size, size), dtype, out, x, workspace)
         case ScaledSign():
-            return _encode_signs(size, out, x, room)
+            return _encode_signs(size, out, x, workspace)
         case TopK():
-            return _encode_largest(size, compressor.kept(size), dtype, out, x, room)
+            return _encode_largest(size, compressor.kept(size), dtype, out, x, workspace)
         case QSGD():
-            return _encode_levels(compressor, size, random, out, x, room)
+            return _encode_levels(compressor, size, random, out, x, workspace)
     raise AssertionError(f"{kernel} has no launches")
 
 
-def _decode(kernel: Decode, out: Memory, codes: Memory) -> Steps:
+def _decode(kernel: Decode, out: MemoryRegion, codes: MemoryRegion) -> Steps:
     """Return the steps that decompress to ``out``, which is float32 for half precision."""
     compressor, size, dtype, weight = kernel
     match compressor:
@@ -114,17 +114,19 @@ def _decode(kernel: Decode, out: Memory, codes: Memory) -> Steps:
 def room_to_encode(size: int, dtype: str) -> int:
     """Return a workspace size that suffices to compress ``size`` elements in any format [byte]."""
     # Worst case: blocks slightly larger than a tile take two tiles each, including the last one.
-    return _wide_bytes(size) * is_half(dtype) + _STATE + _COUNTS + 32 * _LANES * _many(size, TILE)
+    return (
+        _wide_bytes(size) * is_half(dtype) + _STATE + _COUNTS + 32 * _LANES * _ceil_div(size, TILE)
+    )
 
 
 def _wide_bytes(size: int) -> int:
-    return 16 * _many(size, 4)
+    return 16 * _ceil_div(size, 4)
 
 
-def _split_room(room: Memory, size: int) -> tuple[Memory, Memory]:
+def _split_room(workspace: MemoryRegion, size: int) -> tuple[MemoryRegion, MemoryRegion]:
     """Split a workspace into ``size`` float32 elements and the remainder."""
     used = _wide_bytes(size)
-    return room.part(0, 4 * size), room.part(used, room.nbytes - used)
+    return workspace.part(0, 4 * size), workspace.part(used, workspace.nbytes - used)
 
 
 def _real(dtype: str) -> str:
@@ -132,28 +134,34 @@ def _real(dtype: str) -> str:
 
 
 def _launch(name: str, grid: tuple[int, int], *given: Any) -> Launch:
-    numbers = (argument.address if isinstance(argument, Memory) else argument for argument in given)
+    """Return a launch; regions become their addresses, and integers 64-bit values."""
+    numbers = (
+        argument.address if isinstance(argument, MemoryRegion) else argument for argument in given
+    )
     typed = tuple(
         np.uint64(value) if isinstance(value, int | np.integer) else value for value in numbers
     )
     return Launch(f"dectool_{name}", *grid, typed)
 
 
-def _many(size: int, each: int) -> int:
+def _ceil_div(size: int, each: int) -> int:
     return -(-size // each)
 
 
 def _grid(size: int) -> tuple[int, int]:
-    return min(_many(size, _PACK * THREADS), MOST_BLOCKS), THREADS
+    """Return the blocks and threads for an elementwise kernel on ``size`` elements."""
+    return min(_ceil_div(size, _PACK * THREADS), MOST_BLOCKS), THREADS
 
 
 @cache
 def _terms(wide: str) -> np.dtype[Any]:
+    """Return the dtype of the sum kernel's argument; ``wide`` is the code of its weights."""
     lists = [("address", "u8", (MOST_TERMS,)), ("weight", wide, (MOST_TERMS,))]
     return np.dtype([*lists, ("zero", wide), ("divisor", wide)])
 
 
-def _sum(kernel: Sum, out: Memory, terms: Sequence[Memory]) -> Steps:
+def _sum(kernel: WeightedSum, out: MemoryRegion, terms: Sequence[MemoryRegion]) -> Steps:
+    """Yield the launch of a weighted sum; complex numbers are summed as pairs of reals."""
     real = {"complex64": "float32", "complex128": "float64"}.get(kernel.dtype, kernel.dtype)
     size = out.nbytes // itemsize(real)
     table = np.zeros(1, _terms("f8" if real == "float64" else "f4"))
@@ -164,7 +172,7 @@ def _sum(kernel: Sum, out: Memory, terms: Sequence[Memory]) -> Steps:
     yield _launch(f"cuda_sum_{real}", _grid(size), table, len(terms), out, size)
 
 
-def _convert(source: str, target: str, out: Memory, x: Memory) -> Steps:
+def _convert(source: str, target: str, out: MemoryRegion, x: MemoryRegion) -> Steps:
     size = x.nbytes // itemsize(source)
     name = f"narrow_{target}" if source == "float32" else f"widen_{source}"
     yield _launch(name, _grid(size), x, out, size)
@@ -172,64 +180,74 @@ def _convert(source: str, target: str, out: Memory, x: Memory) -> Steps:
 
 def _tiles(size: int, block: int) -> tuple[int, int]:
     threads = THREADS if block > _PACK * THREADS else _WARP
-    return _many(size, block) * _many(block, _CODED), threads
+    return _ceil_div(size, block) * _ceil_div(block, _CODED), threads
 
 
 def _encode_minmax(
-    size: int, block: int, dtype: str, out: Memory, x: Memory, room: Memory
+    size: int, block: int, dtype: str, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion
 ) -> Steps:
+    """Yield the steps of ``minmax8``; blocks above a tile's size need a pass for their range."""
     grid = _tiles(size, block)
     real = _real(dtype)
     if block > _CODED:
-        yield room
-        yield _launch(f"cuda_minmax_range_{real}", grid, x, room, size, block)
-    yield _launch(f"cuda_minmax_encode_{real}", grid, x, room, out, size, block, KINDS[dtype])
+        yield workspace
+        yield _launch(f"cuda_minmax_range_{real}", grid, x, workspace, size, block)
+    yield _launch(f"cuda_minmax_encode_{real}", grid, x, workspace, out, size, block, KINDS[dtype])
 
 
 def _decode_minmax(
-    size: int, block: int, dtype: str, weight: float | None, out: Memory, codes: Memory
+    size: int, block: int, dtype: str, weight: float | None, out: MemoryRegion, codes: MemoryRegion
 ) -> Steps:
+    """Yield the launch that decodes ``minmax8``, and with a weight adds the scaled result."""
     grid = _tiles(size, block)
     real = _real(dtype)
     added = weight is not None, np.dtype(real).type(1 if weight is None else weight)
     yield _launch(f"cuda_minmax_decode_{real}", grid, codes, out, size, block, KINDS[dtype], *added)
 
 
-def _encode_signs(size: int, out: Memory, x: Memory, room: Memory) -> Steps:
-    tiles = _many(size, TILE)
-    yield _launch("cuda_pack_signs", (tiles, _LANES), x, out, room, size, TILE)
-    yield _launch("cuda_scale_signs", (1, _LANES), x, out, room, size, tiles)
+def _encode_signs(size: int, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion) -> Steps:
+    tiles = _ceil_div(size, TILE)
+    yield _launch("cuda_pack_signs", (tiles, _LANES), x, out, workspace, size, TILE)
+    yield _launch("cuda_scale_signs", (1, _LANES), x, out, workspace, size, tiles)
 
 
-def _encode_largest(size: int, k: int, dtype: str, out: Memory, x: Memory, room: Memory) -> Steps:
-    many = _many(size, _SELECTED)
+def _encode_largest(
+    size: int, k: int, dtype: str, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion
+) -> Steps:
+    """Yield the steps of ``topk``: a radix select of the k-th magnitude, then a compaction."""
+    tile_count = _ceil_div(size, _SELECTED)
     width = place_size(size)
     kind = KINDS[dtype]
     dtype = _real(dtype)
-    state = room.part(0, _STATE)
-    counts = room.part(_STATE, _COUNTS)
-    tiles = room.part(_STATE + _COUNTS, 16 * many)
-    yield room
+    state = workspace.part(0, _STATE)
+    counts = workspace.part(_STATE, _COUNTS)
+    tiles = workspace.part(_STATE + _COUNTS, 16 * tile_count)
+    yield workspace
     for shift in _DIGITS[dtype]:
         yield _launch(f"cuda_histogram_{dtype}", _grid(size), x, size, shift, state, counts)
         yield _launch(f"cuda_pick_{dtype}", (1, THREADS), k, shift, state, counts)
-    yield _launch(f"cuda_count_{dtype}", (many, THREADS), x, size, state, tiles)
-    yield _launch(f"cuda_offsets_{dtype}", (1, THREADS), many, state, tiles)
-    yield _launch(f"cuda_places_{dtype}", (many, _WARP), x, size, state, tiles, out, k, width, kind)
+    yield _launch(f"cuda_count_{dtype}", (tile_count, THREADS), x, size, state, tiles)
+    yield _launch(f"cuda_offsets_{dtype}", (1, THREADS), tile_count, state, tiles)
+    yield _launch(
+        f"cuda_places_{dtype}", (tile_count, _WARP), x, size, state, tiles, out, k, width, kind
+    )
 
 
-def _encode_levels(C: QSGD, size: int, random: Any, out: Memory, x: Memory, room: Memory) -> Steps:
+def _encode_levels(
+    C: QSGD, size: int, random: Any, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion
+) -> Steps:
+    """Yield the steps of ``qsgd``: the norm of each block, then the randomly rounded levels."""
     block = min(C.block or size, size)
     squares = C.norm == "l2"
-    blocks = _many(size, block)
-    tiles = _many(block, TILE)
+    blocks = _ceil_div(size, block)
+    tiles = _ceil_div(block, TILE)
     if tiles > 1:
         grid = blocks * tiles, _LANES
-        yield _launch("cuda_norm_lanes", grid, x, room, size, block, TILE, tiles, squares)
-    yield _launch("cuda_norms", (blocks, _LANES), x, room, out, size, block, tiles, squares)
+        yield _launch("cuda_norm_lanes", grid, x, workspace, size, block, TILE, tiles, squares)
+    yield _launch("cuda_norms", (blocks, _LANES), x, workspace, out, size, block, tiles, squares)
     words = [*divmod(random["state"]["state"], 1 << 64), *divmod(random["state"]["inc"], 1 << 64)]
     generator = np.zeros(1, [("words", "u8", (6,))])
     generator["words"][0] = np.array([*words, random["has_uint32"], random["uinteger"]], np.uint64)
     # Few threads: each skips ahead in the RNG, which costs as much as encoding many elements.
-    grid = _grid(_many(size, 16))
+    grid = _grid(_ceil_div(size, 16))
     yield _launch("cuda_pack_levels", grid, generator, x, out, size, block, C.levels, C.bits)

@@ -8,7 +8,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any, final
 
 from dectool._utils._text import listing
-from dectool.backends.devices._device import Collective, Connection, DeviceInfo, Ranks
+from dectool.backends.devices._device import DeviceCollective, DeviceConnection, DeviceInfo, Ranks
 from dectool.backends.devices._ipc import IpcMailbox
 from dectool.backends.devices._session import Session
 from dectool.backends.devices._streams import Branch
@@ -41,17 +41,17 @@ def transports(rank: int, everyone: Sequence[tuple[int, DeviceInfo]]) -> dict[in
     if len(set(gpus)) > 1 or len({info.by_torch for _, info in everyone}) > 1:
         _check_versions([info for _, info in everyone])
     counted: Counter[Any] = Counter()
-    turns = []
+    index_on_gpu = []
     for gpu in gpus:
-        turns.append(counted[gpu])
+        index_on_gpu.append(counted[gpu])
         counted[gpu] += 1
     mine = everyone[rank][1]
-    between = STAGED if mine.nccl is None else NCCL
+    between_gpus = STAGED if mine.nccl is None else NCCL
 
     def transport(other: int) -> str:
         if gpus[other] == gpus[rank]:  # MIG instances cannot access each other's memory
             return IPC if everyone[other][1].mig == mine.mig and not mine.by_torch else STAGED
-        return between if turns[other] == turns[rank] else STAGED
+        return between_gpus if index_on_gpu[other] == index_on_gpu[rank] else STAGED
 
     return {other: transport(other) for other in range(len(gpus)) if other != rank}
 
@@ -76,13 +76,16 @@ def check_spread(everyone: Sequence[tuple[int, DeviceInfo]]) -> None:
 
 
 def _check_versions(everyone: Sequence[DeviceInfo]) -> None:
-    first: dict[Any, str] = {}
+    """Raise a ``BackendError`` unless all ranks have compatible libraries and drivers."""
+    by_version: dict[Any, str] = {}
     for rank, info in enumerate(everyone):
-        first.setdefault((info.driver // 1000, info.nccl, info.by_torch), f"rank {rank} has {info}")
-    if len(first) > 1:
+        by_version.setdefault(
+            (info.driver // 1000, info.nccl, info.by_torch), f"rank {rank} has {info}"
+        )
+    if len(by_version) > 1:
         raise BackendError(
             "all ranks need the same version of NCCL and drivers of the same major version, but "
-            f"{'; '.join(first.values())}. Install the same versions on all hosts, and CuPy on all "
+            f"{'; '.join(by_version.values())}. Install the same versions on all hosts, and CuPy on all "
             "or none, or set DECTOOL_TRANSPORT=staged"
         )
 
@@ -128,7 +131,7 @@ class Links:
             self.direct = shared or mine[1].nccl is not None
             self.by_themselves = self.direct and not shared
         members = [rank for rank in range(ranks.size) if self.transports.get(rank, NCCL) == NCCL]
-        self._connection: Connection | None = None
+        self._connection: DeviceConnection | None = None
         if len(members) > 1:
             self._connection = session.watchdog.connect(lambda: device.connect(ranks, members))
         self.connected: set[tuple[int, bool]] = set()
@@ -147,13 +150,13 @@ class Links:
         return branch
 
     def collective(
-        self, what: str, calls: Sequence[tuple[Collective, OnDevice, OnDevice]]
+        self, what: str, calls: Sequence[tuple[DeviceCollective, OnDevice, OnDevice]]
     ) -> Branch:
         """Start NCCL's collectives, each with its output and input; return the work."""
         return self.prepare_collective(what, calls)()
 
     def prepare_collective(
-        self, what: str, calls: Sequence[tuple[Collective, OnDevice, OnDevice]]
+        self, what: str, calls: Sequence[tuple[DeviceCollective, OnDevice, OnDevice]]
     ) -> Callable[[], Branch]:
         """Return a function that does :meth:`collective`, any number of times."""
         memory = self._session.arrays.memory
@@ -172,7 +175,10 @@ class Links:
         return launch
 
     @contextmanager
-    def _calling(self, what: str, used: Sequence[OnDevice]) -> Iterator[tuple[Connection, Branch]]:
+    def _calling(
+        self, what: str, used: Sequence[OnDevice]
+    ) -> Iterator[tuple[DeviceConnection, Branch]]:
+        """Yield the connection and a side stream that keeps ``used`` alive, under the watchdog."""
         session = self._session
         library = used[0].package
         streams = session.arrays.streams

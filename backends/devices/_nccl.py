@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, final
 
-from dectool.backends.devices._device import Collective, Connection, Memory, Ranks
+from dectool.backends.devices._device import DeviceCollective, DeviceConnection, MemoryRegion, Ranks
 from dectool.communicator.arrays._layout import itemsize
 from dectool.errors import BackendError
 
@@ -27,7 +27,7 @@ def version() -> int | None:
 
 
 @final
-class NcclConnection(Connection):
+class NcclConnection(DeviceConnection):
     """An NCCL communicator.
 
     Args:
@@ -76,18 +76,20 @@ class NcclConnection(Connection):
             finally:
                 self._nccl.groupEnd()
 
-    def send(self, memory: Memory, rank: int, stream: Any) -> None:
+    def send(self, memory: MemoryRegion, rank: int, stream: Any) -> None:
         """Send bytes."""
         self._communicator.send(*self._arguments(memory, rank, stream))
 
-    def receive(self, memory: Memory, rank: int, stream: Any) -> None:
+    def receive(self, memory: MemoryRegion, rank: int, stream: Any) -> None:
         """Receive bytes."""
         self._communicator.recv(*self._arguments(memory, rank, stream))
 
-    def _arguments(self, memory: Memory, rank: int, stream: Any) -> tuple[int, ...]:
+    def _arguments(self, memory: MemoryRegion, rank: int, stream: Any) -> tuple[int, ...]:
         return memory.address, memory.nbytes, self._nccl.NCCL_UINT8, self._places[rank], stream.ptr
 
-    def collective(self, call: Collective, out: Memory, x: Memory, stream: Any) -> None:
+    def collective(
+        self, call: DeviceCollective, out: MemoryRegion, x: MemoryRegion, stream: Any
+    ) -> None:
         """Enqueue a collective; the element count is that of the smaller buffer."""
         nccl = self._nccl
         communicator = self._communicator

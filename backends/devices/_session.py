@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, final
 from dectool.backends.devices._arrays import Arrays
 from dectool.backends.devices._choice import is_set, transport
 from dectool.backends.devices._device import Device
-from dectool.backends.devices._ipc import Sharing
+from dectool.backends.devices._ipc import IpcMemory
 from dectool.backends.devices._nccl_settings import orders_launches
 from dectool.backends.devices._watchdog import Watchdog
 
@@ -40,7 +40,7 @@ class Session:
         self._everywhere = everywhere
         self._stream: Any = None
         self.arrays = Arrays(device)
-        self.sharing = Sharing(self.arrays)
+        self.sharing = IpcMemory(self.arrays)
         self.watchdog = Watchdog(device, timeout)
         self.arrays.streams.check = self.watchdog.check
         self.links: dict[tuple[int, ...], Links] = {}

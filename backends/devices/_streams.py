@@ -175,6 +175,7 @@ class Streams:
             )
 
     def _forget_finished(self) -> None:
+        """Drop the branches whose work is done, so that their memory can be reused."""
         with self._lock:
             for branches in self._running.values():
                 while branches:

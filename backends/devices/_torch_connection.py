@@ -19,7 +19,7 @@ import torch
 from dectool._utils import _torch_compat
 from dectool.backends._interfaces import choose_interface, choose_route, find_host
 from dectool.backends._jobs._tcp_store import serve_tcp_store
-from dectool.backends.devices._device import Collective, Connection, Memory, Ranks
+from dectool.backends.devices._device import DeviceCollective, DeviceConnection, MemoryRegion, Ranks
 from dectool.errors import BackendError
 
 if TYPE_CHECKING:
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 NO_TIMEOUT = timedelta(days=7)
 """Effectively infinite: dectool's watchdog enforces the timeout."""
 
-Transfers = Sequence[tuple[bool, Memory, int]]
+Transfers = Sequence[tuple[bool, MemoryRegion, int]]
 """(is a send, memory, peer's rank in the group) for each transfer."""
 
 _TOPIC = "the store of a process group"
 
 
-class GroupConnection(Connection):
+class GroupConnection(DeviceConnection):
     """A process group.
 
     Args:
@@ -49,10 +49,10 @@ class GroupConnection(Connection):
     def __init__(self, device: TorchDevice, ranks: Ranks, members: Sequence[int]) -> None:
         self._device = device
         self._places = {rank: place for place, rank in enumerate(members)}
-        self._transfers: list[tuple[bool, Memory, int]] = []
+        self._transfers: list[tuple[bool, MemoryRegion, int]] = []
         self._stream: Any = None
         try:
-            store = _meet(ranks, members)
+            store = _create_store(ranks, members)
             place = self._places[ranks.rank]
             size = len(members)
             self._group = _torch_compat.new_group(store, place, size, device.place, NO_TIMEOUT)
@@ -78,17 +78,19 @@ class GroupConnection(Connection):
         if transfers:
             self._submit(self._stream, partial(self._transfer, transfers))
 
-    def send(self, memory: Memory, rank: int, stream: Any) -> None:
+    def send(self, memory: MemoryRegion, rank: int, stream: Any) -> None:
         """Send as part of a group."""
         self._transfers.append((True, memory, self._places[rank]))
         self._stream = stream
 
-    def receive(self, memory: Memory, rank: int, stream: Any) -> None:
+    def receive(self, memory: MemoryRegion, rank: int, stream: Any) -> None:
         """Receive as part of a group."""
         self._transfers.append((False, memory, self._places[rank]))
         self._stream = stream
 
-    def collective(self, call: Collective, out: Memory, x: Memory, stream: Any) -> None:
+    def collective(
+        self, call: DeviceCollective, out: MemoryRegion, x: MemoryRegion, stream: Any
+    ) -> None:
         """Enqueue a collective on a stream."""
         self._submit(stream, partial(self._collective, call, out, x))
 
@@ -102,7 +104,8 @@ class GroupConnection(Connection):
         for work in _torch_compat.start_transfers(self._group, tensors):
             work.wait()
 
-    def _collective(self, call: Collective, into: Memory, source: Memory) -> None:
+    def _collective(self, call: DeviceCollective, into: MemoryRegion, source: MemoryRegion) -> None:
+        """Run a collective on the current stream; complex numbers count as pairs of reals."""
         dtype = getattr(torch, call.dtype).to_real()
         out = self._device.tensor(into).view(dtype)
         x = out if source[:2] == into[:2] else self._device.tensor(source).view(dtype)
@@ -137,7 +140,7 @@ class GroupConnection(Connection):
         _torch_compat.abort_group(self._group, self._device.place)
 
 
-def _meet(ranks: Ranks, members: Sequence[int]) -> Any:
+def _create_store(ranks: Ranks, members: Sequence[int]) -> Any:
     """Return a ``TCPStore`` on a free port of the first member, which sends out its address.
 
     Ranks of one machine that have a private ``directory`` use a file there, and open no port.

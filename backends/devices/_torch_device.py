@@ -21,15 +21,15 @@ from typing import TYPE_CHECKING, Any, ClassVar, final
 import numpy as np
 
 from dectool._utils._optional import require
-from dectool.backends.devices import _choice, _cuda, _driver
+from dectool.backends.devices import _cuda, _driver, _visibility
 from dectool.backends.devices._device import (
     HANDLE,
     Bytes,
-    Connection,
     Device,
+    DeviceConnection,
     DeviceInfo,
     Kernel,
-    Memory,
+    MemoryRegion,
     Ranks,
 )
 from dectool.communicator.arrays._layout import itemsize
@@ -85,13 +85,15 @@ class TorchDevice(Device):
                 f"for an array of {dtype}{list(shape)}; use smaller buckets or fewer neighbors"
             ) from error
 
-    def memory(self, flat: Any) -> Memory:
+    def memory(self, flat: Any) -> MemoryRegion:
         """Return the region of a contiguous array; its allocation is the array or its storage."""
         if isinstance(flat, np.ndarray):
-            return Memory(flat.ctypes.data, flat.nbytes, flat)
-        return Memory(flat.data_ptr(), flat.numel() * flat.element_size(), flat.untyped_storage())
+            return MemoryRegion(flat.ctypes.data, flat.nbytes, flat)
+        return MemoryRegion(
+            flat.data_ptr(), flat.numel() * flat.element_size(), flat.untyped_storage()
+        )
 
-    def tensor(self, memory: Memory) -> Any:
+    def tensor(self, memory: MemoryRegion) -> Any:
         """Return a flat uint8 tensor over ``memory``, valid as long as ``memory`` is alive."""
         torch = self.torch
         storage = memory.allocation
@@ -105,11 +107,11 @@ class TorchDevice(Device):
 
     # -- work --------------------------------------------------------------------------------------
 
-    def copy(self, to: Memory, source: Memory, stream: Any) -> None:
+    def copy(self, to: MemoryRegion, source: MemoryRegion, stream: Any) -> None:
         """Copy bytes."""
         self.submit(stream, lambda: self.tensor(to).copy_(self.tensor(source), non_blocking=True))
 
-    def clear(self, memory: Memory, stream: Any) -> None:
+    def clear(self, memory: MemoryRegion, stream: Any) -> None:
         """Set bytes to zero."""
         self.submit(stream, lambda: self.tensor(memory).zero_())
 
@@ -117,24 +119,26 @@ class TorchDevice(Device):
         """Return whether the compressor is ``Cast`` or ``MinMax8``."""
         return bool(self._kernels.can_compress(compressor))
 
-    def launch(self, kernel: Kernel, out: Memory, inputs: Sequence[Memory], stream: Any) -> None:
+    def launch(
+        self, kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion], stream: Any
+    ) -> None:
         """Run the operators of a kernel."""
         self.submit(stream, lambda: self._kernels.run(kernel, *map(self.tensor, (out, *inputs))))
 
     # -- other ranks -------------------------------------------------------------------------------
 
-    def share(self, nbytes: int) -> tuple[Memory, bytes]:
+    def share(self, nbytes: int) -> tuple[MemoryRegion, bytes]:
         """Allocate memory that other ranks cannot map, so windows fall back to messages."""
         return self.memory(self.empty((nbytes,), "uint8", "torch")), os.urandom(HANDLE)
 
     def reach(self, handle: bytes) -> None:
         """Return ``None``: the memory of other ranks cannot be mapped."""
 
-    def view(self, memory: Memory, dtype: np.dtype[Any], owner: object) -> Any:
+    def view(self, memory: MemoryRegion, dtype: np.dtype[Any], owner: object) -> Any:
         """Return memory as a flat tensor."""
         return self.tensor(memory).view(getattr(self.torch, dtype.name))
 
-    def release(self, memory: Memory, *, own: bool) -> None:
+    def release(self, memory: MemoryRegion, *, own: bool) -> None:
         """Do nothing: PyTorch frees the memory with its last tensor."""
 
 
@@ -257,10 +261,10 @@ class TorchGpu(TorchDevice):
             major, minor, patch = torch.cuda.nccl.version()[:3]
             nccl = 10000 * major + 100 * minor + patch
         return DeviceInfo(
-            bus, gpu.name, 0, nccl, _choice.mig(), _choice.count_candidates(), by_torch=True
+            bus, gpu.name, 0, nccl, _visibility.mig(), _visibility.count_candidates(), by_torch=True
         )
 
-    def connect(self, ranks: Ranks, members: Sequence[int]) -> Connection:
+    def connect(self, ranks: Ranks, members: Sequence[int]) -> DeviceConnection:
         """Create a process group on NCCL (RCCL on ROCm)."""
         from dectool.backends.devices._torch_connection import GroupConnection
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from dectool.backends.devices._device import Convert, Decode, Encode, Kernel, Sum
+from dectool.backends.devices._device import Convert, Decode, Encode, Kernel, WeightedSum
 from dectool.compression import Cast, Compressor, MinMax8
 from dectool.kernels._minmax import HEADER, LEVELS, minmax8_parts, minmax8_size
 
@@ -26,7 +26,7 @@ def can_compress(compressor: Compressor) -> bool:
 def run(kernel: Kernel, out: Tensor, *inputs: Tensor) -> None:
     """Run a kernel and write its result to ``out``; all tensors are flat uint8."""
     match kernel:
-        case Sum():
+        case WeightedSum():
             _sum(kernel, out, inputs)
         case Convert(source, target):
             _as(out, target).copy_(_as(inputs[0], source))
@@ -61,7 +61,8 @@ def _store(out: Tensor, values: Tensor) -> None:
     out.copy_(values)
 
 
-def _sum(kernel: Sum, out: Tensor, terms: Sequence[Tensor]) -> None:
+def _sum(kernel: WeightedSum, out: Tensor, terms: Sequence[Tensor]) -> None:
+    """Write the weighted sum of the terms to ``out``, computed in at least float32."""
     real = {"complex64": "float32", "complex128": "float64"}.get(kernel.dtype, kernel.dtype)
     result = _as(out, real)
     if list(kernel.weights) == [1.0] and str(kernel.zero) == "-0.0":  # one pass for a mean's terms
@@ -88,7 +89,7 @@ def _chunks(x: Tensor, data: Tensor, block: int | None) -> Iterator[tuple[Tensor
         at += size
 
 
-class _Scale(NamedTuple):
+class _ChunkScale(NamedTuple):
     """As in :mod:`dectool.kernels._minmax`; ``valid`` chunks have codes other than zero."""
 
     scale: Tensor
@@ -98,7 +99,12 @@ class _Scale(NamedTuple):
     valid: Tensor
 
 
-def _scale(low: Tensor, high: Tensor) -> _Scale:
+def _scale(low: Tensor, high: Tensor) -> _ChunkScale:
+    """Return how chunks with these minima and maxima map to codes.
+
+    Huge and tiny ranges are first multiplied by a power of two, ``shift``, so that neither their
+    width nor its reciprocal overflows.
+    """
     exponent = 126 if low.dtype == torch.float32 else 1022
     finite = low.isfinite() & high.isfinite()
     low = low.where(finite, 0.0)
@@ -112,26 +118,35 @@ def _scale(low: Tensor, high: Tensor) -> _Scale:
     width = width + width.clamp(max=1e-7).masked_fill(constant, 1e-7)
     scale = (torch.full_like(width, LEVELS, dtype=torch.float64) / width).to(low.dtype)
     upper = (high * shift * scale).round()
-    return _Scale(scale, upper - LEVELS, shift, constant, finite & upper.isfinite())
+    return _ChunkScale(scale, upper - LEVELS, shift, constant, finite & upper.isfinite())
 
 
 def _encode_minmax(x: Tensor, sent: Tensor) -> None:
+    """Write each row of ``x`` to a row of ``sent``: its minimum and maximum, then its codes."""
     wide = _widen(x)
     # Adding 0.0 turns -0.0 into 0.0; amin and amax may return either zero.
     low = wide.amin(1, keepdim=True) + 0.0
     high = wide.amax(1, keepdim=True) + 0.0
-    by = _scale(low, high)
-    codes = (wide * by.shift).mul_(by.scale).round_().sub_(by.lower).clamp_(0, LEVELS)
-    sent[:, HEADER : HEADER + x.shape[1]] = codes.masked_fill_(~by.valid, 0)
+    scaling = _scale(low, high)
+    codes = (
+        (wide * scaling.shift).mul_(scaling.scale).round_().sub_(scaling.lower).clamp_(0, LEVELS)
+    )
+    sent[:, HEADER : HEADER + x.shape[1]] = codes.masked_fill_(~scaling.valid, 0)
     ends = torch.cat([low, high], 1).to(x.dtype)
     ends = ends.masked_fill(~(low.isfinite() & high.isfinite()), torch.nan)
     sent[:, : 2 * x.element_size()] = ends.view(torch.uint8)
 
 
 def _decode_minmax(sent: Tensor, like: Tensor) -> Tensor:
+    """Return the values of encoded rows; ``like`` has their shape and original dtype."""
     ends = sent[:, : 2 * like.element_size()].flatten().clone().view(like.dtype)
     low, high = _widen(ends).view(-1, 2, 1).unbind(1)
-    by = _scale(low, high)
-    most = torch.finfo(low.dtype).max * by.shift.clamp(max=1)
-    values = sent[:, HEADER : HEADER + like.shape[1]].to(low.dtype).add_(by.lower).div_(by.scale)
-    return torch.where(by.constant, low, values.clamp_(-most, most).div_(by.shift))
+    scaling = _scale(low, high)
+    largest = torch.finfo(low.dtype).max * scaling.shift.clamp(max=1)
+    values = (
+        sent[:, HEADER : HEADER + like.shape[1]]
+        .to(low.dtype)
+        .add_(scaling.lower)
+        .div_(scaling.scale)
+    )
+    return torch.where(scaling.constant, low, values.clamp_(-largest, largest).div_(scaling.shift))

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from dectool import kernels
-from dectool.backends.devices._device import Bytes, Convert, Decode, Encode, Kernel, Sum
+from dectool.backends.devices._device import Bytes, Convert, Decode, Encode, Kernel, WeightedSum
 from dectool.communicator.arrays._arrays import Leaf
 from dectool.communicator.arrays._devices import stored_as
 from dectool.compression import Payload
@@ -20,7 +20,7 @@ def run(kernel: Kernel, out: Bytes, *inputs: Bytes) -> None:
     """Run a kernel on the bytes of its inputs and write the result to ``out``."""
     result: Any
     match kernel:
-        case Sum():
+        case WeightedSum():
             result = _sum(kernel, inputs)
         case Convert(source, target):
             result = narrow(widen(inputs[0].view(stored_as(source)), source), target)
@@ -38,7 +38,7 @@ def run(kernel: Kernel, out: Bytes, *inputs: Bytes) -> None:
     out[:] = result.reshape(-1).view(np.uint8)
 
 
-def _sum(kernel: Sum, terms: Sequence[Bytes]) -> Any:
+def _sum(kernel: WeightedSum, terms: Sequence[Bytes]) -> Any:
     total: Any = kernel.zero
     for weight, term in zip(kernel.weights, terms, strict=True):
         total = total + float(weight) * widen(term.view(stored_as(kernel.dtype)), kernel.dtype)

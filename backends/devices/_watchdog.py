@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple, final
 
-from dectool.backends.devices._device import Connection, Device
+from dectool.backends.devices._device import Device, DeviceConnection
 from dectool.backends.devices._nccl import ADVICE
 from dectool.errors import BackendError, DeadlockError
 
@@ -28,7 +28,7 @@ GRACE = 10.0
 """Time allowed for an abort, and again for the program to notice, before the process exits [s]."""
 
 
-class _Open(NamedTuple):
+class _PendingCall(NamedTuple):
     """An NCCL call in progress, or the event recorded after it."""
 
     what: str
@@ -48,17 +48,17 @@ class Watchdog:
     def __init__(self, device: Device, timeout: float) -> None:
         self._device = device
         self._timeout = timeout
-        self._connections: list[Connection] = []
+        self._connections: list[DeviceConnection] = []
         self._lock = threading.Lock()  # an abort frees what other calls use
-        self._call: _Open | None = None
-        self._transfers: deque[_Open] = deque()
-        self._progress = 0.0
+        self._call: _PendingCall | None = None
+        self._transfers: deque[_PendingCall] = deque()
+        self._progress_at = 0.0
         self._error: tuple[type[Exception], str] | None = None
         self._closed = threading.Event()
-        self._known = threading.Event()
+        self._was_noticed = threading.Event()
         self._thread: threading.Thread | None = None
 
-    def connect(self, connect: Callable[[], Connection]) -> Connection:
+    def connect(self, connect: Callable[[], DeviceConnection]) -> DeviceConnection:
         """Create a connection and start monitoring it."""
         if self._thread is None:
             self._thread = threading.Thread(target=self._watch, name="dectool nccl", daemon=True)
@@ -72,13 +72,15 @@ class Watchdog:
         """Return a context for calls that may block; with a stream, also watch their work."""
         with self._lock:
             self.check()
-            self._call = _Open(what, time.monotonic())
+            self._call = _PendingCall(what, time.monotonic())
             try:
                 yield
             finally:
                 self._call = None
             if stream is not None:
-                self._transfers.append(_Open(what, time.monotonic(), self._device.record(stream)))
+                self._transfers.append(
+                    _PendingCall(what, time.monotonic(), self._device.record(stream))
+                )
 
     def check(self) -> None:
         """Raise if the connections were aborted.
@@ -88,28 +90,29 @@ class Watchdog:
             DeadlockError: A transfer has timed out.
         """
         if self._error is not None:
-            self._known.set()
+            self._was_noticed.set()
             kind, text = self._error
             raise kind(text)
 
     def close(self) -> None:
         """Abort all transfers, which unblocks everything that waits for them."""
         self._closed.set()
-        self._known.set()
+        self._was_noticed.set()
         if self._connections:
             self._abort()
 
     def _watch(self) -> None:
+        """Poll for a fault; then abort the connections, and exit unless the program notices."""
         while self._error is None:
             if self._closed.wait(PAUSE):
                 return
             try:
-                self._error = self._fault()
+                self._error = self._find_fault()
             except Exception as error:  # e.g. a sticky CUDA error; must not end this thread
                 self._error = BackendError, f"cannot query the transfers of the GPU: {error!r}"
         if not self._abort():
             why = "NCCL cannot be aborted"
-        elif not self._known.wait(GRACE):
+        elif not self._was_noticed.wait(GRACE):
             why = f"The program has not noticed within {GRACE:g} s"
         else:
             return
@@ -117,13 +120,14 @@ class Watchdog:
         # sys.exit would end only this thread.
         os._exit(1)
 
-    def _fault(self) -> tuple[type[Exception], str] | None:
+    def _find_fault(self) -> tuple[type[Exception], str] | None:
+        """Return the type and text of the error for a failed or overdue transfer, if any."""
         now = time.monotonic()
         oldest = self._call
         # Without the lock: a call may block because the GPU has failed, which only a query shows.
         while self._transfers and not self._device.is_waiting(self._transfers[0].event):
             self._transfers.popleft()
-            self._progress = now
+            self._progress_at = now
         if self._lock.acquire(timeout=PAUSE):
             try:
                 oldest = self._transfers[0] if self._transfers else None
@@ -138,7 +142,7 @@ class Watchdog:
                     f"NCCL lost the connection to another rank{during}: {failures[0]}; this "
                     "rank's latest results are not valid"
                 )
-        if oldest is not None and now - max(oldest.since, self._progress) > self._timeout:
+        if oldest is not None and now - max(oldest.since, self._progress_at) > self._timeout:
             return DeadlockError, (
                 f"{oldest.what} did not complete on the GPU within timeout={self._timeout:g} s; "
                 "this rank's latest results are not valid. All ranks must start the same "

@@ -19,7 +19,7 @@ import numpy as np
 
 from dectool._io._json import from_json, to_json
 from dectool.backends.devices import Links
-from dectool.backends.devices._device import Collective, DeviceInfo
+from dectool.backends.devices._device import DeviceCollective, DeviceInfo
 from dectool.communicator import Message, Pending
 from dectool.communicator.arrays._packing import Layout, Scratch, same_layout
 
@@ -78,7 +78,11 @@ def _restore_identity(content: object) -> object:
 
 
 def run_collective(
-    ops: ElasticOperations, call: Collective, name: str, buffers: Sequence[Any], layout: Layout
+    ops: ElasticOperations,
+    call: DeviceCollective,
+    name: str,
+    buffers: Sequence[Any],
+    layout: Layout,
 ) -> Sequence[Any] | None:
     """Return the results of a collective on the devices; ``None`` if ranks share a GPU.
 

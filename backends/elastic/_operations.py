@@ -18,7 +18,7 @@ from dectool.backends._jobs._report import deadlock
 from dectool.backends.bulk._operations import StreamingOperations
 from dectool.backends.bulk._receiving import IncomingTransfer
 from dectool.backends.bulk._sending import Transfer
-from dectool.backends.devices._device import Collective
+from dectool.backends.devices._device import DeviceCollective
 from dectool.backends.elastic._devices import run_collective
 from dectool.backends.elastic._peers import PENDING, WorkerReceipt
 from dectool.backends.elastic._windows import MessageStore
@@ -213,7 +213,7 @@ class ElasticOperations(StreamingOperations):
         self, buffers: Sequence[Buffer], layout: Layout, op: str, algorithm: str
     ) -> Sequence[Buffer]:
         """Return the reduction over all ranks."""
-        call = Collective("all_reduce")
+        call = DeviceCollective("all_reduce")
         name = f"allreduce({op})"
         done = None
         if are_on_device(buffers):
@@ -225,7 +225,7 @@ class ElasticOperations(StreamingOperations):
 
     def broadcast(self, buffers: Sequence[Buffer], layout: Layout, root: int) -> Sequence[Buffer]:
         """Return the value of rank ``root``."""
-        call = Collective("broadcast", root=root)
+        call = DeviceCollective("broadcast", root=root)
         name = f"broadcast(root={root})"
         done = None
         if are_on_device(buffers):
@@ -237,7 +237,9 @@ class ElasticOperations(StreamingOperations):
         """Return one row per rank, with its value."""
         done = None
         if are_on_device(buffers):
-            done = run_collective(self, Collective("all_gather"), "allgather", buffers, layout)
+            done = run_collective(
+                self, DeviceCollective("all_gather"), "allgather", buffers, layout
+            )
             buffers = done or all_of_host(buffers)
         return done or super().allgather(buffers, layout)
 
@@ -245,7 +247,7 @@ class ElasticOperations(StreamingOperations):
         self, buffers: Sequence[Buffer], layout: Layout, op: str
     ) -> Sequence[Buffer]:
         """Return the reduction of all ranks' rows for this one."""
-        call = Collective("reduce_scatter")
+        call = DeviceCollective("reduce_scatter")
         name = f"reduce_scatter({op})"
         done = None
         if are_on_device(buffers):

@@ -103,7 +103,7 @@ def test_an_error_of_the_gpu_during_a_blocked_call_is_no_deadlock():
     with watchdog.calling("the first", "stream"):
         pass
     with watchdog.calling("the second"), pytest.raises(ZeroDivisionError):
-        watchdog._fault()
+        watchdog._find_fault()
 
 
 @slow

@@ -13,8 +13,8 @@ import torch
 
 import dectool
 from dectool import compression, optim
-from dectool.backends.devices import _choice, _torch_kernels, _twins
-from dectool.backends.devices._device import Convert, Decode, DeviceInfo, Encode, Sum
+from dectool.backends.devices import _choice, _torch_kernels, _twins, _visibility
+from dectool.backends.devices._device import Convert, Decode, DeviceInfo, Encode, WeightedSum
 from dectool.backends.devices._links import transports
 from dectool.errors import BackendError, ContractError, DeadlockError
 from dectool.kernels._casts import widen
@@ -152,10 +152,10 @@ def compare(kernel, out, *inputs, dtype=None):
 @pytest.mark.parametrize("dtype", FLOATS)
 def test_sums_have_the_bits_of_the_host(dtype):
     x, y, z = (numbers(1001, dtype, seed, SPECIAL[seed:]) for seed in range(3))
-    compare(Sum([0.2, 1.0, -1 / 3], dtype), x, x, y, z, dtype=dtype)
-    compare(Sum([1.0, 1.0], dtype, -0.0, 3), x, y, z, dtype=dtype)
-    compare(Sum([1.0], dtype, -0.0, 3), x, x, dtype=dtype)
-    compare(Sum([1.0], dtype), x, x, dtype=dtype)
+    compare(WeightedSum([0.2, 1.0, -1 / 3], dtype), x, x, y, z, dtype=dtype)
+    compare(WeightedSum([1.0, 1.0], dtype, -0.0, 3), x, y, z, dtype=dtype)
+    compare(WeightedSum([1.0], dtype, -0.0, 3), x, x, dtype=dtype)
+    compare(WeightedSum([1.0], dtype), x, x, dtype=dtype)
     if x.itemsize == 2:
         compare(Convert("float32", dtype), x, numbers(1001, "float32", 0, SPECIAL), dtype=dtype)
 
@@ -188,15 +188,15 @@ def test_the_choice_of_a_device(monkeypatch, tmp_path, installed, request_, amd,
         (tmp_path / str(number)).mkdir()
         (tmp_path / str(number) / "gpu_id").write_text(f"{number}\n")
     (tmp_path / "kfd").touch()
-    monkeypatch.setattr(_choice, "NODES", tmp_path)
-    monkeypatch.setattr(_choice, "AMD_TOPOLOGY", tmp_path)
+    monkeypatch.setattr(_visibility, "NODES", tmp_path)
+    monkeypatch.setattr(_visibility, "AMD_TOPOLOGY", tmp_path)
     monkeypatch.setattr(_choice, "_is_installed", installed.__contains__)
     monkeypatch.setattr(_choice, "_check_cupy", lambda: True)
     monkeypatch.setattr(os, "environ", {"DECTOOL_TRANSPORT": request_})
     assert type(_choice.own_device()).__name__ == expected
-    assert _choice.visible({}, tmp_path) == ["0", "1"][:amd]
+    assert _visibility.visible({}, tmp_path) == ["0", "1"][:amd]
     environment = {"HIP_VISIBLE_DEVICES": "4,5"}
-    _choice.claim_gpu(1, environment, tmp_path)
+    _visibility.claim_gpu(1, environment, tmp_path)
     assert environment == {"HIP_VISIBLE_DEVICES": "5" if amd else "4,5"}
     monkeypatch.setattr(os, "environ", {"DECTOOL_DEVICE": "checking", "HOME": str(tmp_path)})
     _choice.select_gpu(0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dectool import compression, kernels
-from dectool.backends.devices._device import Sum
+from dectool.backends.devices._device import WeightedSum
 from tests.kernels.test_cuda_bodies import *  # noqa: F403 (all of its tests, with another device)
 from tests.kernels.test_cuda_bodies import check, check_codes, numbers
 
@@ -19,4 +19,9 @@ def test_codes_of_many_blocks_at_once(cuda, name):
 
 def test_a_sum_of_many_blocks_at_once(cuda):
     terms, weights = [numbers(LARGE, "float32", seed) for seed in range(3)], [0.2, 1 / 3, -0.7]
-    check(cuda, Sum(weights, "float32"), terms, kernels.weighted_sum(weights, terms, "float32"))
+    check(
+        cuda,
+        WeightedSum(weights, "float32"),
+        terms,
+        kernels.weighted_sum(weights, terms, "float32"),
+    )

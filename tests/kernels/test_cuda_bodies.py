@@ -13,7 +13,7 @@ import pytest
 
 from dectool import kernels
 from dectool.backends.devices._arrays import _skip_floats
-from dectool.backends.devices._device import Convert, Decode, Encode, Sum
+from dectool.backends.devices._device import Convert, Decode, Encode, WeightedSum
 from dectool.backends.devices._launches import room_to_encode
 from dectool.communicator.arrays._arrays import Leaf
 from dectool.compression import QSGD, Cast, MinMax8, ScaledSign, TopK
@@ -79,7 +79,7 @@ def test_weighted_sums(cuda, dtype, size, monkeypatch):
     weights = [0.2, 1 / 3, -0.7, 1e-3, 0.5]
     with np.errstate(all="ignore"):
         expected = kernels.weighted_sum(weights, terms, dtype)
-    check(cuda, Sum(weights, dtype), terms, expected, dtype)
+    check(cuda, WeightedSum(weights, dtype), terms, expected, dtype)
 
 
 @pytest.mark.slow
@@ -87,10 +87,10 @@ def test_weighted_sums(cuda, dtype, size, monkeypatch):
 def test_products_quotients_and_plain_sums(cuda, dtype):
     x, y = (numbers(1001, dtype, seed, SPECIAL) for seed in range(2))
     with np.errstate(all="ignore"):
-        check(cuda, Sum([0.3], dtype, -0.0), [x], kernels.scale(x, 0.3, dtype), dtype)
-        check(cuda, Sum([1.0], dtype, -0.0, 3), [x], kernels.divide(x, 3, dtype), dtype)
+        check(cuda, WeightedSum([0.3], dtype, -0.0), [x], kernels.scale(x, 0.3, dtype), dtype)
+        check(cuda, WeightedSum([1.0], dtype, -0.0, 3), [x], kernels.divide(x, 3, dtype), dtype)
         total = kernels.combine("sum", x, y, dtype)
-        check(cuda, Sum([1.0, 1.0], dtype, -0.0), [x, y], total, dtype)
+        check(cuda, WeightedSum([1.0, 1.0], dtype, -0.0), [x, y], total, dtype)
 
 
 @pytest.mark.slow

@@ -21,7 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dectool.backends._cache import cache_folder
-from dectool.backends.devices._choice import has_device
+from dectool.backends.devices._visibility import has_device
 from dectool.errors import BackendError
 
 NAME = "libfabric.so.1"

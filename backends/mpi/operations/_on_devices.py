@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, final
 from dectool._utils._text import listing
 from dectool._utils._unpickling import unpickle
 from dectool.backends.devices import Links
-from dectool.backends.devices._device import TRANSFER, Collective
+from dectool.backends.devices._device import TRANSFER, DeviceCollective
 from dectool.backends.devices._links import IPC, NCCL, STAGED
 from dectool.backends.devices._streams import Branch, Streams
 from dectool.backends.mpi.messages._objects import post_object
@@ -181,7 +181,7 @@ class DeviceMessages:
 
     def collective(
         self,
-        call: Collective,
+        call: DeviceCollective,
         buffers: Sequence[Any],
         layout: Layout,
         channel: Channel,
@@ -206,7 +206,7 @@ class DeviceMessages:
 
     def prepare(
         self,
-        call: Collective,
+        call: DeviceCollective,
         buffers: Sequence[Any],
         results: Sequence[Any],
         layout: Layout,

@@ -16,7 +16,7 @@ import numpy as np
 from dectool.backends.bulk._operations import StreamingOperations, is_large
 from dectool.backends.bulk._receiving import IncomingTransfer
 from dectool.backends.bulk._sending import Transfer
-from dectool.backends.devices._device import Collective
+from dectool.backends.devices._device import DeviceCollective
 from dectool.backends.devices._links import NCCL
 from dectool.backends.mpi.memory._shareable import shareable_like
 from dectool.backends.mpi.memory._shared_buffers import BUSY, WAITING, describe
@@ -45,9 +45,9 @@ from dectool.kernels._room import empty_message
 if TYPE_CHECKING:
     from dectool.topology import Topology
 
-_ALL_GATHER = Collective("all_gather")
-_ALL_REDUCE = Collective("all_reduce")
-_REDUCE_SCATTER = Collective("reduce_scatter")
+_ALL_GATHER = DeviceCollective("all_gather")
+_ALL_REDUCE = DeviceCollective("all_reduce")
+_REDUCE_SCATTER = DeviceCollective("reduce_scatter")
 
 
 @final
@@ -228,7 +228,12 @@ class MPIOperations(StreamingOperations):
         return self._devices.round(data, steps, layout, channel, self.kept.setdefault("spare", {}))
 
     def _by_nccl(
-        self, call: Collective, operation: str, buffers: Sequence[Any], layout: Layout, op: str = ""
+        self,
+        call: DeviceCollective,
+        operation: str,
+        buffers: Sequence[Any],
+        layout: Layout,
+        op: str = "",
     ) -> Sequence[Buffer] | None:
         """Run a native NCCL collective; return ``None`` if message rounds must be used."""
         if not self.has_native_collectives(buffers):
@@ -249,7 +254,7 @@ class MPIOperations(StreamingOperations):
         """Return the value of rank ``root``."""
         done = None
         if are_on_device(buffers):
-            call = Collective("broadcast", root=root)
+            call = DeviceCollective("broadcast", root=root)
             done = self._by_nccl(call, f"broadcast(root={root})", buffers, layout)
         return super().broadcast(buffers, layout, root) if done is None else done
 

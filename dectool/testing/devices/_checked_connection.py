@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool.backends.devices._device import TRANSFER, Bytes, Collective, Connection, Memory, Ranks
+from dectool.backends.devices._device import (
+    TRANSFER,
+    Bytes,
+    DeviceCollective,
+    DeviceConnection,
+    MemoryRegion,
+    Ranks,
+)
 from dectool.communicator.arrays._devices import stored_as
 from dectool.errors import BackendError
 from dectool.kernels._casts import narrow, widen
@@ -73,7 +80,7 @@ Mark = tuple[PendingWork, int]
 
 
 @final
-class CheckedConnection(Connection):
+class CheckedConnection(DeviceConnection):
     """Transfers between checking devices, by the processes; data move while a rank waits.
 
     All connections between two ranks share one queue, so a different order is an error. As with
@@ -87,7 +94,7 @@ class CheckedConnection(Connection):
 
     def __init__(self, device: CheckingDevice, ranks: Ranks, members: Sequence[int]) -> None:
         self._device, self._ranks, self._members = device, ranks, members
-        self._group: list[tuple[str, Memory, int, PendingWork]] | None = None
+        self._group: list[tuple[str, MemoryRegion, int, PendingWork]] | None = None
         self._leaving: dict[PendingWork, int] = {}
         self._error: RuleError | None = None
         self._aborted = self._is_stuck = False
@@ -100,7 +107,7 @@ class CheckedConnection(Connection):
         Raises:
             RuleError: They are on several streams.
         """
-        group: list[tuple[str, Memory, int, PendingWork]] = []
+        group: list[tuple[str, MemoryRegion, int, PendingWork]] = []
         self._group = group
         try:
             yield
@@ -123,15 +130,17 @@ class CheckedConnection(Connection):
         sizes = [(rank, memory.nbytes) for kind, memory, rank, _ in group if kind == "receive"]
         self._call("group", "send", stream, sends, sizes, store)
 
-    def send(self, memory: Memory, rank: int, stream: Any) -> None:
+    def send(self, memory: MemoryRegion, rank: int, stream: Any) -> None:
         """Send as part of a group."""
         self._join("send", memory, rank, stream)
 
-    def receive(self, memory: Memory, rank: int, stream: Any) -> None:
+    def receive(self, memory: MemoryRegion, rank: int, stream: Any) -> None:
         """Receive as part of a group."""
         self._join("receive", memory, rank, stream)
 
-    def collective(self, call: Collective, out: Memory, x: Memory, stream: Any) -> None:
+    def collective(
+        self, call: DeviceCollective, out: MemoryRegion, x: MemoryRegion, stream: Any
+    ) -> None:
         """Send the input to all ranks, and compute the output from theirs."""
         mine, into, me = self._access(x, stream), self._access(out, stream), self._ranks.rank
         others = [rank for rank in self._members if rank != me]
@@ -158,11 +167,11 @@ class CheckedConnection(Connection):
         """Send and receive nothing more."""
         self._aborted = True
 
-    def _access(self, memory: Memory, stream: PendingWork) -> Callable[[], Bytes]:
+    def _access(self, memory: MemoryRegion, stream: PendingWork) -> Callable[[], Bytes]:
         self._device.misaligned += memory.nbytes if memory.address % 16 else 0
         return self._device.access(memory, stream)
 
-    def _join(self, kind: str, memory: Memory, rank: int, stream: Any) -> None:
+    def _join(self, kind: str, memory: MemoryRegion, rank: int, stream: Any) -> None:
         if self._group is None:
             raise RuleError(
                 f"{kind} without a group: it blocks until the other rank makes the matching call, "
@@ -227,7 +236,7 @@ class CheckedConnection(Connection):
 
 
 @np.errstate(all="ignore")
-def _reduce(rows: Bytes, call: Collective) -> Bytes:
+def _reduce(rows: Bytes, call: DeviceCollective) -> Bytes:
     """Reduce as NCCL does: in the dtype, and in an order of its own."""
     total: Any = 0.0
     for row in rows[::-1]:

@@ -29,15 +29,15 @@ from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
-from dectool.backends.devices import _choice, _twins
+from dectool.backends.devices import _twins, _visibility
 from dectool.backends.devices._device import (
     HANDLE,
     Bytes,
-    Connection,
     Device,
+    DeviceConnection,
     DeviceInfo,
     Kernel,
-    Memory,
+    MemoryRegion,
     Ranks,
 )
 from dectool.backends.mpi.memory._shared_memory import MemoryHandle, SharedMemory, attach
@@ -116,7 +116,7 @@ class CheckingDevice(Device):
     def initialize(cls) -> list[str]:
         """Return the list of devices, and fix it, as ``torch.cuda.is_available()`` does."""
         if CheckingDevice._list is None:
-            CheckingDevice._list = _choice.visible(os.environ)
+            CheckingDevice._list = _visibility.visible(os.environ)
         return CheckingDevice._list
 
     @classmethod
@@ -178,7 +178,7 @@ class CheckingDevice(Device):
         """Return memory of the host."""
         return np.full(nbytes, STALE, np.uint8)
 
-    def memory(self, flat: Any) -> Memory:
+    def memory(self, flat: Any) -> MemoryRegion:
         """Return where an array lies, and to which allocation that belongs.
 
         Raises:
@@ -191,12 +191,14 @@ class CheckingDevice(Device):
                 "arrays"
             )
         if is_tensor:
-            return Memory(flat.data_ptr(), flat.nbytes, self._allocation(flat.untyped_storage()))
+            return MemoryRegion(
+                flat.data_ptr(), flat.nbytes, self._allocation(flat.untyped_storage())
+            )
         root = flat
         while isinstance(root.base, np.ndarray):
             root = root.base
         allocation = getattr(root.base, "allocation", None) or self._allocation(root)
-        return Memory(flat.ctypes.data, flat.nbytes, allocation)
+        return MemoryRegion(flat.ctypes.data, flat.nbytes, allocation)
 
     def _allocation(self, owner: Any) -> _TrackedAllocation:
         known, key = self._allocations, id(owner)
@@ -204,7 +206,7 @@ class CheckingDevice(Device):
             known[key] = _TrackedAllocation(owner, partial(known.pop, key))
         return known[key]
 
-    def access(self, memory: Memory, stream: PendingWork) -> Callable[[], Bytes]:
+    def access(self, memory: MemoryRegion, stream: PendingWork) -> Callable[[], Bytes]:
         """Return the function by which work that is given to a stream now gets bytes later."""
         allocation = memory.allocation
         if stream is self._program:
@@ -215,7 +217,7 @@ class CheckingDevice(Device):
         # The memory of a graph stays with it.
         return partial(self._bytes, memory, None if self.graph is None else allocation.owner())
 
-    def _bytes(self, memory: Memory, kept: Any) -> Bytes:
+    def _bytes(self, memory: MemoryRegion, kept: Any) -> Bytes:
         if memory.allocation.owner() is None:
             raise RuleError(
                 f"{memory.nbytes} bytes of memory were freed before the work that uses them "
@@ -293,19 +295,21 @@ class CheckingDevice(Device):
 
     # -- work --------------------------------------------------------------------------------------
 
-    def copy(self, to: Memory, source: Memory, stream: Any) -> None:
+    def copy(self, to: MemoryRegion, source: MemoryRegion, stream: Any) -> None:
         """Copy bytes."""
         self._do(stream, np.copyto, to, source)
 
-    def clear(self, memory: Memory, stream: Any) -> None:
+    def clear(self, memory: MemoryRegion, stream: Any) -> None:
         """Set bytes to zero."""
         self._do(stream, lambda data: data.fill(0), memory)
 
-    def launch(self, kernel: Kernel, out: Memory, inputs: Sequence[Memory], stream: Any) -> None:
+    def launch(
+        self, kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion], stream: Any
+    ) -> None:
         """Run the twin of a kernel."""
         self._do(stream, partial(_twins.run, kernel), out, *inputs)
 
-    def _do(self, stream: PendingWork, function: Callable[..., None], *used: Memory) -> None:
+    def _do(self, stream: PendingWork, function: Callable[..., None], *used: MemoryRegion) -> None:
         accesses = [self.access(memory, stream) for memory in used]
 
         def work() -> None:
@@ -323,29 +327,31 @@ class CheckingDevice(Device):
     def identity(self) -> DeviceInfo:
         """Return the number of the device; it has no versions."""
         bus = self.initialize()[self._current] if self._number is None else str(self._number)
-        offered = _choice.count_candidates() if self._number is None else 1
+        offered = _visibility.count_candidates() if self._number is None else 1
         return DeviceInfo(bus, "checking device", 0, 0, offered=offered)
 
-    def connect(self, ranks: Ranks, members: Sequence[int]) -> Connection:
+    def connect(self, ranks: Ranks, members: Sequence[int]) -> DeviceConnection:
         """Send by the processes."""
         self.nccl_calls["connect"] += 1
         return CheckedConnection(self, ranks, members)
 
-    def share(self, nbytes: int) -> tuple[Memory, bytes]:
+    def share(self, nbytes: int) -> tuple[MemoryRegion, bytes]:
         """Return memory that other processes can map."""
         shared = SharedMemory(nbytes)
         ctypes.memset(shared.map, STALE, nbytes)
         return self._mapped(shared.map, shared), _PLACE.pack(*shared.place).ljust(HANDLE)
 
-    def reach(self, handle: bytes) -> Memory | None:
+    def reach(self, handle: bytes) -> MemoryRegion | None:
         """Map the memory of another process."""
         return self._mapped(attach(MemoryHandle(*_PLACE.unpack_from(handle))), None)
 
-    def _mapped(self, buffer: Any, shared: SharedMemory | None) -> Memory:
+    def _mapped(self, buffer: Any, shared: SharedMemory | None) -> MemoryRegion:
         self._shared[ctypes.addressof(buffer)] = buffer, shared
-        return Memory(ctypes.addressof(buffer), len(buffer), self._allocation(buffer))
+        return MemoryRegion(ctypes.addressof(buffer), len(buffer), self._allocation(buffer))
 
-    def view(self, memory: Memory, dtype: np.dtype[Any], owner: object) -> np.ndarray[Any, Any]:
+    def view(
+        self, memory: MemoryRegion, dtype: np.dtype[Any], owner: object
+    ) -> np.ndarray[Any, Any]:
         """Return memory as an array of NumPy."""
         if not memory.nbytes:
             return np.empty(0, dtype)
@@ -356,7 +362,7 @@ class CheckingDevice(Device):
         )
         return np.asarray(base)
 
-    def release(self, memory: Memory, *, own: bool) -> None:
+    def release(self, memory: MemoryRegion, *, own: bool) -> None:
         """Unmap memory; others that still read this rank's own find stale bytes."""
         buffer, _ = self._shared.pop(memory.address)
         if own:

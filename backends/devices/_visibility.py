@@ -1,0 +1,81 @@
+"""Which GPUs a process can see, read without importing a GPU library."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, MutableMapping
+from pathlib import Path
+
+NODES = Path("/dev")
+"""Directory with a device file for each NVIDIA GPU; in a container, for each GPU assigned to it."""
+AMD_TOPOLOGY = Path("/sys/class/kfd/kfd/topology/nodes")
+"""Directory with an entry for each processor known to ROCm; CPUs have ``gpu_id`` 0."""
+_offered = 1
+
+
+def has_device() -> bool:
+    """Return whether this process may have a device, without importing a GPU library."""
+    return os.environ.get("DECTOOL_DEVICE", "cuda") != "cuda" or bool(visible(os.environ))
+
+
+def count_amd() -> int:
+    """Return the number of AMD GPUs; 0 if the machine has an NVIDIA GPU."""
+    if not (NODES / "kfd").exists() or any(NODES.glob("nvidia[0-9]*")):
+        return 0
+    return sum(path.read_text().strip() != "0" for path in AMD_TOPOLOGY.glob("*/gpu_id"))
+
+
+def visible(environment: Mapping[str, str], nodes: Path = NODES) -> list[str]:
+    """Return the GPUs that a process may use, as ``CUDA_VISIBLE_DEVICES`` would list them."""
+    given = environment.get(_list_variable(environment))
+    if given is None:
+        count = len(list(nodes.glob("nvidia[0-9]*"))) or count_amd()
+        if lower := environment.get("ROCR_VISIBLE_DEVICES"):  # set by Slurm; HIP indexes into it
+            count = min(count, len(lower.split(",")))
+        return [str(number) for number in range(count)]
+    names = (name.strip() for name in given.split(","))
+    return [name for name in names if name and not name.startswith("-")]
+
+
+def _list_variable(environment: Mapping[str, str]) -> str:
+    """Return the variable that lists the GPUs; ROCm reads CUDA's unless its own is set."""
+    is_hip = "HIP_VISIBLE_DEVICES" in environment and count_amd()
+    return "HIP_VISIBLE_DEVICES" if is_hip else "CUDA_VISIBLE_DEVICES"
+
+
+def mig() -> str:
+    """Return the name of this process's MIG instance, if it has one; it can use only the first."""
+    return "".join(name for name in visible(os.environ)[:1] if name.startswith("MIG-"))
+
+
+def record_candidates() -> None:
+    """Remember how many GPUs are visible, before :func:`claim_gpu` hides all but one."""
+    global _offered
+    _offered = max(_offered, len(visible(os.environ)))
+
+
+def count_candidates() -> int:
+    """Return the number of GPUs among which this rank's was chosen."""
+    return _offered
+
+
+def claim_gpu(local_rank: int, environment: MutableMapping[str, str], nodes: Path = NODES) -> None:
+    """Restrict a process to one GPU of its node, assigned round-robin by local rank.
+
+    The candidates are the GPUs in ``CUDA_VISIBLE_DEVICES`` or, if it is unset, all GPUs of the
+    node. With more ranks than GPUs, ranks share them.
+
+    Args:
+        local_rank: Index of the rank on its node.
+        environment: The environment to modify, before any GPU library reads it.
+        nodes: Directory with an entry for each GPU.
+
+    Example:
+        >>> environment = {"CUDA_VISIBLE_DEVICES": "4,5"}
+        >>> claim_gpu(3, environment)
+        >>> environment
+        {'CUDA_VISIBLE_DEVICES': '5'}
+    """
+    seen = visible(environment, nodes)
+    if len(seen) > 1:
+        environment[_list_variable(environment)] = seen[local_rank % len(seen)]
