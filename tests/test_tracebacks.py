@@ -13,7 +13,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
-from dectool._display._tracebacks import UsersTraceback
+from dectool._display._users_traceback import UsersTraceback
 from dectool.backends._jobs._failure import error_of, failure_of
 from dectool.errors import ContractError
 
@@ -157,7 +157,7 @@ def test_an_error_from_another_process_has_its_lines(monkeypatch: pytest.MonkeyP
     sent = pickle.loads(pickle.dumps(caught.value))
     # This is what process pools add.
     sent.__cause__ = _RemoteTraceback("a long text")
-    monkeypatch.setattr("dectool._display._tracebacks._process", lambda: ("elsewhere", 1))
+    monkeypatch.setattr("dectool._display._users_traceback._process", lambda: ("elsewhere", 1))
     with pytest.raises(ZeroDivisionError) as caught, UsersTraceback():
         raise sent
     assert "RemoteTraceback" not in "\n".join(shown(sent))

@@ -23,7 +23,8 @@ from typing import Any, NamedTuple, TypeVar, final
 
 import cloudpickle
 
-from dectool._display._tracebacks import UsersTraceback, chain
+from dectool._display._tracebacks import chain
+from dectool._display._users_traceback import UsersTraceback
 from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes
 from dectool._utils._processes import exit_like_an_interpreter

@@ -1,18 +1,11 @@
-"""Tracebacks of runs: the lines of the user, without those of dectool.
-
-An error that leaves ``run``, ``solve`` or ``Cluster.run`` has passed a dozen functions of dectool,
-and on real processes its lines are in another process. ``error.full_traceback`` has everything as
-text. With the environment variable ``DECTOOL_TRACEBACK=full``, nothing is left out.
-"""
+"""The lines of the user in a traceback, and the note on which rank has raised an error."""
 
 from __future__ import annotations
 
 import linecache
 import os
-import platform
 import sys
 import sysconfig
-import traceback
 from collections.abc import Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import Any, NamedTuple
@@ -31,7 +24,7 @@ LIBRARIES = (
     "<__array_function__",
 )
 """How names of files begin whose code the user did not write."""
-_MARK, _PASSED = "_dectool_raised", "_dectool_passed"
+_MARK = "_dectool_raised"
 
 
 class SourceLine(NamedTuple):
@@ -93,57 +86,7 @@ def as_text(lines: Iterable[SourceLine]) -> str:
 
 def lines_of(error: BaseException) -> list[SourceLine]:
     """Return the lines of the user that an error has passed in this process, outermost first."""
-    return [_line(place) for place in _select_frames(error)]
-
-
-class UsersTraceback:
-    """Leaves dectool's own lines out of the traceback of an error that passes this context.
-
-    Example:
-        >>> with UsersTraceback():
-        ...     raise KeyError("x")
-        Traceback (most recent call last):
-        KeyError: 'x'
-    """
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(
-        self, kind: object, error: BaseException | None, place: TracebackType | None
-    ) -> None:
-        if not isinstance(error, Exception | KeyboardInterrupt):
-            return
-        if os.environ.get("DECTOOL_TRACEBACK") == "full":
-            return
-        origin = find_origin(error)
-        text = "".join(traceback.format_exception(error))
-        if origin is not None and origin.text:
-            text += f"\nThe traceback of {origin.where}:\n{origin.text}"
-        vars(error).setdefault("full_traceback", text)
-        process, lines = vars(error).setdefault(_PASSED, (_process(), lines_of(error)))
-        if process != _process():
-            _bring(error, lines)
-        for one in chain(error):
-            one.__traceback__ = _link_frames(_select_frames(one))
-        if shell() is not None:
-            from dectool._display._ipython_errors import Rendering
-
-            vars(error)["_render_traceback_"] = Rendering(error)
-
-
-def _process() -> tuple[str, int]:
-    return platform.node(), os.getpid()
-
-
-def _bring(error: BaseException, lines: Sequence[SourceLine]) -> None:
-    """Note on an error the lines that it had passed in another process, which pickle has lost."""
-    origin = find_origin(error)
-    if origin is not None:
-        error.__notes__.remove(origin.note)
-    mark(error, "another process" if origin is None else origin.where, lines)
-    if type(error.__cause__).__name__.endswith("RemoteTraceback"):
-        error.__cause__ = None  # the same as text, with all of dectool's lines
+    return [_line(place) for place in select_frames(error)]
 
 
 def shell() -> Any:
@@ -167,7 +110,7 @@ def chain(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
 
 
-def _select_frames(error: BaseException) -> list[TracebackType]:
+def select_frames(error: BaseException) -> list[TracebackType]:
     """Return the places of an error's traceback to show, outermost first.
 
     These are the user's, and what they call of other libraries. If dectool fails otherwise than by
@@ -201,13 +144,6 @@ def _package(place: TracebackType) -> str:
 
 def _of_library(place: TracebackType) -> bool:
     return place.tb_frame.f_code.co_filename.startswith(LIBRARIES)
-
-
-def _link_frames(places: Sequence[TracebackType]) -> TracebackType | None:
-    following = None
-    for place in reversed(places):
-        following = TracebackType(following, place.tb_frame, place.tb_lasti, place.tb_lineno)
-    return following
 
 
 def _line(place: TracebackType) -> SourceLine:

@@ -12,7 +12,7 @@ from numbers import Real
 from typing import TYPE_CHECKING, Any
 
 from dectool._display._html import shorten
-from dectool._display._tracebacks import UsersTraceback
+from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.solving._solve import Stop
 from dectool._experiments.studies._arguments import (
     Sweep,

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Self, final
 
-from dectool._display._tracebacks import UsersTraceback
+from dectool._display._users_traceback import UsersTraceback
 from dectool._runtime._arguments import (
     check_timeout,
     checked_variables as checked_variables,

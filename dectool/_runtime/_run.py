@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from dectool._display._html import display, outline, panel, picture_of, table_of
-from dectool._display._tracebacks import UsersTraceback
+from dectool._display._users_traceback import UsersTraceback
 from dectool._runtime._arguments import (
     check_program,
     check_timeout,

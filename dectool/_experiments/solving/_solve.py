@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool._display._progress import progress_bar
-from dectool._display._tracebacks import UsersTraceback
+from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.solving._among import check_among, judged_by
 from dectool._experiments.solving._checkpoint import (
     check_checkpoint,

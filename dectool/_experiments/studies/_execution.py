@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from dectool._display._progress import _in_notebook, progress_bar
-from dectool._display._tracebacks import UsersTraceback
+from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.studies._executor import on_executor
 from dectool._experiments.studies._fingerprint import fingerprint, move_path
 from dectool._io._atomic import written_whole
