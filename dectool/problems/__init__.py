@@ -21,6 +21,7 @@ from dectool.problems.data._csv import load_csv
 from dectool.problems.data._data_file import load_data
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._libsvm import load_libsvm
+from dectool.problems.objectives import _modified  # noqa: F401 (fills MODIFIERS)
 from dectool.problems.objectives._among import Among
 from dectool.problems.objectives._averaging import Averaging
 from dectool.problems.objectives._classifier import Classifier

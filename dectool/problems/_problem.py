@@ -35,6 +35,9 @@ from dectool.problems._overrides import (
 from dectool.problems._regularizers import Regularizer
 from dectool.problems._sampling import Draw, current_batch, estimates_of
 
+MODIFIERS: dict[str, Callable[..., Problem]] = {}
+"""What ``with_penalty`` and ``with_noise`` call; ``objectives._modified`` has their subclasses."""
+
 
 class Curvature(NamedTuple):
     """Smoothness and strong convexity constants of f, and their extremes over the ranks.
@@ -415,9 +418,7 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
             >>> p.value([1.0], 0), p.grad([1.0], 0)
             (np.float64(2.0), array([2.]))
         """
-        from dectool.problems.objectives._modified import Penalized, keep_regularizer
-
-        return keep_regularizer(self, Penalized(self.smooth, weight, penalty, grad))
+        return MODIFIERS["penalty"](self, weight, penalty, grad)
 
     def with_noise(self, std: ArrayLike) -> Problem:
         r"""Return the problem with additive Gaussian noise in the gradients that algorithms get.
@@ -442,9 +443,7 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
             >>> 0.0 < dectool.solve(algorithms.EXTRA(lr=0.1), p, steps=200).last["gap"] < 0.01
             True
         """
-        from dectool.problems.objectives._modified import Noisy, keep_regularizer
-
-        return keep_regularizer(self, Noisy(self.smooth, std))
+        return MODIFIERS["noise"](self, std)
 
     @cached_property
     def optimum(self) -> NDArray[np.float64]:

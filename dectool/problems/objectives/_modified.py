@@ -20,12 +20,12 @@ from dectool.problems._overrides import (
     objective_of,
     values_of,
 )
-from dectool.problems._problem import Curvature, Problem
+from dectool.problems._problem import MODIFIERS, Curvature, Problem
 from dectool.problems._sampling import Draw, batch_grads_of, batch_values_of
 from dectool.problems.objectives._composite import Composite
 
 
-def keep_regularizer(problem: Problem, smooth: Problem) -> Problem:
+def _keep_regularizer(problem: Problem, smooth: Problem) -> Problem:
     """Return ``smooth`` with the regularizer of ``problem``, if that has one."""
     return smooth if problem.regularizer is None else Composite(smooth, problem.regularizer)
 
@@ -229,3 +229,19 @@ class Penalized(_Modified):
         # The second derivative of x^2 / (1 + x^2) lies in [-1/2, 2].
         (L, L_max, mu, mu_min), w = super()._curvature(), self._weight
         return Curvature(L + 2 * w, L_max + 2 * w, max(0.0, mu - w / 2), mu_min - w / 2)
+
+
+def _add_penalty(
+    problem: Problem,
+    weight: float,
+    penalty: Callable[[Any], Any] | None,
+    grad: Callable[[Any], Any] | None,
+) -> Problem:
+    return _keep_regularizer(problem, Penalized(problem.smooth, weight, penalty, grad))
+
+
+def _add_noise(problem: Problem, std: ArrayLike) -> Problem:
+    return _keep_regularizer(problem, Noisy(problem.smooth, std))
+
+
+MODIFIERS.update(penalty=_add_penalty, noise=_add_noise)
