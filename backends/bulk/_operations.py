@@ -25,7 +25,7 @@ class StreamingOperations(ByMessages):
 
     @abc.abstractmethod
     def can_stream(self, dest: int) -> bool:
-        """Return whether a large message to a rank becomes a transfer, so that it may be lent."""
+        """Return whether a large message to a rank becomes a transfer, which needs no copy."""
 
     @abc.abstractmethod
     def await_transfer(self, transfer: Transfer, peer: int, channel: Channel) -> Missing | None:

@@ -1,6 +1,7 @@
 """GPU support: a thin device abstraction, and the transports built on it.
 
 Start with `_device.py` (interface), `_streams.py` (ordering) and `_links.py` (transports).
+`_visibility.py` lists the GPUs of a process, and `_choice.py` selects its device.
 """
 
 from dectool.backends.devices._choice import own_device

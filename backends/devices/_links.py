@@ -85,8 +85,8 @@ def _check_versions(everyone: Sequence[DeviceInfo]) -> None:
     if len(by_version) > 1:
         raise BackendError(
             "all ranks need the same version of NCCL and drivers of the same major version, but "
-            f"{'; '.join(by_version.values())}. Install the same versions on all hosts, and CuPy on all "
-            "or none, or set DECTOOL_TRANSPORT=staged"
+            f"{'; '.join(by_version.values())}. Install the same versions on all hosts, and CuPy "
+            "on all or none, or set DECTOOL_TRANSPORT=staged"
         )
 
 

@@ -168,7 +168,7 @@ class ElasticOperations(StreamingOperations):
         return True
 
     def can_stream(self, dest: int) -> bool:
-        """Return whether a message to a rank may be lent."""
+        """Return whether a message to a rank may borrow the caller's arrays."""
         return dest != self.rank
 
     def await_transfer(self, transfer: Transfer, peer: int, channel: Channel) -> Missing | None:

@@ -111,13 +111,13 @@ def test_means_become_the_gradients_with_the_bits_of_the_simulator(elastic, miss
 def test_survivors_repeat_a_mean_that_a_worker_leaves_between_two_frames(elastic, fault):
     def program(comm):
         if comm.rank == 1:
-            take = _collective._Segment.take
+            take = _collective._SegmentSink.take
 
             def take_and_fail(self, start, stop, data):
                 take(self, start, stop, data)
                 os.kill(os.getpid(), fault)
 
-            _collective._Segment.take = take_and_fail
+            _collective._SegmentSink.take = take_and_fail
         x = np.full(3_000_000, 10.0**comm.rank, np.float32)
         return np.unique(comm.allreduce(x)).tolist(), np.unique(x).tolist()
 

@@ -38,7 +38,7 @@ def test_the_bits_are_those_of_the_simulator(cluster: dectool.Cluster) -> None:
 def test_memory_on_a_host_and_messages_between_them(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> tuple[list[int], list[int]]:
         with comm.window(np.zeros(1), "x", topology.complete(4)) as win:
-            return sorted(win._store._near), sorted(win._store._far)
+            return sorted(win._store._mapped), sorted(win._store._remote)
 
     assert list(cluster.run(program).values) == [
         ([0, 1], [2, 3]),

@@ -181,7 +181,7 @@ def test_streams_need_the_wish_and_an_address_of_every_rank(
 
 def test_without_streams_one_collective_runs_and_no_socket_is_made(monkeypatch) -> None:
     monkeypatch.delenv("DECTOOL_STREAMS", raising=False)
-    monkeypatch.setattr(_streams, "Streams", None)
+    monkeypatch.setattr(_streams, "StreamServer", None)
     world = mock.Mock(size=2, rank=0, allgather=mock.Mock(side_effect=lambda own: [own, own]))
     assert _streams.open_streams(world, {0}, pytest.fail) is None
     assert len(world.method_calls) == 1

@@ -38,7 +38,7 @@ def die() -> None:
 def holding_a_cell(comm: Any) -> None:
     with comm.window(np.zeros(9), "x", RING) as win:
         if comm.rank == 1:
-            win._store._near[0].slots[1]._line.take(0)
+            win._store._mapped[0].slots[1]._line.take(0)
             comm.barrier()
             die()
         comm.barrier()

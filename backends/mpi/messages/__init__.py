@@ -1,3 +1,10 @@
-"""Messages between processes: the engine that sends and receives them, and the wire format."""
+"""Messages between the processes of an MPI job.
+
+- ``_wire``, ``_incoming``, ``_streams``: the format, and the data that follow a header.
+- ``_mailbox``, ``_receipts``: sending, and matching what arrives to the receipts that expect it.
+- ``_engine``: waiting, background operations, and the end of a run.
+- ``_progress_thread``, ``_send_flusher``: the threads that call MPI while the program computes.
+- ``_objects``, ``_records``: Python objects as messages, and the values for the run's observer.
+"""
 
 __all__: list[str] = []
