@@ -100,9 +100,8 @@ def merged_trace(recorders: Sequence[TraceRecorder]) -> Trace:
     from dectool.sim.trace import Trace
 
     trace = Trace(len(recorders))
-    origin = min(
-        recorder.start + recorder.offset for recorder in recorders if recorder.end
-    )  # a lost rank has none
+    # The recorder of a lost rank is empty, and has no end.
+    origin = min(recorder.start + recorder.offset for recorder in recorders if recorder.end)
     shifts = [recorder.offset - origin for recorder in recorders]
     sends: dict[Any, deque[tuple[int | None, float]]] = defaultdict(deque)
     for rank, (recorder, shift) in enumerate(zip(recorders, shifts, strict=True)):

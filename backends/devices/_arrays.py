@@ -60,6 +60,7 @@ class Arrays(DeviceArrays):
         return self.device.owns(x)
 
     def opened(self, x: Any, lead: int) -> OnDevice:
+        """Return a device array as a buffer, flattened after its first ``lead`` axes."""
         shape = (*x.shape[:lead], math.prod(x.shape[lead:]))
         library = "torch" if hasattr(x, "data_ptr") else "array"
         flat = self.device.contiguous(x).reshape(shape)
@@ -84,6 +85,7 @@ class Arrays(DeviceArrays):
     # -- copies ------------------------------------------------------------------------------------
 
     def fetch(self, x: OnDevice) -> _Array:
+        """Copy a buffer to the host, and block until it is there."""
         with self.streams.on_side_stream(x.package):
             if x.nbytes > SLOTS * SLOT:
                 self._copy_by_ring(
@@ -105,6 +107,7 @@ class Arrays(DeviceArrays):
         running: deque[tuple[Any, _Array, _Array]] = deque()
 
         def complete_oldest() -> None:
+            """Wait for the oldest copy of the ring, so that its slot can be reused."""
             event, slot, part = running.popleft()
             device.synchronize(event)
             if not uploads:
@@ -127,6 +130,7 @@ class Arrays(DeviceArrays):
             complete_oldest()
 
     def start_fetch(self, x: OnDevice) -> Callable[[], _Array | None]:
+        """Start a copy to the host; the function returns it, or ``None`` until it is done."""
         with self.streams.on_side_stream(x.package) as branch:
             values = self._enqueue_fetch(x)
             branch.pinned.append(values)
@@ -142,6 +146,7 @@ class Arrays(DeviceArrays):
         return host.view(stored_as(x.dtype)).reshape(x.shape)
 
     def copy(self, into: OnDevice, values: OnDevice | _Array) -> None:
+        """Copy a device or host array into a buffer; host arrays pass through pinned memory."""
         if isinstance(values, OnDevice):
             to = self.memory(into)
             source = self.memory(values)
@@ -176,6 +181,7 @@ class Arrays(DeviceArrays):
         zero: float = 0.0,
         divisor: int = 1,
     ) -> OnDevice:
+        """Write (zero + Σ weight · term) / divisor to ``out``, and return that."""
         terms = [out.here(term) for term in terms]
         if len(terms) > MOST_TERMS and is_half(out.dtype):  # partial sums must not be rounded
             wide = [term.astype("float32") for term in terms]
@@ -196,6 +202,7 @@ class Arrays(DeviceArrays):
         return self.device.can_compress(compressor)
 
     def encode(self, compressor: Compressor, x: OnDevice, rng: Any = None) -> OnDevice:
+        """Return the compressed bytes of a buffer; ``rng`` advances as it would on the host."""
         from dectool.backends.devices._launches import room_to_encode
 
         random = None
@@ -211,6 +218,7 @@ class Arrays(DeviceArrays):
     def decode(
         self, compressor: Compressor, codes: OnDevice, out: OnDevice, weight: float | None = None
     ) -> OnDevice:
+        """Decompress into ``out``; with a weight, add the scaled values to it instead."""
         from dectool.compression import MinMax8
 
         if is_half(out.dtype):

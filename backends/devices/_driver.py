@@ -16,6 +16,7 @@ _RELAXED = 2
 
 
 def _load() -> Any:
+    """Return the CUDA driver if the process has already loaded it, else ``None``."""
     try:
         return ctypes.CDLL(LIBRARY, os.RTLD_NOLOAD)
     except OSError:

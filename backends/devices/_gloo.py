@@ -204,6 +204,7 @@ class _GlooConnection(GroupConnection):
     _aborted = False
 
     def _submit(self, stream: Any, work: Any) -> None:
+        """Queue a call of the group on a stream's thread, after the group's previous call."""
         if self._last is not None:  # as NCCL does, order the calls on different streams
             self._device.wait(stream, self._last)
         stream.add(partial(self._unless_aborted, work), blocks=True)

@@ -448,7 +448,7 @@ class Admission:
             PeerLostError: No peer has changed within the run's timeout.
         """
         mailbox = self._mailbox
-        needed = self._mailbox.settings.min_workers
+        needed = mailbox.settings.min_workers
         own_step = self.trained if self.trained >= 0 else self.step
 
         def count_present() -> int:
@@ -484,8 +484,7 @@ class Admission:
 def _is_about_to_be_admitted(peer: Peer) -> bool:
     """Return whether a shard's own donor is about to admit it, as another has admitted its mate."""
     request = peer.request
-    status = peer.status
-    return bool(status.get("is_shard") and request and request.joins)
+    return bool(peer.status.get("is_shard") and request and request.joins)
 
 
 def _encode_ticket(ticket: Ticket) -> EncodedTicket:

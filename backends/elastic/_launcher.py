@@ -139,9 +139,8 @@ class Launcher:
         finally:
             self._has_ended.set()
             if self._event_log.has_losses and (self._failures or not self._results):
-                logger.warning(
-                    "%s", self._event_log.summarize(time.time(), 0, 0)
-                )  # no result has it
+                # No result will carry the report of the losses.
+                logger.warning("%s", self._event_log.summarize(time.time(), 0, 0))
             for process in self._processes.values():
                 self._server.send_signal(process.handle, signal.SIGKILL)
         if hosts and not self._is_terminated.is_set():

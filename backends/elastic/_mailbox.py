@@ -265,6 +265,7 @@ class WorkerMailbox(Mesh):
             waiter = threading.Condition(self.lock)
 
             def done() -> bool:
+                """Return whether all are complete; if not, let the next one wake this thread."""
                 while pending and pending[-1].content is not PENDING:
                     pending.pop()
                 for receipt in pending[-1:]:  # only the next one wakes this thread

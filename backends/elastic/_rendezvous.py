@@ -409,9 +409,8 @@ def _adopt(mailbox: WorkerMailbox, keys: Keys, generation: Generation) -> None:
     if len(mailbox.peers) < mailbox.settings.size or any(
         generation.bases[rank] > peer.start for rank, peer in [*mailbox.peers.items()]
     ):
-        _add_listed_peers(
-            mailbox, keys
-        )  # the proposer has heard of a worker whose hello is on its way
+        # The proposer has heard of a worker whose hello has not arrived here.
+        _add_listed_peers(mailbox, keys)
     with mailbox.lock:
         mailbox.bases = generation.bases
         mailbox.origin = generation.time

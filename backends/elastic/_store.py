@@ -81,6 +81,7 @@ class _FileStore:
         self._lock = threading.Lock()
 
     def access(self, key: str, value: bytes | None, run: bytes | None) -> bytes | None:
+        """Append a value unless the key has one; return the key's first value in the file."""
         with self._lock:
             self._read()
             if value is not None and key not in self._values:
@@ -118,6 +119,7 @@ class _TCPStore:
         self._is_checked = False
 
     def access(self, key: str, value: bytes | None, run: bytes | None) -> bytes | None:
+        """Do :meth:`_Client.access`; the run is checked once for each connection."""
         if run is not None and not self._is_checked:  # the keys last as long as the connection
             if self.access(RUN, None, None) != run:
                 raise RunLostError

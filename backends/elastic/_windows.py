@@ -219,6 +219,7 @@ class MessageStore(Store):
         receipts = [WorkerReceipt(self._ops.world(source), self._channel) for source in sources]
 
         def is_over() -> bool:
+            """Return whether the wait is done, or a source cannot write; its receipt says why."""
             for source, receipt in zip(sources, receipts, strict=True):
                 receipt.content = self._explain_absence(source)
                 if self._find(source).has_finished:

@@ -217,6 +217,7 @@ class Worker:
         )
 
         def observe(peer: Peer) -> None:
+            """Note when a peer is lost, and report its join, restart or rejoin once."""
             state = peer.start, peer.has_joined
             if peer.lost and peer.status:
                 self._lost_at.setdefault((peer.rank, peer.start), time.time())

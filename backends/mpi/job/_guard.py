@@ -103,6 +103,7 @@ class Guard:
                 self._signal_pipe,
                 *(() if is_full else self._open_inputs(throttled_for > 0.0)),
             ]
+            # Descriptor 0 is the standard input, on which the driver sends jobs.
             if self._reads_jobs and len(self._jobs) < _BUFFER_BYTES:
                 readable.append(0)
             writable = [pipe for pipe, data in self._writes() if data]

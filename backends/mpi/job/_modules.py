@@ -57,9 +57,9 @@ class _ParsedSource(NamedTuple):
     """The parsed source file of a module.
 
     Attributes:
-        values: Expressions of plain data that are assigned exactly once, by place.
+        values: Expressions of plain data that are assigned exactly once, by qualified name.
         names: All names that the code binds or mentions.
-        functions: Places of functions without decorators.
+        functions: Qualified names of functions without decorators.
         codes: Code objects of all functions.
     """
 
@@ -87,16 +87,18 @@ def changes(known: set[QualifiedName]) -> dict[QualifiedName, Any]:
     """Return the values in modules that differ from their files.
 
     Args:
-        known: Places sent to these ranks before, which are always sent again; updated in place.
+        known: Names sent to these ranks before, which are always sent again; updated in place.
     """
     changed: dict[QualifiedName, Any] = {}
     for name, module in _own_modules():
         file = _read_source(str(module.__file__))
         if file is None:
             continue
-        for place, value in _contents(module):
-            if _differs(module, place, value, file, was_sent=(name, *place) in known):
-                changed[name, *place] = _prepare_to_send(value, name)
+        for qualified_name, value in _contents(module):
+            if _differs(
+                module, qualified_name, value, file, was_sent=(name, *qualified_name) in known
+            ):
+                changed[name, *qualified_name] = _prepare_to_send(value, name)
     known.update(changed)
     return changed
 
@@ -104,13 +106,13 @@ def changes(known: set[QualifiedName]) -> dict[QualifiedName, Any]:
 def pack(changed: Mapping[QualifiedName, Any]) -> list[bytes]:
     """Pickle the result of :func:`changes`; a warning names values that cannot be pickled."""
     sent = []
-    for place, value in changed.items():
+    for qualified_name, value in changed.items():
         try:
-            sent.append(dumps((place, value)))
+            sent.append(dumps((qualified_name, value)))
         except Exception as error:
             warnings.warn(
-                f"{'.'.join(place)} was changed, but cannot be sent to other processes ({error}); "
-                "they use the value from its source file",
+                f"{'.'.join(qualified_name)} was changed, but cannot be sent to other processes "
+                f"({error}); they use the value from its source file",
                 stacklevel=2,
             )
     return sent
@@ -120,9 +122,9 @@ def fingerprints(names: Collection[str], modules: Container[str]) -> dict[Qualif
     """Return fingerprints of the public values in ``names``, a subset of the user's ``modules``."""
     summaries = {}
     for name in names:
-        for place, value in _contents(sys.modules[name]):
+        for qualified_name, value in _contents(sys.modules[name]):
             with suppress(Exception):  # a diagnostic must not fail the run
-                summaries[name, *place] = fingerprint(value, modules)
+                summaries[name, *qualified_name] = fingerprint(value, modules)
     return summaries
 
 
@@ -132,13 +134,17 @@ def warn_of_differences(
     """Warn of computed settings that have other values on rank 0, given its fingerprints."""
     modules = dict(_own_modules())
     differing = []
-    for place, mine in fingerprints({p[0] for p in theirs} & modules.keys(), modules).items():
-        other = theirs.get(place, mine)
-        if mine and other and other != mine and place not in sent:
-            module = modules[place[0]]
+    for qualified_name, mine in fingerprints(
+        {p[0] for p in theirs} & modules.keys(), modules
+    ).items():
+        other = theirs.get(qualified_name, mine)
+        if mine and other and other != mine and qualified_name not in sent:
+            module = modules[qualified_name[0]]
             # If the value here matches the file, rank 0 has changed its own in an earlier run.
-            if not _is_as_in_file(module, place[1:], mine, modules):
-                differing.append(f"{'.'.join(place)} ({mine:.60} here, {other:.60} on rank 0)")
+            if not _is_as_in_file(module, qualified_name[1:], mine, modules):
+                differing.append(
+                    f"{'.'.join(qualified_name)} ({mine:.60} here, {other:.60} on rank 0)"
+                )
     if differing:
         warnings.warn(
             f"module-level values differ between this process and the ranks: "
@@ -151,13 +157,13 @@ def warn_of_differences(
 
 
 def _is_as_in_file(
-    module: ModuleType, place: QualifiedName, summary: str, modules: Container[str]
+    module: ModuleType, qualified_name: QualifiedName, summary: str, modules: Container[str]
 ) -> bool:
     """Return whether ``summary`` is the fingerprint of the value that the source file assigns."""
     file = _read_source(str(module.__file__))
-    if file is not None and place in file.values:
+    if file is not None and qualified_name in file.values:
         with suppress(Exception):
-            return fingerprint(_evaluate(file.values[place], module), modules) == summary
+            return fingerprint(_evaluate(file.values[qualified_name], module), modules) == summary
     return False
 
 
@@ -228,25 +234,34 @@ def _contents(module: ModuleType) -> Iterator[tuple[QualifiedName, Any]]:
 
 
 def _differs(
-    module: ModuleType, place: QualifiedName, value: Any, file: _ParsedSource, *, was_sent: bool
+    module: ModuleType,
+    qualified_name: QualifiedName,
+    value: Any,
+    file: _ParsedSource,
+    *,
+    was_sent: bool,
 ) -> bool:
     """Return whether a value differs from the file, or was sent to the ranks before."""
     if isinstance(value, FunctionType):
-        if place in file.functions:
+        if qualified_name in file.functions:
             return was_sent or value.__code__ not in file.codes
-        if len(place) > 1 and value.__module__ in ("collections", "enum"):
+        if len(qualified_name) > 1 and value.__module__ in ("collections", "enum"):
             return was_sent  # a generated method, such as a named tuple's _replace
-        return was_sent or not (place[-1] in file.names or place[-1].startswith("__"))
+        return was_sent or not (
+            qualified_name[-1] in file.names or qualified_name[-1].startswith("__")
+        )
     try:
         current = _canonicalize(value)
     except TypeError:
         return False
     if was_sent:
         return True
-    if place in file.values:
+    if qualified_name in file.values:
         with suppress(Exception):
-            return bool(repr(_canonicalize(_evaluate(file.values[place], module))) != repr(current))
-    return place[-1] not in file.names
+            return bool(
+                repr(_canonicalize(_evaluate(file.values[qualified_name], module))) != repr(current)
+            )
+    return qualified_name[-1] not in file.names
 
 
 def _prepare_to_send(value: Any, module_name: str) -> Any:
@@ -325,25 +340,27 @@ def _parse(name: str, mtime_ns: int, size: int) -> _ParsedSource:
         targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
         for target in targets:
             if isinstance(target, ast.Name):
-                place = (*outer, target.id)
-                computed_or_reassigned |= {place} & values.keys()
+                qualified_name = (*outer, target.id)
+                computed_or_reassigned |= {qualified_name} & values.keys()
                 is_pure = statement.value is not None and all(
                     isinstance(node, _PURE) for node in ast.walk(statement.value)
                 )
                 if is_pure and isinstance(statement, (ast.Assign, ast.AnnAssign)):
-                    values[place] = statement.value  # type: ignore[assignment]
+                    values[qualified_name] = statement.value  # type: ignore[assignment]
                 else:
-                    computed_or_reassigned.add(place)
+                    computed_or_reassigned.add(qualified_name)
     codes = set(_codes(compile(tree, name, "exec", dont_inherit=True)))
     names = {each for code in codes for each in (*code.co_names, *code.co_varnames)}
     constants = {
-        place: value for place, value in values.items() if place not in computed_or_reassigned
+        qualified_name: value
+        for qualified_name, value in values.items()
+        if qualified_name not in computed_or_reassigned
     }
     return _ParsedSource(constants, frozenset(names), frozenset(_functions(tree)), frozenset(codes))
 
 
 def _statements(tree: ast.Module) -> Iterator[tuple[QualifiedName, Any]]:
-    """Yield all assignments outside of functions, with the place of the enclosing class."""
+    """Yield all assignments outside of functions, with the name of the enclosing class."""
     for node in tree.body:
         if isinstance(node, ast.ClassDef):
             for inner in node.body:

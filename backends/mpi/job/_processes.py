@@ -309,9 +309,8 @@ class Processes:
                 assert pipe is not None
                 pipe.close()
             self._output.seek(0)
-            self._launcher_output = self._streams.launcher_text + self._output.read().decode(
-                errors="replace"
-            )
+            stdout = self._output.read().decode(errors="replace")
+            self._launcher_output = self._streams.launcher_text + stdout
             self._output.close()
 
     def _await_end(self, seconds: float, *, show: bool) -> None:

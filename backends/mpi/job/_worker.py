@@ -181,6 +181,7 @@ class _RankProcess:
                 self._send_frame("settings", pickle.dumps(fingerprints(imported, spec.modules)))
 
         def unpack() -> Any:
+            """Apply the driver's changes to modules, and load program, arguments and settings."""
             apply(spec.changes)
             unpacked = unpack_job(spec.job)
             report_settings()

@@ -82,13 +82,15 @@ def describe(layout: Layout, buffers: Sequence[Any]) -> SlotDescription:
         return cached[1]
     kinds = tuple(KINDS.get(dtype, -1) for dtype in layout.dtypes)
     are_nonempty_arrays = all(isinstance(buffer, np.ndarray) and buffer.size for buffer in buffers)
+    can_sum_in_c = are_nonempty_arrays and 0 < len(kinds) <= 16 and min(kinds) >= 0
     description = SlotDescription(
         *digest_numbers(layout.signature),
         _wire.pack_layout(layout, buffers),
-        kinds if are_nonempty_arrays and 0 < len(kinds) <= 16 and min(kinds) >= 0 else None,
+        kinds if can_sum_in_c else None,
     )
     if len(_DESCRIBED) > 4096:
         _DESCRIBED.clear()
+    # The entry keeps the layout alive, so that its id cannot be reused.
     _DESCRIBED[id(layout)] = (layout, description)
     return description
 
@@ -120,6 +122,7 @@ class Outbox:
         """Send a message in shared memory; return whether that was possible."""
         if not self.reaches(dest):
             return False
+        # A message for several ranks is written once; `_last` has it with its slot.
         if self._last is None or self._last[0] is not message:
             slot = self._write(message)
             if slot < 0:

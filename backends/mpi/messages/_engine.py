@@ -387,6 +387,7 @@ class MPIEngine(MPIMailbox):
         """Wait for the operations that the program left unfinished, while they can still finish."""
 
         def unfinished() -> list[MPIReceipt]:
+            """Return the pending receipts of the callbacks and of the progress thread."""
             awaited = [receipt for callback in self.meanwhile for receipt in callback()]
             return (
                 awaited

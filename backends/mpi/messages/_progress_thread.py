@@ -175,6 +175,7 @@ class ProgressThread:
         """Run an operation in a greenlet of the thread's engine, with its result in ``future``."""
 
         def guarded() -> None:
+            """Run the operation, store its result or error, and wake the program."""
             try:
                 future.content = work()
             except Exception as error:  # re-raised when the program waits

@@ -150,6 +150,7 @@ class DeviceMessages:
         transports = self.links.transports
 
         def by(transport: str, messages: _Addressed) -> _Addressed:
+            """Return the messages whose peers are reached by this transport."""
             return [
                 addressed
                 for addressed in messages
@@ -221,12 +222,12 @@ class DeviceMessages:
             for out, x in zip(results, buffers, strict=True)
         ]
         about = Message(buffers, layout)
-        enter = self._ledger.prepare_collective(ops, channel, about)
+        record_in_ledger = self._ledger.prepare_collective(ops, channel, about)
         launch = self.links.prepare_collective(f"{describe_channel(channel)} of {n} ranks", calls)
         count, nbytes = call.count_traffic(about.nbytes, ops.rank, n)
 
         def start() -> MPIReceipt:
-            receipt = self._join_stream(enter(), launch())
+            receipt = self._join_stream(record_in_ledger(), launch())
             self._count((ops.rank + 1) % n, nbytes, channel, count)
             return receipt
 
@@ -297,6 +298,7 @@ class DeviceMessages:
 
         def receipt(source: int, like: Any) -> MPIReceipt:
             def read(announced: Any) -> Message:
+                """Check the sender's announcement, and return views of its memory."""
                 same_layout(
                     mark_layout(like.layout), announced.layout, f"rank {ops.rank} and rank {source}"
                 )
@@ -382,6 +384,7 @@ def stage(
 
     def receipt(source: int, like: Any) -> MPIReceipt:
         def place(got: Any) -> Any:
+            """Copy a staged message to the device."""
             if got.layout.signature != like.layout.signature:
                 return got  # the caller reports the mismatch
             buffers = [mine.here(b) for mine, b in zip(like.buffers, got.buffers, strict=True)]

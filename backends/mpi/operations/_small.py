@@ -101,6 +101,7 @@ def _reduction(
         mine_first = trees[0][0] == me
 
         def reduce_two(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+            """Combine this rank's buffer with the other's, in the order of the tree."""
             mine = buffers[0]
             other = views[latest[1 - me]]
             left, right = (mine, other) if mine_first else (other, mine)
@@ -110,6 +111,7 @@ def _reduction(
     work = list(zip(tables, trees, dtypes, strict=True))
 
     def reduce(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+        """Reduce each buffer over the ranks' latest shared buffers and this rank's own data."""
         results = []
         for (table, tree, dtype), buffer in zip(work, buffers, strict=True):
             terms = [views[which] for views, which in zip(table, latest, strict=True)]
@@ -150,6 +152,7 @@ def _rows(
     ]
 
     def collect(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+        """Copy this rank's row and each other rank's into a new array."""
         rows = np.empty(*shape)
         rows[me] = buffers[0][me] if own_row else buffers[0]
         for source, views in sources:
@@ -177,6 +180,7 @@ def _move(plan: Moves, rows: Sequence[_Row], shapes: Shapes) -> Small:
     ]
 
     def move(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+        """Fill new results from this rank's buffers and the other ranks' shared ones."""
         out = [np.empty(shape, dtype) for shape, dtype in shapes]
         flat = [result.reshape(-1).view(np.uint8) for result in out]
         for buffer, place, target in copies:

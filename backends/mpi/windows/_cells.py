@@ -132,6 +132,7 @@ class SharedCell(Cell):
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
+        """Hold the cell's lock during the block; after a short spin, wait in the engine."""
         line = self._line
         if not line.take(PATIENCE):
             self._wait(line)
