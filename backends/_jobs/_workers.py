@@ -81,7 +81,7 @@ class _Submission(NamedTuple):
 
 
 @final
-class Workers:
+class WorkerPool:
     """Runs batches of jobs in forks of one server, which starts with the first batch.
 
     Args:
@@ -170,7 +170,7 @@ def call_in_new_process(function: Callable[..., _T], *args: Any) -> _T:
     Raises:
         BackendError: The process died.
     """
-    with closing(Workers("the simulation")) as workers:
+    with closing(WorkerPool("the simulation")) as workers:
         [(_, result)] = workers.run([partial(function, *args)], 1)
     value: _T = result()
     return value

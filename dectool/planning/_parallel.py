@@ -12,7 +12,7 @@ import cloudpickle
 
 from dectool._utils._cores import simulation_cores
 from dectool.backends._jobs._forkserver import preload_libraries
-from dectool.backends._jobs._workers import Results, Workers
+from dectool.backends._jobs._workers import Results, WorkerPool
 
 if TYPE_CHECKING:
     from dectool.planning._candidates import Candidate
@@ -47,7 +47,7 @@ def predict_all(
     else:
         return
     with (
-        closing(Workers("plan", preload_libraries(type(scenario).__module__))) as workers,
+        closing(WorkerPool("plan", preload_libraries(type(scenario).__module__))) as workers,
         closing(workers.run(jobs[done:], count)) as results,
     ):
         for finished, (number, result) in enumerate(results, done + 1):

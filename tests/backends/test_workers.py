@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from dectool.backends._jobs import _workers
-from dectool.backends._jobs._workers import Workers, call_in_new_process
+from dectool.backends._jobs._workers import WorkerPool, call_in_new_process
 from dectool.errors import ArgumentError, BackendError
 from dectool.sim.processes._start import _check_memory
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 
 def run(jobs, count, **options):
-    with closing(Workers("the test", **options)) as workers:
+    with closing(WorkerPool("the test", **options)) as workers:
         return {number: result() for number, result in workers.run(jobs, count)}
 
 

@@ -357,8 +357,8 @@ def test_candidates_on_several_cores_give_the_same_plan(monkeypatch):
         return dectool.plan(layers(), network=CLUSTER, step_time=0.05, jitter=0.1, steps=2)
 
     here, started = plan(), []
-    run = _parallel.Workers.run
-    monkeypatch.setattr(_parallel.Workers, "run", lambda *a: started.append(a[2]) or run(*a))
+    run = _parallel.WorkerPool.run
+    monkeypatch.setattr(_parallel.WorkerPool, "run", lambda *a: started.append(a[2]) or run(*a))
     monkeypatch.setattr(_parallel, "_WORTH", 0.0)
     monkeypatch.setenv("DECTOOL_CORES", "2")
     spread = plan()

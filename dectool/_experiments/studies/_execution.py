@@ -26,7 +26,7 @@ from dectool._experiments.studies._executor import on_executor
 from dectool._experiments.studies._fingerprint import fingerprint, move_path
 from dectool._io._atomic import written_whole
 from dectool._utils._cores import simulation_cores
-from dectool.backends._jobs._workers import Job, Results, Workers
+from dectool.backends._jobs._workers import Job, Results, WorkerPool
 from dectool.comparison._run import Run, from_json, label, to_json
 from dectool.errors import ArgumentError
 
@@ -82,7 +82,7 @@ class Execution:
         finish: Callable[[Run, Outcome], Run],
         parts: Mapping[str, Any],
         failed: Callable[[Run, Exception], Run] | None = None,
-        workers: Workers | None = None,
+        workers: WorkerPool | None = None,
     ) -> list[Run]:
         """Return the runs of some trials, in their order.
 
@@ -119,7 +119,7 @@ class Execution:
             jobs = [partial(_start, trials[number].job, places[number]) for number in missing]
             stack.enter_context(UsersTraceback())
             tell = stack.enter_context(_progress(self.progress, len(runs), trials))
-            workers = workers or stack.enter_context(closing(Workers("compare")))
+            workers = workers or stack.enter_context(closing(WorkerPool("compare")))
             for index, result in stack.enter_context(closing(self._results(jobs, parts, workers))):
                 number = missing[index]
                 try:
@@ -135,7 +135,9 @@ class Execution:
                 tell(len(runs), runs[number], trials[number].detail)
         return [runs[number] for number in range(len(trials))]
 
-    def _results(self, jobs: Sequence[Job], parts: Mapping[str, Any], workers: Workers) -> Results:
+    def _results(
+        self, jobs: Sequence[Job], parts: Mapping[str, Any], workers: WorkerPool
+    ) -> Results:
         pack = partial(_pickle_jobs, parts)
         count = min(self.processes or simulation_cores(), len(jobs))
         if self.executor is not None:

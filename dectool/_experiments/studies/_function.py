@@ -18,7 +18,7 @@ from dectool._experiments.studies._logs import RankLog, curves_of, records_of, s
 from dectool._experiments.studies._training import Trainable
 from dectool._runtime._run import run
 from dectool.backends._jobs._forkserver import preload_libraries
-from dectool.backends._jobs._workers import Workers
+from dectool.backends._jobs._workers import WorkerPool
 from dectool.communicator import Communicator
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError
@@ -44,9 +44,9 @@ class TrainingFunction(Trainable):
             return True
         return name in [one.name for one in parameters[2:]]
 
-    def create_workers(self, settings: Mapping[str, Any]) -> Workers:
+    def create_workers(self, settings: Mapping[str, Any]) -> WorkerPool:
         """Return workers whose server has imported PyTorch."""
-        return Workers("compare", preload_libraries())
+        return WorkerPool("compare", preload_libraries())
 
     def run(
         self, strategy: Any, values: Mapping[str, Any], settings: Mapping[str, Any], _: Path | None

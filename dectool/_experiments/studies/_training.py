@@ -21,7 +21,7 @@ from dectool._experiments.studies._arguments import format_swept
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._utils._text import nearest
 from dectool.algorithms import State
-from dectool.backends._jobs._workers import Workers
+from dectool.backends._jobs._workers import WorkerPool
 from dectool.comparison import Comparison, Run, _run
 from dectool.errors import ArgumentError, DectoolError
 from dectool.optim._traits import ASYNCHRONY, OTHER
@@ -46,7 +46,7 @@ class Trainable(abc.ABC):
         """Return whether it takes a swept value, or the "seed"."""
 
     @abc.abstractmethod
-    def create_workers(self, settings: Mapping[str, Any]) -> Workers:
+    def create_workers(self, settings: Mapping[str, Any]) -> WorkerPool:
         """Return the processes for runs with some arguments of :func:`dectool.run`."""
 
     def select_strategy(self, entry: StrategyEntry, backend: object) -> Any:

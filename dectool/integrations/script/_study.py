@@ -21,7 +21,7 @@ from dectool._experiments.studies._logs import RankLog, curves_of, records_of
 from dectool._experiments.studies._training import StrategyEntry, Trainable
 from dectool._utils._processes import start_method
 from dectool._utils._text import listing
-from dectool.backends._jobs._workers import Workers, call_in_new_process, record_runtime_warnings
+from dectool.backends._jobs._workers import WorkerPool, call_in_new_process, record_runtime_warnings
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError, ContractError
 from dectool.integrations.script import _source
@@ -76,11 +76,11 @@ class ScriptRunner(Trainable):
         """Return whether an argument has this placeholder."""
         return any(name in placeholders(text) for text in self.options.args)
 
-    def create_workers(self, settings: Mapping[str, Any]) -> Workers:
+    def create_workers(self, settings: Mapping[str, Any]) -> WorkerPool:
         """Return workers whose server has patched and imported the script's frameworks."""
         if (options := self._select_patches(settings)) is None:
-            return Workers("compare")
-        return Workers("compare", partial(_prepare, options), is_single_use=True)
+            return WorkerPool("compare")
+        return WorkerPool("compare", partial(_prepare, options), is_single_use=True)
 
     def _select_patches(self, settings: Mapping[str, Any]) -> Options | None:
         """Return the options that decide a run's patches, unless its ranks apply their own."""
