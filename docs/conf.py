@@ -35,6 +35,7 @@ nb_execution_mode = "force"
 nb_execution_timeout = 250
 nb_execution_raise_on_error = True
 nb_merge_streams = True
+nb_render_markdown_format = "myst"  # proofs have formulas and tables
 
 autodoc_default_options = {
     "members": True,

@@ -12,7 +12,13 @@ nbclient = pytest.importorskip("nbclient", reason="needs the extra dev")
 nbformat = pytest.importorskip("nbformat", reason="needs the extra dev")
 
 NOTEBOOKS = sorted((Path(__file__).resolve().parent.parent / "notebooks").glob("*.ipynb"))
-CHECKED = ("validating_theory", "first_steps", "paper_to_figure", "byzantine_attack")
+CHECKED = (
+    "validating_theory",
+    "first_steps",
+    "paper_to_figure",
+    "byzantine_attack",
+    "equations_to_proof",
+)
 """The notebooks that have a test of their own."""
 
 CELLS = [
@@ -172,6 +178,23 @@ def test_bridge_withstands_the_attack_that_stops_dgd(monkeypatch: pytest.MonkeyP
     assert accuracy.pop(("faulty", "DGD")) < 30
     assert min(accuracy.values()) > 75
     assert len(outputs(figure, "image/png")) == 1
+
+
+@pytest.mark.rotating
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_new_method_runs_on_mpi_as_fast_as_proved(monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("mpi4py", reason="needs the extra mpi: pip install '.[mpi]'")
+    cells = with_outputs("equations_to_proof", monkeypatch).cells
+    _, proved, refused, figure, _, run = (cell for cell in cells if "outputs" in cell)
+    assert "converges to the optimum" in outputs(proved, "text/markdown")[0]
+    assert "No proof" in outputs(refused, "text/markdown")[0]
+    assert len(outputs(figure, "image/png")) == 1
+    printed = "".join(outputs(run, "text/plain"))
+    assert "bitwise identical: True" in printed
+    measured, bound = map(float, re.findall(r"0\.\d{4}\b", printed)[:2])
+    assert measured <= bound < 1
 
 
 @pytest.mark.rotating

@@ -3,7 +3,10 @@
 Convergence: :func:`iteration` and :func:`rate` give the iteration map and its rate,
 :func:`fixed_point` the limit, and :func:`largest_stable_lr` the range of stable step sizes.
 :func:`predict` combines rate and limit, and :func:`compare` validates a history against its result.
-:func:`bounds` evaluates published convergence bounds.
+
+Worst cases: :func:`certify` proves a rate for a class of functions and mixing matrices,
+:func:`plot_rates` draws such rates, and :func:`tune` finds the best hyperparameters for a class or
+a problem. :func:`bounds` evaluates published convergence bounds.
 
 Gradient noise: :func:`steady_state`, :func:`mean_square_error` after a given number of steps, and
 :func:`transient_time` relative to all-reduce SGD.
@@ -44,6 +47,10 @@ from dectool.theory._stragglers import (
     synchronous_throughput,
 )
 from dectool.theory._transient import mean_square_error, transient_time
+from dectool.theory._tune import Tuning, tune
+from dectool.theory.proofs._certify import certify
+from dectool.theory.proofs._plot import plot_rates
+from dectool.theory.proofs._proof import Proof
 
 __all__ = [
     "Agreement",
@@ -56,11 +63,14 @@ __all__ = [
     "FixedPoint",
     "Iteration",
     "Prediction",
+    "Proof",
     "SteadyState",
+    "Tuning",
     "Verdict",
     "asynchronous_speedup",
     "asynchronous_throughput",
     "bounds",
+    "certify",
     "claims",
     "compare",
     "cost_to_accuracy",
@@ -76,11 +86,13 @@ __all__ = [
     "linearize",
     "local_sgd_round_time",
     "mean_square_error",
+    "plot_rates",
     "predict",
     "rate",
     "seconds_per_round",
     "steady_state",
     "synchronous_throughput",
     "transient_time",
+    "tune",
     "variance_of_maximum",
 ]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
 
+from dectool._utils._text import nearest
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Problem
@@ -48,6 +50,15 @@ def check_algorithm(algorithm: object) -> None:
         raise ArgumentTypeError(
             f"algorithm is {algorithm!r}; pass an instance, such as algorithms.EXTRA(lr=0.1)"
         )
+
+
+def check_fields(algorithm: Algorithm, names: Iterable[str]) -> None:
+    """Raise ArgumentError unless each name is a hyperparameter of the algorithm."""
+    known = [field.name for field in dataclasses.fields(algorithm)]
+    for name in names:
+        if name not in known:
+            hint = nearest(str(name), known) if known else "it has none"
+            raise ArgumentError(f"{algorithm.name} has no hyperparameter {name!r}; {hint}")
 
 
 def check_problem(problem: object) -> None:

@@ -15,10 +15,12 @@ from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import check_algorithm
 from dectool.theory._iteration import rate
 from dectool.theory._linearize import as_quadratic
+from dectool.theory._search import find_edge, scale_by
 from dectool.theory._split import common_eigenvectors, warn_if_slow
 from dectool.topology import Schedule, Topology
 
-_SMALLEST = 1e-3
+_FIRST = 1e-3
+_SMALLEST = 1e-9
 _GROWTH = 1.25
 _LARGEST = 1e6
 _FIELDS, _TRIES = 3, 65
@@ -32,9 +34,10 @@ def largest_stable_lr(
 
     .. math:: \alpha_{\max} = \sup \{\alpha : \rho(M(a)) < 1 \text{ for all } a < \alpha\}
 
-    with the eigenvalues of :func:`dectool.theory.rate`. The step size starts at 1e-3 / L_max and
-    grows by 25% until it is unstable; the last interval is then bisected to a relative width of
-    1e-10. Convergence theorems give lower bounds on this value.
+    with the eigenvalues of :func:`dectool.theory.rate`. The step size starts at 1e-3 / L_max, or
+    as far below as is needed down to 1e-9 / L_max, and grows by 25% until it is unstable; the last
+    interval is then bisected to a relative width of 1e-10. Convergence theorems give lower bounds
+    on this value. :func:`dectool.theory.tune` searches any other field in the same way.
 
     Args:
         algorithm: An algorithm with a hyperparameter ``lr``, whose value is ignored.
@@ -78,21 +81,15 @@ def largest_stable_lr(
                 return False
         return True
 
-    low = _SMALLEST / target.L_max
-    if not stable(low):
+    unit = 1.0 / target.L_max
+    small = next(filter(stable, scale_by(0.1, _FIRST * unit, _SMALLEST * unit)), None)
+    if small is None:
         raise ArgumentError(
-            f"{algorithm.name} does not converge even with lr={low:.3g}, so it has no largest "
-            "stable step on this topology; see Algorithm.needs"
+            f"{algorithm.name} does not converge even with lr={_SMALLEST * unit:.3g}, so it has no "
+            "largest stable step on this topology; see Algorithm.needs"
         )
-    high = _GROWTH * low
-    while stable(high):
-        low, high = high, _GROWTH * high
-        if high > _LARGEST / target.L_max:
-            return math.inf
-    while high - low > 1e-10 * high:
-        middle = (low + high) / 2
-        low, high = (middle, high) if stable(middle) else (low, middle)
-    return low
+    edge = find_edge(stable, small, scale_by(_GROWTH, _GROWTH * small, _LARGEST * unit), 1e-10)
+    return math.inf if edge is None else edge
 
 
 def _decouple(quadratic: Quadratic) -> list[Quadratic]:

@@ -53,10 +53,17 @@ def test_d2_needs_eigenvalues_above_minus_a_third(smallest, stable):
     assert (theory.rate(slow, problem, pair) < 1.0) == stable
 
 
+def test_very_small_stable_steps_are_found():
+    # DIGing is stable below (1 + lambda)^2 / 2h, here with the eigenvalue -0.99.
+    pair = topology.from_matrix(np.array([[0.005, 0.995], [0.995, 0.005]]))
+    problem = problems.Quadratic(h=[[1.0], [1.0]], b=[[0.0], [2.0]])
+    assert largest(algorithms.DIGing(lr=0.1), problem, pair) == pytest.approx(5e-5, rel=1e-6)
+
+
 def test_what_is_never_stable_or_has_no_step_is_refused():
     pair = topology.from_matrix(np.array([[0.3, 0.7], [0.7, 0.3]]))
     problem = problems.Quadratic(h=[[1.0], [1.0]], b=[[0.0], [2.0]])
-    with pytest.raises(ArgumentError, match=r"D2 does not converge even with lr=0\.001"):
+    with pytest.raises(ArgumentError, match=r"D2 does not converge even with lr=1e-09"):
         largest(algorithms.D2(lr=0.1), problem, pair)
     with pytest.raises(ArgumentError, match="Gossip has no step size"):
         largest(algorithms.Gossip())

@@ -1,0 +1,335 @@
+r"""The inequalities that prove a rate, and their check without a solver.
+
+All signals are measured from the limit. A Lyapunov function V falls by r² per step if
+
+.. math:: V^+ - r^2 V + \sum \text{multiplier} \times \text{constraint} \le 0
+
+for all values of the signals, where each constraint is nonnegative in every run:
+
+- Two points y of an L-smooth, μ-strongly convex function with gradients u satisfy
+  :math:`\psi_a - \psi_b + \langle u_b - \mu y_b, (L y_b - u_b) - (L y_a - u_a) \rangle \ge 0`,
+  where :math:`\psi = (L - \mu)(f - \frac\mu2 \|y\|^2) - \frac12 \|u - \mu y\|^2 \ge 0`, and f is
+  the Bregman divergence from the limit (Taylor, Hendrickx & Glineur, Math. Program. 161, 2017).
+- Vectors z that the same W maps to v satisfy the inequality of :class:`Mixing` for every linear
+  combination, and :math:`\langle z_a, v_b \rangle = \langle v_a, z_b \rangle` if W is symmetric.
+
+Summed over the ranks, this is one matrix inequality for the mean and one for the disagreement,
+whatever the number of ranks and variables (Sundararajan, Van Scoy & Lessard, IEEE Trans. Control
+Netw. Syst. 7(4), 2020). With *memory*, V also depends on earlier steps, which admits constraints
+between steps (Taylor, Van Scoy & Lessard, ICML 2018). A fixed symmetric W also keeps its
+eigenspaces apart, so each *band* of eigenvalues may have its own matrix and inequality.
+
+The limit exists: the inequalities also hold for the linear system of the secants between any two
+states, so the displacement of a period grows with the distance between them, and takes every value.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, NamedTuple, final
+
+import numpy as np
+import scipy.linalg
+
+from dectool.theory._arguments import Floats
+from dectool.theory.proofs._limit import Limit
+from dectool.theory.proofs._mixing import Mixing
+from dectool.theory.proofs._system import LinearSystem
+
+_ROUNDING = 1e-13
+"""An inequality must hold by this share of the size of its terms, some 400 rounding errors."""
+_PAIRED = 4
+"""Number of earlier gradients that a gradient is compared with."""
+
+Term = tuple[Floats, Any, Floats]
+"""The matrix left.T @ middle @ right; the middle is an array or an expression of the solver."""
+
+
+class Channel(NamedTuple):
+    """The averages of a window that use the same W: rows of the vectors sent and received."""
+
+    mixing: Mixing
+    sent: Floats
+    received: Floats
+
+    @property
+    def deviation(self) -> Floats:
+        """The e in v = center z + radius e of the interval; the inequality of W is |e| <= |z|."""
+        low, high = self.mixing.low, self.mixing.high
+        return (2 * self.received - (low + high) * self.sent) / (high - low)
+
+
+class Band(NamedTuple):
+    """The disagreements in a band of eigenvalues: the averages, and a basis of the signals."""
+
+    channels: tuple[Channel, ...]
+    basis: Floats
+
+
+@final
+@dataclass(frozen=True, eq=False)
+class Window:
+    """The N signals of a step and of the steps in memory, as rows of coefficients.
+
+    Attributes:
+        before: The arguments of the Lyapunov function before the step, shape (a, N).
+        after: Its arguments after the step, shape (a', N).
+        slopes: For each constraint on the functions, u_b - μ y_b; shape (c, N).
+        shifts: For each, (L y_b - u_b) - (L y_a - u_a); shape (c, N).
+        values: For each, the coefficients of the function values ψ; shape (c, m).
+        remembered: Number of function values that belong to the steps in memory.
+        bands: The disagreements, in one or more bands of eigenvalues.
+        mean: Basis of the possible mean signals, shape (N, .).
+    """
+
+    before: Floats
+    after: Floats
+    slopes: Floats
+    shifts: Floats
+    values: Floats
+    remembered: int
+    bands: tuple[Band, ...]
+    mean: Floats
+
+
+class Unknowns(NamedTuple):
+    """The Lyapunov function before a step of the period, and the multipliers of that step.
+
+    Attributes:
+        P: Matrix of the quadratic form in the mean signals.
+        Q: For each band, the matrix of the quadratic form in the disagreements.
+        weights: Weights of the function values ψ of the steps in memory.
+        functions: Multipliers of the constraints on the functions.
+        R: For each band and channel, the positive definite multiplier of its inequality.
+        S: For each band and channel, the multiplier of its symmetry, of which S - S.T is used.
+    """
+
+    P: Any
+    Q: tuple[Any, ...]
+    weights: Any
+    functions: Any
+    R: tuple[tuple[Any, ...], ...]
+    S: tuple[tuple[Any, ...], ...]
+
+    def list_positive(self) -> list[Any]:
+        """Return the matrices that must be positive definite."""
+        return [self.P, *self.Q, *(R for band in self.R for R in band)]
+
+
+class Ansatz(NamedTuple):
+    """The form of a Lyapunov function.
+
+    Attributes:
+        memory: Number of earlier steps that it depends on.
+        changing: The class whose matrix may differ from step to step, if any.
+        bands: The bands of eigenvalues, if it has several; the system then has one fixed W.
+    """
+
+    memory: int
+    changing: Mixing | None = None
+    bands: tuple[Mixing, ...] = ()
+
+
+def build_windows(
+    system: LinearSystem, limit: Limit, mu: float, ansatz: Ansatz
+) -> tuple[Window, ...]:
+    """Return the window of each step of the period.
+
+    Args:
+        system: A normalized system, whose L is 1.
+        limit: Its limit.
+        mu: The smallest curvature, divided by L.
+        ansatz: The form of the Lyapunov function.
+    """
+    count = len(system.period)
+    phases = [[j % count for j in range(k - ansatz.memory, k + 1)] for k in range(count)]
+    return tuple(_build_window(system, limit, mu, steps, ansatz) for steps in phases)
+
+
+def _build_window(
+    system: LinearSystem, limit: Limit, mu: float, phases: list[int], ansatz: Ansatz
+) -> Window:
+    steps = [system.period[k] for k in phases]
+    first = len(steps[0].fields)
+    basis = np.eye(first + sum(len(step.mixings) for step in steps))
+    states = [basis[:first]]
+    unused = basis[first:]
+    gradients: list[tuple[int, Floats, Floats]] = []
+    averages: dict[tuple[Mixing, int], list[tuple[Floats, Floats]]] = {}
+    for position, step in enumerate(steps):
+        signals = np.vstack([states[-1], unused[: len(step.mixings)]])
+        unused = unused[len(step.mixings) :]
+        for call, mixing in enumerate(step.mixings):
+            rows = step.inputs[call] @ signals, step.outputs[call] @ signals
+            if mixing is None:
+                # Two gradients can be compared only if they have the same limit.
+                kind = 0 if limit.exact else phases[position] + len(system.period) * call
+                gradients.append((kind, *rows))
+            else:
+                matrix = (mixing, position if mixing is ansatz.changing else 0)
+                averages.setdefault(matrix, []).append(rows)
+        states.append(step.next @ signals)
+    channels = [Channel(key[0], *np.swapaxes(rows, 0, 1)) for key, rows in averages.items()]
+    in_mean = [limit.conserved_mean[phases[0]] @ states[0]]
+    in_mean += [channel.received - channel.sent for channel in channels]
+    scalar = [channel for channel in channels if channel.mixing.is_scalar]
+    apart = [limit.conserved_disagreement[phases[0]] @ states[0]]
+    apart += [received - mixing.low * sent for mixing, sent, received in scalar]
+    varying = tuple(channel for channel in channels if not channel.mixing.is_scalar)
+    bands = [tuple(channel._replace(mixing=band) for channel in varying) for band in ansatz.bands]
+    slopes, shifts, values = _interpolate(gradients, mu, len(basis))
+    return Window(
+        before=basis[: len(basis) - len(steps[-1].mixings)],
+        after=np.vstack([states[1], basis[first + len(steps[0].mixings) :]]),
+        slopes=slopes,
+        shifts=shifts,
+        values=values,
+        remembered=sum(len(step.gradient_calls) for step in steps[:-1]),
+        bands=tuple(_build_band(band, np.vstack(apart)) for band in bands or [varying]),
+        mean=_find_null_space(np.vstack(in_mean)),
+    )
+
+
+def _build_band(channels: tuple[Channel, ...], zeros: Floats) -> Band:
+    """Return a band in whose basis the deviations are unit vectors, however narrow it is."""
+    change = np.eye(zeros.shape[1])
+    for channel in channels:
+        change[channel.received.argmax(axis=1)] = channel.deviation
+    inverse = scipy.linalg.solve_triangular(change, np.eye(len(change)), lower=True)
+    return Band(channels, inverse @ _find_null_space(zeros @ inverse))
+
+
+def _find_null_space(rows: Floats) -> Floats:
+    # The rows are independent, so no threshold on singular values is involved.
+    return np.asarray(np.linalg.qr(rows.T, mode="complete").Q[:, len(rows) :], np.float64)
+
+
+def _interpolate(
+    gradients: list[tuple[int, Floats, Floats]], mu: float, size: int
+) -> tuple[Floats, Floats, Floats]:
+    """Return the constraints between pairs of points; the last row of each array is the limit."""
+    count = len(gradients)
+    slope = np.array([*(u - mu * y for _, y, u in gradients), np.zeros(size)])
+    shift = np.array([*(y - u for _, y, u in gradients), np.zeros(size)])
+    value = np.eye(count + 1, count)
+    pairs = [(count, b) for b in range(count)]
+    for b in range(count):
+        earlier = [a for a in range(b) if gradients[a][0] == gradients[b][0]]
+        pairs += [pair for a in earlier[-_PAIRED:] for pair in ((a, b), (b, a))]
+    first, second = np.array(pairs, np.intp).reshape(-1, 2).T
+    return slope[second], shift[second] - shift[first], value[first] - value[second]
+
+
+def list_inequalities(
+    window: Window, now: Unknowns, then: Unknowns, factor: Any, diag: Any
+) -> tuple[list[list[Term]], Any]:
+    """Return the terms of the matrices for the mean and each band, and the coefficients of ψ.
+
+    The matrices must be negative definite, and the coefficients negative.
+
+    Args:
+        window: The step.
+        now: Its unknowns.
+        then: Those of the next step.
+        factor: The square of the rate.
+        diag: Makes a diagonal matrix, for NumPy or for the solver.
+    """
+
+    def change(before: Any, after: Any) -> list[Term]:
+        return [
+            (window.after, after, window.after),
+            (window.before, -factor * before, window.before),
+        ]
+
+    functions: list[Term] = []
+    values: Any = np.zeros(0)
+    if len(window.values):
+        functions.append((window.slopes, diag(now.functions), window.shifts))
+        values = window.values.T @ now.functions
+        places = np.eye(window.values.shape[1])
+        if now.weights.size:
+            values = values - factor * (places[:, : window.remembered] @ now.weights)
+        if then.weights.size:
+            values = values + places[:, -then.weights.size :] @ then.weights
+    matrices = [_restrict(change(now.P, then.P) + functions, window.mean)]
+    for band, (channels, basis) in enumerate(window.bands):
+        terms = change(now.Q[band], then.Q[band]) + functions
+        for channel, R, S in zip(channels, now.R[band], now.S[band], strict=True):
+            z, e = channel.sent, channel.deviation
+            terms.append((z + e, R, z - e))
+            if S.size:
+                terms.append((z, S - S.T, e))
+        matrices.append(_restrict(terms, basis))
+    return matrices, values
+
+
+def _restrict(terms: list[Term], basis: Floats) -> list[Term]:
+    return [(left @ basis, middle, right @ basis) for left, middle, right in terms]
+
+
+def add_terms(terms: list[Term]) -> Any:
+    """Return the symmetric matrix of the quadratic form that some terms add up to."""
+    total = sum(left.T @ middle @ right for left, middle, right in terms)
+    return (total + total.T) / 2
+
+
+@final
+@dataclass(frozen=True, eq=False)
+class Certificate:
+    r"""A Lyapunov function with the multipliers that prove its decrease.
+
+    Before step k of a period, with the signals :math:`s_i` of rank i measured from the limit and
+    :math:`\bar s` their mean,
+
+    .. math:: V = \sum_i \bar s^\top P \bar s + (s_i - \bar s)^\top Q (s_i - \bar s)
+       + \text{weights}^\top \psi_i
+
+    summed over the coordinates. s is the state ``memory`` steps earlier, followed by the results of
+    the calls since then, and ψ has one entry for each gradient among them. With ``bands``, the
+    disagreement is split along the eigenvectors of W, and each part has the Q of its eigenvalue.
+
+    Attributes:
+        rate: V falls by the square of this factor in every step, from step
+            ``system.first_step + memory`` on.
+        memory: Number of earlier steps that V depends on.
+        bands: The intervals of eigenvalues that have their own Q; empty if there is one Q.
+        system: The algorithm as a linear system, with the names and units of the signals.
+        windows: The coefficients of the inequalities, for each step of the period.
+        unknowns: ``P``, ``Q``, ``weights`` and the multipliers, for each step of the period.
+    """
+
+    rate: float
+    memory: int
+    bands: tuple[tuple[float, float], ...]
+    system: LinearSystem
+    windows: tuple[Window, ...]
+    unknowns: tuple[Unknowns, ...]
+
+    def __repr__(self) -> str:
+        size = max(len(unknowns.P) for unknowns in self.unknowns)
+        return f"<Certificate of rate {self.rate:.9g}, with matrices of size {size}>"
+
+    def verify(self) -> bool:
+        """Return whether every inequality holds by more than rounding error; needs only NumPy."""
+        following = [*self.unknowns[1:], self.unknowns[0]]
+        for window, now, then in zip(self.windows, self.unknowns, following, strict=True):
+            matrices, values = list_inequalities(window, now, then, self.rate**2, np.diag)
+            positive = [[(np.eye(len(M)), -M, np.eye(len(M)))] for M in now.list_positive()]
+            if not all(map(_is_negative, matrices + positive)):
+                return False
+            multipliers = np.concatenate([now.functions, now.weights, then.weights])
+            if (multipliers < 0).any() or not (values < -_ROUNDING * multipliers.sum()).all():
+                return False
+        return True
+
+
+def _is_negative(terms: list[Term]) -> bool:
+    """Return whether a sum of terms is negative definite, whatever its rounding errors."""
+    matrix = add_terms(terms)
+    sizes = add_terms([(abs(left), abs(middle), abs(right)) for left, middle, right in terms])
+    if not (np.isfinite(sizes).all() and (np.diag(sizes) > 0).all()):
+        return False
+    # Scaling keeps the signs of the eigenvalues, and small signals from drowning in large ones.
+    scale = np.outer(np.diag(sizes), np.diag(sizes)) ** -0.5
+    error = _ROUNDING * np.linalg.norm(scale * sizes)
+    return bool((np.linalg.eigvalsh(scale * matrix) < -error).all())

@@ -1,0 +1,189 @@
+"""Conserved quantities of a linear system, and whether its limit is the optimum.
+
+A doubly stochastic W keeps the mean over the ranks, so the signals split into their mean and their
+disagreement, the deviation from that mean. Only the gradients couple the two.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import final
+
+import numpy as np
+import scipy.linalg
+
+from dectool.theory._arguments import Floats
+from dectool.theory.proofs._mixing import Mixing
+from dectool.theory.proofs._system import LinearStep, LinearSystem
+
+_ROUNDING = 1e-12
+"""Relative size of a coefficient that counts as rounding error, as in b + (1 - b) - 1."""
+
+
+@final
+@dataclass(frozen=True, eq=False)
+class Limit:
+    """What is known about the limit of a system, if it converges.
+
+    Attributes:
+        conserved_mean: For each step of the period, the combinations (c, p) of the mean state that
+            no gradient changes, such as the trackers minus the gradients.
+        conserved_disagreement: Likewise for each rank's deviation from the mean, such as that of x
+            if only gradients are averaged.
+        exact: Whether all iterates and the points of all gradients tend to the optimum. Without
+            gradients, whether the iterates tend to the mean of the starting points.
+        common_start: Whether it is exact only if all ranks start at the same point.
+        independent_of_graph: Whether it is exact, with the same final state for every W.
+    """
+
+    conserved_mean: tuple[Floats, ...]
+    conserved_disagreement: tuple[Floats, ...]
+    exact: bool = False
+    common_start: bool = False
+    independent_of_graph: bool = False
+
+
+def find_limit(system: LinearSystem, mixing: Mixing) -> Limit:
+    """Return the conserved quantities and the kind of limit; ``mixing`` is the run's class."""
+    limit = Limit(_find_conserved(system, mean=True), _find_conserved(system, mean=False))
+    if not _mean_is_optimal(system, limit.conserved_mean[0]):
+        return limit
+    varying = [other for other in system.mixings if not other.is_scalar]
+    has_one_matrix = len(varying) == 1 and not (mixing.changes and mixing in varying)
+    for common_start in (False, True):
+        agrees = partial(_ranks_agree, system, limit.conserved_disagreement[0], common_start)
+        if agrees(None):
+            return replace(limit, exact=True, common_start=common_start, independent_of_graph=True)
+        # The fixed point is a rational function of W, so an identity at a few arbitrary
+        # eigenvalues holds for all.
+        if has_one_matrix and all(map(agrees, (0.1373, 0.5719, 0.9137))):
+            return replace(limit, exact=True, common_start=common_start)
+    return limit
+
+
+def _transition(step: LinearStep, *, mean: bool) -> Floats:
+    """Return the next mean state or disagreement, from the state and the calls that are unknown."""
+    count = len(step.fields)
+    signals = np.eye(len(step.x))
+    is_free = np.ones(len(step.x), bool)
+    for call, mixing in enumerate(step.mixings):
+        if mixing is not None and (mean or mixing.is_scalar):
+            eigenvalue = 1.0 if mean else mixing.low
+            signals[count + call] = eigenvalue * step.inputs[call] @ signals
+            is_free[count + call] = False
+    return step.next @ signals[:, is_free]
+
+
+def _compose(steps: Sequence[LinearStep], *, mean: bool) -> Floats:
+    """Return the state after some steps, from the first state and all calls that are unknown."""
+    state = np.eye(len(steps[0].fields))
+    for step in steps:
+        transition = _transition(step, mean=mean)
+        state = np.hstack([transition[:, : len(state)] @ state, transition[:, len(state) :]])
+    return state
+
+
+def _find_conserved(system: LinearSystem, *, mean: bool) -> tuple[Floats, ...]:
+    after = _compose(system.period, mean=mean)
+    left, values, _ = np.linalg.svd(after - np.eye(*after.shape))
+    conserved = left[:, values <= _ROUNDING].T
+    by_step = []
+    for step in reversed(system.period):
+        conserved = (conserved @ _transition(step, mean=mean))[:, : len(step.fields)]
+        by_step.append(conserved)
+    return tuple(reversed(by_step))
+
+
+def _conserved_values(system: LinearSystem, conserved: Floats, *, mean: bool) -> Floats:
+    """Return the conserved values in columns for x0, the warm-up's calls, and the problem."""
+    initial = conserved @ _compose(system.warm_up, mean=mean)
+    return np.hstack([initial, np.zeros((len(conserved), 1))])
+
+
+def _mean_is_optimal(system: LinearSystem, conserved: Floats) -> bool:
+    """Return whether the mean can rest at the optimum, with the conserved values of any start."""
+    initial = _conserved_values(system, conserved, mean=True)
+    point = np.zeros(initial.shape[1])
+    if system.uses_gradient:
+        point[-1] = 1.0
+    else:
+        point[0] = system.warm_up[0].units[0]
+
+    def keeps_mean(step: LinearStep, call: int) -> list[Floats]:
+        return [step.outputs[call] - step.inputs[call]]
+
+    return _can_rest(system, keeps_mean, point, 0.0 * point, (conserved, initial))
+
+
+def _ranks_agree(
+    system: LinearSystem, conserved: Floats, common_start: bool, share: float | None
+) -> bool:
+    """Return whether the ranks can rest at one point although their gradients there differ.
+
+    Args:
+        system: The system.
+        conserved: The conserved combinations of the disagreement.
+        common_start: Whether the ranks start at the same point.
+        share: Position of the eigenvalue in the interval of W. With ``None``, they must rest for
+            all eigenvalues at once, by sending equal vectors.
+    """
+
+    def mixes(step: LinearStep, call: int) -> list[Floats]:
+        mixing = step.mixings[call]
+        assert mixing is not None
+        if share is None and not mixing.is_scalar:
+            return [step.inputs[call], step.outputs[call]]
+        eigenvalue = mixing.low + (share or 0.0) * (mixing.high - mixing.low)
+        return [step.outputs[call] - eigenvalue * step.inputs[call]]
+
+    initial = _conserved_values(system, conserved, mean=False)
+    if common_start:
+        initial[:, 0] = 0.0
+    gradient = np.eye(initial.shape[1])[-1]
+    return _can_rest(system, mixes, 0.0 * gradient, gradient, (conserved, initial))
+
+
+def _can_rest(
+    system: LinearSystem,
+    averages: Callable[[LinearStep, int], list[Floats]],
+    point: Floats,
+    gradient: Floats,
+    first_state: tuple[Floats, Floats],
+) -> bool:
+    """Return whether the period has a fixed point, for each of K columns of right-hand sides.
+
+    Args:
+        system: The system.
+        averages: Returns the rows that are zero for an average.
+        point: The value (K,) of all iterates and of the points of all gradients.
+        gradient: The value (K,) of all gradients.
+        first_state: Combinations (c, p) of the first state, and their values (c, K).
+    """
+    blocks = []
+    values = []
+    for step in system.period:
+        rows = [step.x]
+        values.append(point)
+        for call, mixing in enumerate(step.mixings):
+            if mixing is None:
+                rows += [step.inputs[call], step.outputs[call]]
+                values += [point, gradient]
+            else:
+                zeros = averages(step, call)
+                rows += zeros
+                values += [0.0 * point] * len(zeros)
+        blocks.append(np.array(rows))
+    states = [np.eye(len(step.fields), len(step.x)) for step in system.period]
+    before = scipy.linalg.block_diag(*states)
+    after = scipy.linalg.block_diag(*(step.next for step in system.period))
+    chain = after - np.roll(before, -len(states[0]), axis=0)
+    combinations, initial = first_state
+    A = np.vstack(
+        [scipy.linalg.block_diag(*blocks), chain, combinations @ before[: len(states[0])]]
+    )
+    b = np.vstack([*values, np.zeros((len(chain), len(point))), initial])
+    solution = np.linalg.lstsq(A, b, rcond=_ROUNDING)[0]
+    scale = max(1.0, np.abs(A).max() * np.abs(solution).max())
+    return bool(np.abs(A @ solution - b).max() <= _ROUNDING * scale)

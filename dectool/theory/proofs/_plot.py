@@ -1,0 +1,100 @@
+"""Proved and found rates, drawn against rho or a hyperparameter."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from dectool.algorithms import Algorithm
+from dectool.errors import ArgumentError
+from dectool.problems import Problem
+from dectool.theory._arguments import as_floats, check_algorithm, check_fields
+from dectool.theory.proofs._certify import certify
+from dectool.topology import Schedule, Topology
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+Method = Algorithm | Callable[[float], Algorithm]
+
+
+def plot_rates(
+    algorithms: Method | Iterable[Method] | Mapping[str, Method],
+    *,
+    topology: Topology | Schedule | None = None,
+    rho: float | Iterable[float] | None = None,
+    mu: float | None = None,
+    L: float | None = None,
+    problem: Problem | None = None,
+    ax: Axes | None = None,
+    **hyperparameter: Iterable[float],
+) -> Axes:
+    """Plot the proved rate and that of the slowest problem found, for several algorithms.
+
+    The worst case lies between the two. The horizontal axis is ``rho``, if that is a sequence, or a
+    hyperparameter such as ``lr=np.linspace(0.01, 0.2, 20)``. Each point takes one :func:`certify`.
+
+    Args:
+        algorithms: Algorithms, or a dict of them by label. An entry may be a function that returns
+            the algorithm for a value of the axis, such as one tuned for that ``rho``.
+        topology: As for :func:`certify`.
+        rho: As for :func:`certify`, or the values of the axis.
+        mu: As for :func:`certify`.
+        L: As for :func:`certify`.
+        problem: As for :func:`certify`.
+        ax: Axes to draw on; default: new axes.
+        hyperparameter: The name and the values of the axis, unless that is ``rho``.
+
+    Returns:
+        The axes. A curve has gaps where there is no proof, or where the problem diverges.
+
+    Raises:
+        ArgumentError: There is not exactly one sequence, or an algorithm has no linear system.
+        MissingDependencyError: matplotlib or CVXPY is not installed.
+
+    Example:
+        >>> from dectool import algorithms
+        >>> ax = plot_rates([algorithms.NIDS(lr=0.1)], rho=[0.0, 0.5], mu=1, L=10)
+        >>> ax.lines[0].get_ydata().round(3)
+        array([0.9, 0.9])
+    """
+    from dectool.plotting._rates import draw_rates
+
+    axes: dict[str, Any] = {**hyperparameter, **({"rho": rho} if isinstance(rho, Iterable) else {})}
+    if len(axes) != 1 or not all(
+        np.size(values) and isinstance(values, Iterable) for values in axes.values()
+    ):
+        raise ArgumentError(
+            f"plot_rates needs one sequence for its axis, got {axes or 'none'}; pass rho=[...] or "
+            "a hyperparameter, such as lr=[...]"
+        )
+    name, values = next((name, np.asarray([*values]).tolist()) for name, values in axes.items())
+    x = as_floats(name, values)
+    given: Any = [algorithms] if not isinstance(algorithms, Iterable) else algorithms
+    labeled = given.items() if isinstance(given, Mapping) else [("", method) for method in given]
+    curves = []
+    for label, method in labeled:
+        proofs = []
+        for value in values:
+            algorithm = method(value) if callable(method) else _vary(method, hyperparameter, value)
+            bound: Any = rho if hyperparameter else value
+            proofs.append(
+                certify(algorithm, topology=topology, rho=bound, mu=mu, L=L, problem=problem)
+            )
+        if all(proof.slowest is None for proof in proofs):
+            raise ArgumentError(
+                f"{proofs[0].algorithm.name} has no rates to plot; {proofs[0].reason}"
+            )
+        rates = [(proof.rate, proof.slowest.rate if proof.slowest else np.inf) for proof in proofs]
+        curves.append((label or proofs[0].algorithm.name, np.array(rates)))
+    return draw_rates(name, x, curves, ax)
+
+
+def _vary(algorithm: Algorithm, names: Iterable[str], value: float) -> Algorithm:
+    check_algorithm(algorithm)
+    check_fields(algorithm, names)
+    changes: dict[str, Any] = dict.fromkeys(names, value)
+    return dataclasses.replace(algorithm, **changes)

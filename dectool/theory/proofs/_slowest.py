@@ -1,0 +1,179 @@
+"""Searches quadratic problems of a class for the one on which a system converges most slowly."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, final
+
+import numpy as np
+
+from dectool.problems import Curvature, Problem
+from dectool.theory._arguments import Floats
+from dectool.theory._iteration import Iteration
+from dectool.theory.proofs._mixing import EXACT_MEAN, Mixing
+from dectool.theory.proofs._system import LinearSystem
+from dectool.topology import Schedule, Topology, as_schedule, from_matrix
+
+_WORK = 3e7
+"""Budget for problems with unequal curvatures, in cubes of the size of their matrices."""
+_MOST_PROBLEMS = 40
+_CURVATURES = 5
+
+
+@final
+class SlowestProblem(Problem):
+    r"""The slowest problem that was found: :math:`f_i(x) = \frac{h_i}2 (x - c_i)^2`.
+
+    Attributes:
+        h: The curvatures, shape (n,).
+        topology: The topology on which it is slowest.
+        rate: The asymptotic contraction factor per step, as from :func:`dectool.theory.rate`.
+    """
+
+    def __init__(
+        self, h: Floats, topology: Topology | Schedule, rate: float, uses_gradient: bool
+    ) -> None:
+        super().__init__(len(h), (1,), "slowest quadratic")
+        self.h = h
+        self.topology = topology
+        self.rate = rate
+        # Arbitrary values excite every mode. Gossip solves the problem only from the minimizers.
+        self._centers = np.random.default_rng(0).normal(size=len(h))
+        self._x0 = np.full(len(h), 4.0) if uses_gradient else self._centers
+
+    def __repr__(self) -> str:
+        h = np.array2string(self.h, precision=6, threshold=10, separator=", ")
+        return f"<quadratics with curvatures {h} on {self.topology.name}: rate {self.rate:.6g}>"
+
+    def _values(self, X: Any, rows: Any) -> Any:
+        return (self._grads(X, rows) ** 2)[..., 0] / (2 * self.h[rows, None]).astype(X.dtype)
+
+    def _grads(self, X: Any, rows: Any) -> Any:
+        gradients = self.h[rows, None, None] * (X - self._centers[rows, None, None])
+        return gradients.astype(X.dtype)
+
+    def _hessians(self, X: Any, rows: Any) -> Any:
+        return self.h[rows, None, None, None] * np.ones((*X.shape, 1))
+
+    def _curvature(self) -> Curvature:
+        mean = float(self.h.mean())
+        return Curvature(L=mean, L_max=float(self.h.max()), mu=mean, mu_min=float(self.h.min()))
+
+    def _solve(self) -> Any:
+        return np.array([self.h @ self._centers / self.h.sum()])
+
+    def _starts(self, rows: Any) -> Any:
+        return self._x0[rows, None].copy()
+
+
+def represent(rho: float) -> Topology:
+    """Return a topology of four ranks with the eigenvalues 1, rho, -rho and -rho²."""
+    fast, slow = (np.array([[1 + x, 1 - x], [1 - x, 1 + x]]) / 2 for x in (-rho, rho))
+    return from_matrix(np.kron(slow, fast), name=f"4 ranks with rho = {rho:.6g}")
+
+
+def find_slowest(system: LinearSystem, mixing: Mixing, mu: float, L: float) -> SlowestProblem:
+    """Return the slowest among some quadratics with curvatures from mu to L.
+
+    Args:
+        system: A normalized system.
+        mixing: The class of the run's mixing matrix.
+        mu: Smallest curvature.
+        L: Largest curvature.
+    """
+    schedule = mixing.graphs or as_schedule(represent(mixing.high))
+    search = _Search(system, mixing, schedule)
+    for curvature in np.geomspace(mu, L, _CURVATURES if system.uses_gradient else 1):
+        search.try_equal(curvature)
+    if system.uses_gradient and mu < L:
+        search.try_unequal(mu, L)
+    topology = schedule if mixing.changes else schedule.at(0)
+    return SlowestProblem(search.h, topology, search.rate, system.uses_gradient)
+
+
+@final
+class _Search:
+    """Keeps the slowest curvatures ``h`` so far, and their ``rate``."""
+
+    def __init__(self, system: LinearSystem, mixing: Mixing, schedule: Schedule) -> None:
+        self._system = system
+        self._mixing = mixing
+        self._schedule = schedule
+        self._steps = math.lcm(len(system.period), schedule.period or 1)
+        self._fields = len(system.period[0].fields)
+        self.h = np.zeros(0)
+        self.rate = -1.0
+
+    def try_equal(self, curvature: float) -> None:
+        """Try the same curvature on all ranks."""
+        h = np.full(self._schedule.size, curvature)
+        others = set(self._system.mixings) - {self._mixing, EXACT_MEAN}
+        if self._mixing.changes or others or not self._mixing.symmetric:
+            self._try(h)
+            return
+        # The eigenvectors of W decouple, so three ranks with the extreme eigenvalues stand for
+        # a graph of any size.
+        modes = [1.0, self._mixing.low, self._mixing.high] if len(h) > 1 else [1.0]
+        matrices = {self._mixing: np.diag(modes), EXACT_MEAN: np.diag(np.eye(len(modes))[0])}
+        self._keep(h, self._compute_rate(np.full(len(modes), curvature), [matrices]))
+
+    def try_unequal(self, mu: float, L: float) -> None:
+        """Try patterns of mu and L, and then single changes to the slowest."""
+        size = self._schedule.size
+        budget = min(_MOST_PROBLEMS, int(_WORK / (size * self._fields) ** 3))
+        for _, is_steep in zip(range(budget), self._list_patterns(L), strict=False):
+            self._try(np.where(is_steep, L, mu))
+
+    def _list_patterns(self, L: float) -> Iterator[Any]:
+        size = self._schedule.size
+        W = self._schedule.at(0).to_dense()
+        vectors = np.linalg.eigh(W + W.T)[1]
+        ranks = np.arange(size)
+        seen = {np.full(size, is_steep).tobytes() for is_steep in (False, True)}
+
+        def propose() -> Iterator[Any]:
+            for pattern in (vectors[:, size - 2] > 0, vectors[:, 0] > 0, ranks == 0):
+                yield from (pattern, ~pattern)
+            for rank in [*ranks, *ranks]:
+                yield (self.h == L) ^ (ranks == rank)
+
+        for pattern in propose():
+            if pattern.tobytes() not in seen:
+                seen.add(pattern.tobytes())
+                yield pattern
+
+    def _try(self, h: Floats) -> None:
+        def to_dense(mixing: Mixing, k: int) -> Floats:
+            if mixing is EXACT_MEAN:
+                return np.full((len(h), len(h)), 1.0 / len(h))
+            return (mixing.graphs or self._schedule).at(self._system.first_step + k).to_dense()
+
+        used = self._system.mixings
+        steps = range(self._schedule.period or 1)
+        self._keep(h, self._compute_rate(h, [{m: to_dense(m, k) for m in used} for k in steps]))
+
+    def _keep(self, h: Floats, rate: float) -> None:
+        if rate > self.rate + 1e-12:
+            self.h = h
+            self.rate = rate
+
+    def _compute_rate(self, h: Floats, matrices: list[dict[Mixing, Floats]]) -> float:
+        """Return the rate for some curvatures, and the matrices of each step of the schedule."""
+        size = self._fields * len(h)
+        state = np.eye(size).reshape(self._fields, len(h), size)
+        scaled = h[:, None] / self._system.gradient_unit
+        with np.errstate(all="ignore"):
+            for k in range(self._steps):
+                step = self._system.period[k % len(self._system.period)]
+                average = partial(_multiply, matrices[k % len(matrices)])
+                signals = step.compute_signals(state, scaled, 0.0, average)
+                state = np.tensordot(step.next, signals, 1)
+        if not np.isfinite(state).all():
+            return math.inf
+        return Iteration(state.reshape(size, size), np.zeros(size), {}, self._steps).rate
+
+
+def _multiply(matrices: dict[Mixing, Floats], mixing: Mixing, sent: Floats) -> Floats:
+    return matrices[mixing] @ sent
