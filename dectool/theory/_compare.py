@@ -153,6 +153,10 @@ def compare(
     the rate of the map over the same window and from the same state. A biased method may instead
     settle within half its bias of the predicted limit, and an unstable one may keep moving.
 
+    A window in a transient is no evidence. The recursion continues beyond the run, for up to 1,000
+    periods or the length of the run, and the result is inconclusive if it leaves the affine map
+    again or comes to rest away from the predicted limit.
+
     On a problem from ``with_noise``, the mean squared distance over the second half of the run is
     compared with the squared bias plus the variance of :func:`steady_state`. The tolerance is six
     standard errors plus 1%, and the run is too short while that exceeds 25%. A mismatch disagrees
@@ -253,15 +257,15 @@ def _compare_with_recursion(
     if not all(records):
         return Agreement(history, prediction, records)
 
-    finding, latest = windows.finding, windows.latest
-    if finding is None:
-        reached, most = history.step, history.step + max(history.step, _AHEAD * prediction.period)
-        while windows.finding is None and reached < most:
-            # At most one window ends within so few steps, so the first finding is the one seen.
-            reached += max(4, reached // 8)
-            recursion.iterates([reached])
-        finding = windows.finding
-        needed = windows.extrapolate() if finding is None else finding.step
+    within, latest = windows.finding, windows.latest
+    # The steps after the run show whether its evidence is a transient, or how many more it needs.
+    reached, most = history.step, history.step + max(history.step, _AHEAD * prediction.period)
+    while not windows.is_final and reached < most:
+        reached += max(4, reached // 8)
+        recursion.iterates([reached])
+    finding = windows.finding
+    if finding is None or within is None or windows.since > history.step:
+        needed = windows.extrapolate() if finding is None else windows.since
         if needed is not None and not (finding and finding.obstacle):
             return _too_short(history, prediction, (latest, *records), needed)
         reason = (
@@ -277,7 +281,7 @@ def _compare_with_recursion(
         )
         unseen = Check("rate per step", math.nan, prediction.rate, math.nan, rate_tolerance)
         return Agreement(history, prediction, (unseen, *records), reason)
-    return Agreement(history, prediction, (finding.check, *records), finding.obstacle)
+    return Agreement(history, prediction, (within.check, *records), within.obstacle)
 
 
 def _too_short(

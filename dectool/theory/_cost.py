@@ -118,7 +118,8 @@ def cost_to_accuracy(
             proportionally, including compressed ones if there are more variables than ranks.
         x0: Starting points, as for :func:`dectool.solve`.
         most: Maximum number of steps, if a run is needed. If the run ends before reaching the
-            accuracy, the remaining steps are extrapolated at the predicted rate.
+            accuracy, the remaining steps are extrapolated at the predicted rate, unless a step
+            that is not affine is still far from its limit.
         seed: Random seed of the run.
 
     Raises:
@@ -154,7 +155,7 @@ def cost_to_accuracy(
         # With gradient noise, only the mean of the iterates is predicted.
         prediction = predict(algorithm, task, graph, x0) if noise_of(task) is None else None
     except ArgumentError:
-        # Random, asynchronous and compressed algorithms have no prediction and must be run.
+        # Random and asynchronous algorithms, and most compressed ones, have no prediction.
         prediction = None
     never = partial(Cost, algorithm, graph.name, eps, *(math.inf,) * 4)
     rounds = rounds_to_time(graph, least=_LEAST, period=algorithm.period)
@@ -171,7 +172,7 @@ def cost_to_accuracy(
     source: Source
     if history.status == "stopped":
         steps, source = history.step, "measured"
-    elif history.status == "diverged" or prediction is None:
+    elif history.status == "diverged" or prediction is None or not _is_linear(prediction, most):
         what = "it diverges" if history.status == "diverged" else f"not within {most} steps"
         return never("measured", what)
     else:
@@ -278,6 +279,12 @@ def _explain_failure(prediction: Prediction, eps: float) -> str:
     if prediction.bias > eps * start:
         return f"it ends at {prediction.bias / start:.3g} of the start"
     return ""
+
+
+def _is_linear(prediction: Prediction, step: int) -> bool:
+    """Return whether a run goes on at the predicted rate from this step; a clipped one may not."""
+    rest = prediction._found.rest
+    return rest is None or (rest.linear_from <= step and prediction.rate > 0.0)
 
 
 def _distances(prediction: Prediction, X: Any) -> Any:

@@ -12,8 +12,9 @@ from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats
-from dectool.theory._iteration import Iteration, nonconserved_basis
+from dectool.theory._iteration import Iteration
 from dectool.theory._probe import ProbedMap, probe_algorithm
+from dectool.theory._split import nonconserved_basis
 from dectool.topology import Schedule, Topology
 
 
@@ -52,6 +53,9 @@ def fixed_point(
     tracking, the mean in gossip) therefore keep the values set by ``init``. On a schedule, the
     result is the state at the start of a period.
 
+    For a step that is not affine, it is the state at which the run from ``x0`` comes to rest, on
+    the problem's own gradients.
+
     Args:
         algorithm: An algorithm with constant hyperparameters.
         problem: n local functions of d variables. If not quadratic, it is approximated with
@@ -85,6 +89,21 @@ def solve_fixed_point(
     algorithm: Algorithm, problem: Problem, found: ProbedMap, iteration: Iteration
 ) -> FixedPoint:
     """Return the fixed point of a map, with conserved quantities at their initial values."""
+    s = _solve_affine(algorithm, found, iteration) if found.rest is None else found.rest.state
+    state = iteration.unpack(s)
+    x = state["x"].reshape(problem.size, -1)
+    mean, optimum = x.mean(axis=0), problem.optimum.reshape(-1)
+    return FixedPoint(
+        x=x.reshape(problem.size, *problem.shape),
+        bias=float(np.linalg.norm(x - optimum)),
+        mean_bias=float(np.linalg.norm(mean - optimum)),
+        consensus_error=float(np.linalg.norm(x - mean)),
+        attracts=iteration.rate < 1.0,
+        state=state,
+    )
+
+
+def _solve_affine(algorithm: Algorithm, found: ProbedMap, iteration: Iteration) -> Floats:
     M, c, turn = found.matrix, found.constant, found.turn
     early, late, push = (turn.into(v) for v in (found.early, found.warm, c))
     s = np.empty(len(c))
@@ -101,17 +120,7 @@ def solve_fixed_point(
             f"{algorithm.name} has no fixed point here: an undamped mode drifts by the same "
             "amount in each step; check the topology and the starting point"
         )
-    state = iteration.unpack(s)
-    x = state["x"].reshape(problem.size, -1)
-    mean, optimum = x.mean(axis=0), problem.optimum.reshape(-1)
-    return FixedPoint(
-        x=x.reshape(problem.size, *problem.shape),
-        bias=float(np.linalg.norm(x - optimum)),
-        mean_bias=float(np.linalg.norm(mean - optimum)),
-        consensus_error=float(np.linalg.norm(x - mean)),
-        attracts=iteration.rate < 1.0,
-        state=state,
-    )
+    return s
 
 
 def _conserved_part(early: Floats, late: Floats, basis: Floats) -> Floats:

@@ -20,7 +20,15 @@ from dectool.algorithms import Algorithm
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats, Ints
 from dectool.theory._probe import ProbedMap, probe_algorithm
-from dectool.theory._split import BasisChange, find_blocks, split_fields
+from dectool.theory._split import (
+    CONSERVED,
+    BasisChange,
+    count_near_zero,
+    diagonal_blocks,
+    nonconserved_basis,
+    split_fields,
+    warn_if_slow,
+)
 from dectool.topology import Schedule, Topology
 
 _Complex = np.ndarray[Any, np.dtype[np.complex128]]
@@ -30,6 +38,8 @@ _Complex = np.ndarray[Any, np.dtype[np.complex128]]
 @dataclass(frozen=True, eq=False)
 class Iteration:
     r"""One period of an algorithm on a quadratic problem, :math:`s^+ = M s + c`.
+
+    For a step that is not affine, this is its linearization at the limit of the run.
 
     Attributes:
         matrix: M, shape (N, N).
@@ -44,22 +54,20 @@ class Iteration:
     fields: Mapping[str, tuple[int, ...]]
     period: int
     _turn: BasisChange | None = field(default=None, repr=False)
+    _tolerance: float = field(default=CONSERVED, repr=False)
 
     @classmethod
     def of(cls, found: ProbedMap, period: int) -> Iteration:
         """Build an iteration from the map extracted from an algorithm."""
-        return cls(found.matrix, found.constant, found.fields, period, found.turn)
+        tolerance = CONSERVED if found.rest is None else found.rest.tolerance
+        return cls(found.matrix, found.constant, found.fields, period, found.turn, tolerance)
 
     @cached_property
     def blocks(self) -> list[tuple[Ints, Floats]]:
         """The (indices, entries) of each block of M, in a basis that makes it block diagonal."""
-        matrix = self.matrix
-        if self._turn is not None:
-            matrix = self._turn.into(self._turn.into(matrix).T).T
-        parts = find_blocks(matrix)
-        if len(parts) == 1:
-            return [(parts[0], matrix)]
-        return [(part, matrix[np.ix_(part, part)]) for part in parts]
+        blocks = diagonal_blocks(self.matrix, self._turn)
+        warn_if_slow(max(len(part) for part, _ in blocks))
+        return blocks
 
     @cached_property
     def _cores(self) -> list[Floats]:
@@ -68,14 +76,14 @@ class Iteration:
     @cached_property
     def conserved(self) -> int:
         """Number of independent conserved quantities: left null vectors of M - I."""
-        return sum(map(_count_conserved, self._cores))
+        return sum(_count_conserved(core, self._tolerance) for core in self._cores)
 
     @cached_property
     def eigenvalues(self) -> _Complex:
         """Eigenvalues of M by decreasing modulus, excluding zeros and conserved quantities."""
         found = []
         for core in self._cores:
-            basis = nonconserved_basis(core)
+            basis = nonconserved_basis(core, self._tolerance)
             found.append(np.linalg.eigvals(basis.T @ core @ basis).astype(np.complex128))
         values = np.concatenate(found)
         return values[np.argsort(-np.abs(values))]
@@ -99,42 +107,17 @@ class Iteration:
 def _core(matrix: Floats) -> Floats:
     """Restrict M to its range, removing zero eigenvalues caused by stored past iterates."""
     Q, R, _ = scipy.linalg.qr(matrix, mode="economic", pivoting=True, check_finite=False)
-    rank = len(R) - _count_near_zero(R, 1e-14)
+    rank = len(R) - count_near_zero(R, 1e-14)
     basis = Q[:, :rank]
     core: Floats = basis.T @ (matrix @ basis)
     return core
 
 
-def _count_conserved(core: Floats) -> int:
+def _count_conserved(core: Floats, tolerance: float) -> int:
     if not len(core):
         return 0
     R = scipy.linalg.qr(core - np.eye(len(core)), mode="r", pivoting=True, check_finite=False)[0]
-    return _count_near_zero(R, 1e-11)
-
-
-def nonconserved_basis(matrix: Floats) -> Floats:
-    """Return an orthonormal basis of the non-conserved subspace.
-
-    This is the range of (M - I)^p for large p. One factor is not enough if one conserved quantity
-    drives another (LEAD, BEER, CHOCO), because M then has a Jordan block at 1. Rounding perturbs
-    the eigenvalues of such a block by 1e-8, so closeness to 1 does not identify them. The fixed
-    point and the Lyapunov equation of the noise use the same basis.
-    """
-    basis = np.eye(len(matrix))
-    while basis.shape[1]:
-        core = basis.T @ matrix @ basis
-        Q, R, _ = scipy.linalg.qr(core - np.eye(len(core)), pivoting=True, check_finite=False)
-        zeros = _count_near_zero(R, 1e-11)
-        if not zeros:
-            break
-        basis = basis @ Q[:, : len(core) - zeros]
-    return basis
-
-
-def _count_near_zero(R: np.ndarray[Any, Any], tolerance: float) -> int:
-    """Return how many diagonal entries of a pivoted triangular factor are negligible."""
-    diagonal = np.abs(np.diag(R))
-    return int((diagonal <= tolerance * max(1.0, float(diagonal[0]))).sum())
+    return count_near_zero(R, tolerance)
 
 
 def iteration(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) -> Iteration:
@@ -144,15 +127,21 @@ def iteration(algorithm: Algorithm, problem: Problem, topology: Topology | Sched
     depend on x, as in push-sum, are taken at their limit. Non-quadratic problems are approximated
     with :func:`linearize`. As in :func:`dectool.solve`, your own ``step`` sees a single rank.
 
+    If the step is not affine everywhere, as with a projection, a clip or a regularizer, the
+    algorithm runs from the problem's starting points until it comes to rest. M is then the Jacobian
+    at that fixed point, from finite differences with the problem's own gradients. For other
+    starting points, use :func:`predict`.
+
     Args:
         algorithm: An algorithm with constant hyperparameters.
         problem: n local functions of d variables.
         topology: A topology, or a periodic schedule.
 
     Raises:
-        ArgumentError: The algorithm is not affine, is asynchronous, selects samples, or is
-            time-varying (it draws random numbers, counts steps, or reads ``grad.step`` without
-            having a ``period``); the schedule has no period; or :func:`linearize` fails.
+        ArgumentError: The algorithm is asynchronous, selects samples, or is time-varying (it draws
+            random numbers, counts steps, or reads ``grad.step`` without having a ``period``); the
+            schedule has no period; or :func:`linearize` fails. Or the step is not affine, and its
+            run diverges, cycles, is not at rest after about 30,000 steps, or ends at a kink.
         ArgumentTypeError: An argument has the wrong type.
 
     Example:
@@ -189,12 +178,13 @@ def iteration_matrix(
 
 
 def rate(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) -> float:
-    r"""Return the predicted asymptotic contraction factor per step near the optimum.
+    r"""Return the predicted asymptotic contraction factor per step near the limit.
 
     .. math:: \max |\lambda(M)|^{1/p}
 
     for a period p. The unit eigenvalues of conserved quantities are excluded, because the
-    algorithm's initialization fixes these quantities.
+    algorithm's initialization fixes these quantities. For a step that is not affine, M is the
+    Jacobian at the limit of the run; see :func:`iteration`.
 
     Args:
         algorithm: An algorithm with constant hyperparameters.

@@ -35,8 +35,8 @@ def linearize(problem: Problem) -> Quadratic:
             f"{problem!r} is nonsmooth, so no quadratic agrees with it to second order; use the "
             "smooth part, problem.smooth"
         )
-    if problem._has_own_code:
-        _check_deterministic(problem)
+    shape = problem.size, problem.dim
+    check_deterministic(problem, np.random.default_rng(0).uniform(0.1, 0.5, shape))
     x = np.reshape(problem.optimum, -1).astype(np.float64)
     H = hessians_of(problem, np.tile(x, (problem.size, 1, 1)), slice(None))[:, 0]
     H = (H + H.swapaxes(1, 2)) / 2
@@ -56,6 +56,12 @@ def as_quadratic(problem: Problem) -> Quadratic:
     if isinstance(problem, Quadratic) and not problem._has_own_code:
         return problem
     return linearize(problem)
+
+
+def curvature_at(problem: Problem, X: Floats) -> float:
+    """Return the norm of the mean of the local Hessians, each at its row of X, (n, d)."""
+    H = hessians_of(problem, X[:, None], slice(None))[:, 0]
+    return float(np.linalg.norm(np.nan_to_num(H.mean(axis=0)), 2))
 
 
 def local_gradients(problem: Problem, X: Floats) -> Floats:
@@ -88,8 +94,10 @@ def noise_of(problem: Problem) -> Floats | None:
     return np.sqrt(np.sum(variances, axis=0)) if variances else None
 
 
-def _check_deterministic(problem: Problem) -> None:
-    X = np.random.default_rng(0).uniform(0.1, 0.5, (problem.size, problem.dim))
+def check_deterministic(problem: Problem, X: Floats) -> None:
+    """Raise ArgumentError if a user's gradients at X, of shape (n, d), are random."""
+    if not problem._has_own_code:
+        return
     first, second = local_gradients(problem, X), local_gradients(problem, X)
     if not np.allclose(first, second, rtol=1e-12, atol=0.0, equal_nan=True):
         raise ArgumentError(

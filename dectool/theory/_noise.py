@@ -8,15 +8,22 @@ from typing import Any, final
 import numpy as np
 import scipy.linalg
 
+from dectool._runtime._run import run
 from dectool.algorithms import Algorithm
+from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats, as_floats
-from dectool.theory._iteration import Iteration, nonconserved_basis
+from dectool.theory._iteration import Iteration
 from dectool.theory._linearize import noise_of
+from dectool.theory._period_map import PeriodMap
 from dectool.theory._probe import ProbedMap, probe_algorithm
-from dectool.theory._split import warn_if_slow
+from dectool.theory._split import nonconserved_basis, warn_if_slow
 from dectool.topology import Schedule, Topology
+
+_SAMPLES = 64
+_NONLINEAR = 0.05
+"""Largest effect of a step's nonlinearity on the spread of its states, at twice the noise."""
 
 
 class DivergesError(ArgumentError):
@@ -56,6 +63,9 @@ def steady_state(
     :meth:`dectool.problems.Problem.with_noise`, evaluations on the same ``grad.sample()`` share
     their noise, and ``grad.full`` has none.
 
+    A step that is not affine is linearized at the limit of its run without noise. The noise must
+    then be too small to reach a kink, such as the edge of a clip, or to feel the curvature.
+
     Args:
         algorithm: An algorithm that uses gradients, with constant hyperparameters.
         problem: n local functions of d variables; if not quadratic, approximated with
@@ -66,7 +76,8 @@ def steady_state(
 
     Raises:
         ArgumentError: The rate is 1 or more, noise accumulates in a conserved quantity, ``noise``
-            is negative, or :func:`dectool.theory.iteration` does not support the algorithm.
+            is negative or too large for the linearization of the step, or
+            :func:`dectool.theory.iteration` does not support the algorithm.
 
     Example:
         >>> from dectool import algorithms, problems, topology
@@ -154,13 +165,13 @@ def build_noisy_map(
             "variance grows without bound; lower lr: see largest_stable_lr"
         )
     warn_if_slow(len(found.matrix), times=4)
-    basis = nonconserved_basis(found.matrix)
+    basis = nonconserved_basis(found.matrix, iteration._tolerance)
     inputs = np.concatenate(
         [np.zeros((len(found.matrix), 0)), *(G * scale for G in found.noise)], 1
     )
     within = basis.T @ inputs
     leak = np.abs(inputs - basis @ within).max(initial=0.0)
-    if leak > 1e-9 * np.abs(inputs).max(initial=scale.max()):
+    if leak > 100.0 * iteration._tolerance * np.abs(inputs).max(initial=scale.max()):
         raise ArgumentError(
             f"{algorithm.name} accumulates noise in an undamped mode, so its variance grows "
             "without bound"
@@ -169,7 +180,7 @@ def build_noisy_map(
     # x is linear in s, so unpacking the basis vectors gives their x components.
     rows = [iteration.unpack(column)["x"].ravel() for column in basis.T]
     X = np.reshape(rows, (basis.shape[1], size)).T
-    return NoisyMap(
+    noisy = NoisyMap(
         found=found,
         iteration=iteration,
         basis=basis,
@@ -178,3 +189,48 @@ def build_noisy_map(
         covariance=scipy.linalg.solve_discrete_lyapunov(core, within @ within.T),
         size=problem.size,
     )
+    if found.rest is not None:
+        _check_linear(algorithm, problem, noisy, found.rest.state, scale)
+    return noisy
+
+
+def _check_linear(
+    algorithm: Algorithm, problem: Problem, noisy: NoisyMap, limit: Floats, scale: Floats
+) -> None:
+    """Raise ArgumentError unless the linearization holds on samples of the steady state.
+
+    The samples have twice the standard deviations, ``scale`` of shape (n d,), to cover the tails.
+    """
+    probed, rng = noisy.found, np.random.default_rng(0)
+    variances, axes = np.linalg.eigh(noisy.covariance)
+    root = 2.0 * noisy.basis @ (axes * np.sqrt(np.maximum(variances, 0.0)))
+    offsets = rng.normal(size=(_SAMPLES, len(variances))) @ root.T
+    errors = []
+
+    def program(comm: Communicator) -> None:
+        period = PeriodMap(comm, algorithm, problem, problem, probed.schedule)
+        period.warm_up(probed.start, (len(probed.first) - 1) // period.period)
+        period.shared = dict(probed.shared or {})
+        for offset in offsets:
+            draws = 2.0 * scale * rng.normal(size=(len(probed.noise), len(scale)))
+            pushed = sum(G @ draw for G, draw in zip(probed.noise, draws, strict=True))
+            noise = dict(enumerate(draws.reshape(-1, *probed.start.shape)))
+            after = period.apply_noisy(limit + offset, noise)
+            errors.append(after - limit - probed.matrix @ offset - pushed)
+
+    with np.errstate(all="ignore"):
+        run(program, problem.size, backend="stacked", topology=probed.schedule)
+    # An error in each period adds up like a constant input. Only its effect on x counts, because
+    # other arrays, such as gradients, can have a much larger spread.
+    inputs = noisy.basis.T @ np.transpose(errors)
+    effect = noisy.to_x @ np.linalg.solve(np.eye(len(noisy.core)) - noisy.core, inputs)
+    spread = np.linalg.norm([noisy.iteration.unpack(offset)["x"] for offset in offsets])
+    rounding = 1e-10 * float(np.linalg.norm(limit))
+    lost = np.linalg.norm(np.transpose(errors) - noisy.basis @ inputs)
+    is_kept = lost <= _NONLINEAR * np.linalg.norm(offsets) + rounding
+    if not (is_kept and np.linalg.norm(effect) <= _NONLINEAR * spread + rounding):
+        raise ArgumentError(
+            f"{algorithm.name} is not affine in its state, and noise={scale.max():.3g} takes it "
+            "beyond the range of its linearization at the limit; use less noise, or measure it "
+            "with dectool.solve"
+        )

@@ -87,7 +87,7 @@ class Prediction:
         if not self.exact:
             what = f"{self.problem.name} is not quadratic"
             if not self._found.is_global:
-                what = f"{self.algorithm.name} is not affine far from the origin"
+                what = f"{self.algorithm.name} is not affine everywhere"
             raise ArgumentError(f"{what}, so only rate and limit are predicted")
         M, c = self._found.matrix, self._found.constant
         s, done, last, found = self._found.warm, len(self._found.first) - 1, 0, []
@@ -132,6 +132,9 @@ def predict(
 
     On other problems, only the rate near the limit and, to first order, the bias are predicted.
 
+    A step that is not affine, as with a projection, a clip or a regularizer, runs from ``x0`` until
+    it comes to rest. The prediction is that limit and the rate of the Jacobian there.
+
     Args:
         algorithm: An algorithm with constant hyperparameters.
         problem: n local functions of d variables.
@@ -153,14 +156,16 @@ def predict(
     """
     found, period = probe_algorithm(algorithm, problem, topology, x0, within=True)
     iteration = Iteration.of(found, period)
-    exact = not algorithm.uses_gradient or is_quadratic(problem, found.quadratic, found.start)
+    exact = found.quadratic is not None and (
+        not algorithm.uses_gradient or is_quadratic(problem, found.quadratic, found.start)
+    )
     return Prediction(
         algorithm=algorithm,
         problem=problem,
         topology=as_schedule(topology).name,
         iteration=iteration,
         limit=solve_fixed_point(algorithm, problem, found, iteration),
-        exact=exact and found.is_global,
+        exact=exact,
         x0=found.start,
         _found=found,
     )

@@ -10,6 +10,7 @@ from dectool.history import History
 from dectool.metrics import measure
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check
+from dectool.theory._linearize import curvature_at
 from dectool.theory._predict import Prediction
 
 _SAFETY = 30.0
@@ -32,6 +33,7 @@ class ExpectedRecords:
         problem = prediction.problem
         self._history = history
         self._iterates = iterates
+        self._is_constrained = problem.regularizer is not None
         # A run without the optimum, or the part of one, has the gradient norm in place of the gap.
         known = ~np.isnan(history["distance"])
         self._recorded = {"distance": known, "consensus_error": known | True, "gap": known}
@@ -45,9 +47,11 @@ class ExpectedRecords:
         # left out because those of a diverging run would hide every earlier error.
         away = float(np.linalg.norm(problem.optimum)) * math.sqrt(problem.size)
         reach = np.maximum(np.maximum.accumulate(distance), max(1e-6 * away, 1e-150))
-        slope = prediction._found.quadratic.L * reach / math.sqrt(problem.size)
+        model, limit = prediction._found.quadratic, prediction.limit.x.reshape(problem.size, -1)
+        L = curvature_at(problem, limit) if model is None else model.L
+        slope = L * reach / math.sqrt(problem.size)
         # Except on quadratics, the gap is a difference of two values and has their rounding error.
-        is_plain = problem is prediction._found.quadratic
+        is_plain = problem is model
         least = 0.0 if is_plain else 1e-4 * abs(problem.optimal_value)
         gap = np.fmax(slope * reach / (2 * math.sqrt(problem.size)), np.abs(self._columns["gap"]))
         self._scales = {
@@ -84,6 +88,9 @@ class ExpectedRecords:
             else:
                 error = np.abs(measured - expected)
                 error[self._columns["distance"][:count] >= self._huge] = 0.0
+                # The gap is infinite outside the domain of a regularizer, if only by rounding.
+                if name == "gap" and self._is_constrained:
+                    error[np.isinf(measured) | np.isinf(expected)] = 0.0
             error = np.nan_to_num(error / self._scales[name][:count], nan=math.inf, posinf=math.inf)
             worst = int(np.argmax(np.where(recorded, error / np.maximum(allowed, 1e-300), -1.0)))
             step = int(self._history["step"][worst])

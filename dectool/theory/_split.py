@@ -1,4 +1,4 @@
-"""A change of basis that makes the map of an algorithm block diagonal.
+"""Invariant subspaces of the map of an algorithm: its diagonal blocks and its non-conserved part.
 
 Eigenvalue computation is cubic in the size, so blocks are much cheaper than the full matrix. If the
 Hessians commute, variables decouple in their common eigenbasis; if they are all equal, ranks also
@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import final
+from typing import Any, final
 
 import numpy as np
+import scipy.linalg
 
 from dectool.problems import Quadratic
 from dectool.theory._arguments import Floats, Ints
@@ -23,6 +24,9 @@ from dectool.topology import Schedule
 
 WHOLE = 256
 """Matrices up to this size are fast enough without splitting."""
+
+CONSERVED = 1e-11
+"""Relative size up to which a pivot of M - I is rounding error, if M is exact."""
 
 _NOISE = 1e-13
 """Entries up to this fraction of the largest one are treated as rounding error."""
@@ -128,9 +132,60 @@ def find_blocks(matrix: Floats) -> list[Ints]:
     linked = np.abs(matrix) > _NOISE * float(np.abs(matrix).max(initial=0.0))
     count, member = connected_components(sparse.csr_array(linked.astype(np.int8)), directed=False)
     order = np.argsort(member, kind="stable")
-    found = np.split(order, np.cumsum(np.bincount(member, minlength=count))[:-1])
-    warn_if_slow(max(map(len, found)))
-    return found
+    return np.split(order, np.cumsum(np.bincount(member, minlength=count))[:-1])
+
+
+def diagonal_blocks(matrix: Floats, turn: BasisChange | None) -> list[tuple[Ints, Floats]]:
+    """Return the indices and entries of each block of a matrix, in the basis ``turn``."""
+    if turn is not None:
+        matrix = turn.into(turn.into(matrix).T).T
+    parts = find_blocks(matrix)
+    if len(parts) == 1:
+        return [(parts[0], matrix)]
+    return [(part, matrix[np.ix_(part, part)]) for part in parts]
+
+
+def visit(matrix: Floats, constant: Floats, s: Floats, turn: BasisChange) -> Iterator[Floats]:
+    """Yield the states of s⁺ = M s + c after 0, 1, 3, 7, ... periods, until rest or overflow."""
+    yield s
+    blocks = diagonal_blocks(matrix, turn)
+    s, push = turn.into(s).copy(), turn.into(constant).copy()
+    # After more periods, rounding error can grow in the conserved quantities.
+    for _ in range(24):
+        before = s.copy()
+        for part, power in blocks:
+            s[part] = power @ s[part] + push[part]
+            push[part] += power @ push[part]
+        size = float(np.abs(s).max())
+        if not (size < 1e100 and np.abs(s - before).max() > 1e-9 * size):
+            return
+        yield turn.back(s).copy()
+        blocks = [(part, power @ power) for part, power in blocks]
+
+
+def nonconserved_basis(matrix: Floats, tolerance: float = CONSERVED) -> Floats:
+    """Return an orthonormal basis of the non-conserved subspace.
+
+    This is the range of (M - I)^p for large p. One factor is not enough if one conserved quantity
+    drives another (LEAD, BEER, CHOCO), because M then has a Jordan block at 1. Rounding perturbs
+    the eigenvalues of such a block by 1e-8, so closeness to 1 does not identify them. The fixed
+    point and the Lyapunov equation of the noise use the same basis.
+    """
+    basis = np.eye(len(matrix))
+    while basis.shape[1]:
+        core = basis.T @ matrix @ basis
+        Q, R, _ = scipy.linalg.qr(core - np.eye(len(core)), pivoting=True, check_finite=False)
+        zeros = count_near_zero(R, tolerance)
+        if not zeros:
+            break
+        basis = basis @ Q[:, : len(core) - zeros]
+    return basis
+
+
+def count_near_zero(R: np.ndarray[Any, Any], tolerance: float) -> int:
+    """Return how many diagonal entries of a pivoted triangular factor are negligible."""
+    diagonal = np.abs(np.diag(R))
+    return int((diagonal <= tolerance * max(1.0, float(diagonal[0]))).sum())
 
 
 def warn_if_slow(size: int, times: int = 1) -> None:

@@ -24,7 +24,7 @@ from dectool.theory._arguments import Floats, check_algorithm, check_problem
 from dectool.theory._fixed_point import solve_fixed_point
 from dectool.theory._linearize import as_quadratic
 from dectool.theory._noise import DivergesError, NoisyMap, build_noisy_map, resolve_noise
-from dectool.theory._probe import WARM
+from dectool.theory._period_map import WARM
 from dectool.topology import Schedule, Topology
 
 
@@ -58,8 +58,9 @@ def mean_square_error(
         x0: Starting points, as for :func:`dectool.solve`; default: the problem's own.
 
     Raises:
-        ArgumentError: :func:`dectool.theory.steady_state` fails, ``steps`` is negative, or weights
-            or counts need at least ``steps`` steps to converge.
+        ArgumentError: :func:`dectool.theory.steady_state` fails, ``steps`` is negative, weights
+            or counts need at least ``steps`` steps to converge, or the error still depends on steps
+            in which a projection or a clip acts otherwise than at the limit.
 
     Example:
         >>> from dectool import algorithms, problems, topology
@@ -189,6 +190,14 @@ def _error_after(spread: NoisyMap, algorithm: Algorithm, problem: Problem, steps
         )
     if steps < done:
         return float(np.sum((found.first[steps] - optimum) ** 2)) / problem.size
+    # The start is forgotten once the Jacobian has shrunk any distance to rounding error.
+    late = 0 if found.rest is None else found.rest.linear_from
+    if late > done and (steps <= late or iteration.rate ** (steps - late) > 1e-12):
+        raise ArgumentError(
+            f"{algorithm.name} is not affine in its state, and follows its linearization only "
+            f"from step {late}, so the error at steps={steps} is not predicted; pass an x0 closer "
+            "to the limit, use many more steps, or sample runs"
+        )
     limit = solve_fixed_point(algorithm, problem, found, iteration)
     power: Floats = np.linalg.matrix_power(spread.core, (steps - done) // iteration.period)
     moved = power @ (spread.basis.T @ (found.warm - iteration.pack(limit.state)))

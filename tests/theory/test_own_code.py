@@ -137,7 +137,7 @@ def test_a_clip_that_is_inactive_at_the_limit_leaves_the_rate():
     assert prediction.rate == pytest.approx(theory.rate(DGD, QUADRATIC, PATH))
     history = dectool.solve(clipped, QUADRATIC, topology=PATH, steps=80, x0=x0)
     assert theory.compare(history, prediction)
-    with pytest.raises(ArgumentError, match="not affine far from the origin"):
+    with pytest.raises(ArgumentError, match="not affine everywhere"):
         prediction.iterates([1])
 
 

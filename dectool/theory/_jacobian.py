@@ -1,0 +1,132 @@
+"""The Jacobian of a period at one state, from finite differences, and the test for a kink."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import final
+
+import numpy as np
+
+from dectool.errors import DectoolError
+from dectool.theory._arguments import Floats
+from dectool.theory._period_map import PeriodMap
+
+_SPACINGS = 10.0 ** np.arange(-10, -1)
+"""Spacings of the differences, relative to the size of the state."""
+
+_EPSILON = float(np.finfo(np.float64).eps)
+_DIRECTIONS = 4
+
+
+@final
+@dataclass(frozen=True, eq=False)
+class Jacobian:
+    """The derivative of a period.
+
+    Attributes:
+        matrix: Shape (N, N).
+        error: A bound on its relative error, as estimated from two spacings.
+        spacing: The spacing of the differences, in the units of the state.
+    """
+
+    matrix: Floats
+    error: float
+    spacing: float
+
+
+@final
+class Neighborhood:
+    """Evaluates a period near a state.
+
+    Args:
+        period: The map.
+        center: The state, shape (N,).
+        scale: Its size, to which spacings are relative.
+    """
+
+    def __init__(self, period: PeriodMap, center: Floats, scale: float) -> None:
+        self._period = period
+        self._center = center
+        self._scale = scale
+        self._value = evaluate(period, center)
+
+    def jacobian(self) -> Jacobian:
+        """Return the Jacobian; it is meaningful only if :meth:`is_smooth` holds for it."""
+        spacing, error = self._choose_spacing()
+        columns = [self._slope(unit, spacing) for unit in np.eye(len(self._center))]
+        return Jacobian(np.stack(columns, axis=1), error, spacing)
+
+    def is_smooth(self, jacobian: Jacobian) -> bool:
+        """Return whether the one-sided derivatives in random directions are those of the Jacobian.
+
+        The error of a difference quotient falls with the spacing if the step is differentiable, and
+        stays at a kink. A kink or a jump within a millionth of the state counts too: the Jacobian
+        would then describe only the last digits of a run.
+        """
+        if not (jacobian.error <= 1e-4 and np.isfinite(jacobian.matrix).all()):
+            return False
+        wide, narrow = (self._defect(jacobian.matrix, h * self._scale) for h in (1e-6, 1e-8))
+        return wide <= 1e-2 and narrow <= max(1e-6, 0.2 * wide)
+
+    def _directions(self) -> Floats:
+        """Return random directions, (K, N), that stay in the domain of the step."""
+        directions = np.random.default_rng(0).uniform(-1.0, 1.0, (_DIRECTIONS, len(self._center)))
+        spacing = 1e-6 * self._scale
+        if all(np.isfinite(self._difference(h * directions[0])).all() for h in (spacing, -spacing)):
+            return directions
+        # A logarithm, as in mirror descent, is defined on one side of an entry that tends to zero.
+        at_zero = np.abs(self._center) <= spacing
+        return np.where(at_zero, np.copysign(directions, self._center), directions)
+
+    def _choose_spacing(self) -> tuple[float, float]:
+        """Return the spacing with the most accurate differences, and their relative error.
+
+        The search goes upward, because differences that are much wider than a clip agree too.
+        """
+        direction = self._directions()[0]
+        before = self._slope(direction, _SPACINGS[0] * self._scale)
+        best, least = _SPACINGS[0], math.inf
+        for spacing in _SPACINGS[1:]:
+            slope = self._slope(direction, spacing * self._scale)
+            error = float(np.linalg.norm(slope - before) / max(1.0, np.abs(slope).max()))
+            # Two quotients can be equal by chance, despite their rounding error.
+            error = max(error, 10.0 * _EPSILON / spacing)
+            if error < least:
+                best, least = spacing, error
+            elif not error <= 3.0 * least:
+                break
+            before = slope
+        return float(best * self._scale), least
+
+    def _difference(self, offset: Floats) -> Floats:
+        return evaluate(self._period, self._center + offset) - self._value
+
+    def _slope(self, direction: Floats, spacing: float) -> Floats:
+        """Return a derivative to second order: central, or one-sided at the edge of the domain."""
+        ahead, behind = (self._difference(h * direction) for h in (spacing, -spacing))
+        for h, near, other in ((spacing, ahead, behind), (-spacing, behind, ahead)):
+            if not np.isfinite(other).all():
+                return (4.0 * near - self._difference(2.0 * h * direction)) / (2.0 * h)
+        return (ahead - behind) / (2.0 * spacing)
+
+    def _defect(self, matrix: Floats, spacing: float) -> float:
+        """Return the largest relative error of the matrix for one-sided difference quotients."""
+        errors = []
+        for direction in self._directions():
+            expected = matrix @ direction
+            for h in (spacing, -spacing):
+                error = float(np.abs(self._difference(h * direction) / h - expected).max())
+                if math.isfinite(error):
+                    errors.append(error / max(1.0, float(np.abs(expected).max())))
+        return max(errors, default=math.inf)
+
+
+def evaluate(period: PeriodMap, s: Floats) -> Floats:
+    """Apply a period to a state that no run need reach; the result is NaN if the step fails."""
+    try:
+        return period.apply(s)
+    except DectoolError:
+        raise
+    except Exception:
+        return np.full(len(s), np.nan)
