@@ -224,7 +224,7 @@ def _compare_with_steady_state(history: History, prediction: Prediction) -> Agre
     try:
         noisy = build_noisy_map(prediction.algorithm, problem, schedule, None, prediction.x0)
     except ArgumentError as error:
-        return Agreement(history, prediction, (), f"the noisy run has no steady state: {error}")
+        return Agreement(history, prediction, (), f"no steady state is predicted: {error}")
     variance = noisy.steady_state().variance
     rounding = float(np.finfo(history.x0.dtype).eps) * float(np.linalg.norm(prediction.limit.x))
     if not math.sqrt(variance) > 1e3 * rounding / (1.0 - prediction.rate):

@@ -207,7 +207,7 @@ class PeriodMap:
 
     def check_period(self, s: Floats, expected: Floats) -> None:
         """Raise ArgumentError unless later periods take s to ``expected`` too."""
-        if not all(is_close(self.apply(s, later), expected) for later in (1, _LATER)):
+        if not all(is_close(self.apply(s, later), expected, s) for later in (1, _LATER)):
             raise ArgumentError(
                 f"{self.algorithm.name} changes from step to step, and does not repeat with its "
                 f"period of {self.algorithm.period}, so no single matrix describes it"
@@ -321,10 +321,14 @@ class PeriodMap:
         return set()
 
 
-def is_close(actual: Floats, expected: Floats) -> bool:
-    """Return whether two arrays are finite and equal to six digits of the largest entry."""
+def is_close(actual: Floats, expected: Floats, source: Floats | None = None) -> bool:
+    """Return whether two arrays are finite and equal to six digits of the largest entry.
+
+    A result may cancel to zero, so the rounding error of its ``source`` is allowed as well.
+    """
     error = float(np.abs(actual - expected).max(initial=0.0))
-    return error <= 1e-6 * float(np.abs(expected).max(initial=0.0)) < math.inf
+    rounding = 0.0 if source is None else 1e-12 * float(np.abs(source).max(initial=1.0))
+    return error <= 1e-6 * float(np.abs(expected).max(initial=0.0)) + rounding < math.inf
 
 
 def _has(state: State, name: str, shape: tuple[int, ...]) -> bool:

@@ -168,8 +168,8 @@ def _choose_model(problem: Problem) -> tuple[Quadratic, ArgumentError | None]:
     try:
         return as_quadratic(problem), None
     except ArgumentError as error:
-        ones = np.ones((problem.size, problem.dim))
-        return Quadratic(h=ones, b=ones), error
+        h, b = np.random.default_rng(0).uniform(1.0, 2.0, (2, problem.size, problem.dim))
+        return Quadratic(h=h, b=b), error
 
 
 def _read_if_affine(
@@ -209,7 +209,7 @@ def _read_units(
             states = period.run_vector(s)
             if period.changes(states[-1]):
                 return None
-            if not is_close(period.rows(states), matrix @ s + constant):
+            if not is_close(period.rows(states), matrix @ s + constant, s):
                 return None
     except DectoolError:
         raise

@@ -111,7 +111,7 @@ class _Run:
                 self._refuse(
                     f"its run does not come to rest within {self._step} steps: "
                     f"{self._fastest()} still changes by {largest:.3g}",
-                    "use a smaller lr" if is_stuck else "start closer to the limit",
+                    "use a smaller lr" if is_stuck else "",
                 )
             stop *= 2
             before = largest
@@ -149,7 +149,7 @@ class _Run:
         if math.isnan(size):
             self._refuse(
                 f"its state contains NaN after {self._step} steps",
-                "pass an x0 at which the step is defined to theory.predict, or use a smaller lr",
+                "pass an x0 at which the step is defined to theory.predict",
             )
         if size > 1e100:
             self._refuse(f"its run diverges within {self._step} steps", "use a smaller lr")

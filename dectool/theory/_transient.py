@@ -153,6 +153,8 @@ def transient_time(
         for one in (changed(algorithm, lr=alpha), AllReduceGD(lr=alpha)):
             try:
                 spread = build_noisy_map(one, probed, topology, noise, start)
+                if not spread.found.is_global and probed is not problem:
+                    spread = build_noisy_map(one, problem, topology, noise, start)
             except DivergesError:
                 return True
             found.append(_error_after(spread, one, target, horizon))

@@ -83,4 +83,5 @@ def test_start_of_the_wrong_size_is_refused():
 )
 def test_what_has_no_matrix_says_why(algorithm, reason):
     with pytest.raises(ArgumentError, match=reason):
-        theory.iteration(algorithm, QUADRATIC, topology.ring(8))
+        # On one variable, the scaled sign is the identity.
+        theory.iteration(algorithm, problems.Quadratic.random(8, 2, seed=1), topology.ring(8))

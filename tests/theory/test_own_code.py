@@ -142,7 +142,7 @@ def test_a_clip_that_is_inactive_at_the_limit_leaves_the_rate():
 
 
 REFUSED = {
-    "is not affine": descend(lambda comm, x, grad: grad(x) / (1 + np.linalg.norm(grad(x)))),
+    "is not affine": descend(lambda comm, x, grad: np.sign(grad(x) - 0.123)),
     r"reads grad\.step": descend(lambda comm, x, grad: grad(x) * (grad.step < 100)),
     "does not repeat": descend(lambda comm, x, grad: grad(x) * (grad.step < 100), period=2),
     "Own draws random": descend(lambda comm, x, grad: grad(x) * (comm.rng("a").random() > 1e-9)),
