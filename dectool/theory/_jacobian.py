@@ -51,13 +51,19 @@ class Neighborhood:
         self._scale = scale
         self._value = evaluate(period, center)
 
-    def jacobian(self) -> Jacobian:
-        """Return the Jacobian; it is meaningful only if :meth:`is_smooth` holds for it."""
-        spacing, error = self._choose_spacing()
-        columns = [self._slope(unit, spacing) for unit in np.eye(len(self._center))]
-        return Jacobian(np.stack(columns, axis=1), error, spacing)
+    def jacobian(self) -> Jacobian | None:
+        """Return the Jacobian, or ``None`` if the step is not differentiable here."""
+        for spacing, error in self._list_spacings():
+            columns = [self._slope(unit, spacing) for unit in np.eye(len(self._center))]
+            jacobian = Jacobian(np.stack(columns, axis=1), error, spacing)
+            if self._is_smooth(jacobian):
+                return jacobian
+            # A wide difference may cross a kink that is harmless at the center.
+            if spacing < 5e-7 * self._scale:
+                break
+        return None
 
-    def is_smooth(self, jacobian: Jacobian) -> bool:
+    def _is_smooth(self, jacobian: Jacobian) -> bool:
         """Return whether the one-sided derivatives in random directions are those of the Jacobian.
 
         The error of a difference quotient falls with the spacing if the step is differentiable, and
@@ -79,25 +85,27 @@ class Neighborhood:
         at_zero = np.abs(self._center) <= spacing
         return np.where(at_zero, np.copysign(directions, self._center), directions)
 
-    def _choose_spacing(self) -> tuple[float, float]:
-        """Return the spacing with the most accurate differences, and their relative error.
+    def _list_spacings(self) -> list[tuple[float, float]]:
+        """Return spacings and the relative errors of their differences, the most accurate first.
 
         The search goes upward, because differences that are much wider than a clip agree too.
         """
         direction = self._directions()[0]
         before = self._slope(direction, _SPACINGS[0] * self._scale)
-        best, least = _SPACINGS[0], math.inf
+        spacings: list[tuple[float, float]] = []
+        least = math.inf
         for spacing in _SPACINGS[1:]:
             slope = self._slope(direction, spacing * self._scale)
             error = float(np.linalg.norm(slope - before) / max(1.0, np.abs(slope).max()))
             # Two quotients can be equal by chance, despite their rounding error.
             error = max(error, 10.0 * _EPSILON / spacing)
             if error < least:
-                best, least = spacing, error
+                least = error
+                spacings.append((float(spacing * self._scale), error))
             elif not error <= 3.0 * least:
                 break
             before = slope
-        return float(best * self._scale), least
+        return spacings[::-1]
 
     def _difference(self, offset: Floats) -> Floats:
         return evaluate(self._period, self._center + offset) - self._value

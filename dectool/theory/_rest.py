@@ -178,9 +178,8 @@ class _Run:
 
     def _rest_here(self) -> Rest:
         self._period.refuse_changes(self._period.changes(self._state))
-        near = Neighborhood(self._period, self._s, self._scale(self._s))
-        jacobian = near.jacobian()
-        if not near.is_smooth(jacobian):
+        jacobian = Neighborhood(self._period, self._s, self._scale(self._s)).jacobian()
+        if jacobian is None:
             self._refuse(
                 "it has a kink or a jump at the limit of its run, where its one-sided Jacobians "
                 "differ"
@@ -208,16 +207,15 @@ class _Run:
         if self._period.changes(self._state):
             return None
         here = Neighborhood(self._period, self._s, self._scale(self._s)).jacobian()
-        if not (here.error <= 1e-4 and np.isfinite(here.matrix).all()):
+        if here is None:
             return None
         basis = nonconserved_basis(here.matrix, _tolerance(here))
         limit = self._solve(here.matrix, basis)
         if limit is None:
             return None
         scale = self._scale(limit)
-        near = Neighborhood(self._period, limit, scale)
-        jacobian = near.jacobian()
-        if not near.is_smooth(jacobian):
+        jacobian = Neighborhood(self._period, limit, scale).jacobian()
+        if jacobian is None:
             return None
         # Newton's method keeps a conserved quantity only if that is linear on the way.
         final = nonconserved_basis(jacobian.matrix, _tolerance(jacobian))

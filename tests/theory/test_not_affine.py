@@ -80,6 +80,7 @@ def coordinate(problem, j):
     return problems.Quadratic(h=h, b=-problem.grad(zero, problem.ranks)[:, [j]])
 
 
+@pytest.mark.slow
 def test_an_active_bound_leaves_the_rate_of_the_free_variable():
     prediction = theory.predict(Tracking(box(-10, 10)), QUADRATIC, RING)
     free = theory.rate(Tracking(lambda x: x), coordinate(QUADRATIC, 1), RING)
@@ -89,6 +90,7 @@ def test_an_active_bound_leaves_the_rate_of_the_free_variable():
     assert (prediction.exact, prediction.iteration.conserved) == (False, 2)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("lr", [0.05, 1e-6])
 def test_a_bound_that_is_active_only_near_the_origin_has_no_effect(lr):
     # With the small lr, a run would need ten million steps to come to rest.
@@ -96,6 +98,13 @@ def test_a_bound_that_is_active_only_near_the_origin_has_no_effect(lr):
     plain = theory.rate(Tracking(lambda x: x, lr), QUADRATIC, RING)
     assert 1 - prediction.rate == pytest.approx(1 - plain, rel=1e-6)
     assert prediction.bias < 1e-6
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("margin", [0.039, 0.0039, 0.00039])
+def test_a_kink_close_to_the_limit_has_no_effect(margin):
+    method = define(lambda mean, x, grad: mean - 0.2 * grad(np.minimum(x, 4 + margin)))
+    assert theory.rate(method, ALIKE, RING) == pytest.approx(0.8, abs=1e-9)
 
 
 def test_the_hessians_are_those_at_the_limit():
@@ -161,7 +170,7 @@ def test_an_affine_step_whose_states_cancel_to_zero_stays_exact():
 ON_SIMPLEX = problems.Quadratic(h=[[1.0, 2.0, 3.0]] * 4, b=[1.0, 1.5, -2.0] + np.eye(4, 3) / 5)
 CENTER = np.full(3, 1 / 3)
 RUNS = {
-    "box": (Tracking(box(-10, 10)), QUADRATIC, RING, None),
+    "box": (Tracking(box(-10, 10)), QUADRATIC, RING, np.array([[1.0, 5.0], [0.0, -5.0]] * 2)),
     "ball": (Tracking(lambda x: x / np.maximum(1, np.linalg.norm(x) / 15)), QUADRATIC, RING, None),
     "simplex": (Tracking(simplex), ON_SIMPLEX, RING, None),
     "box, logistic": (Tracking(box(-0.4, 0.4), 0.3), LOGISTIC, RING, None),
@@ -223,6 +232,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("reason", REFUSED)
 def test_a_run_without_a_rate_is_refused(reason):
     with pytest.raises(ArgumentError, match=reason):
@@ -236,6 +246,7 @@ def test_a_chaotic_run_is_refused():
         theory.predict(logistic_map, ALIKE, RING, x0=[0.3, 0.4])
 
 
+@pytest.mark.slow
 def test_noise_is_predicted_only_while_it_stays_clear_of_a_kink():
     method = define(lambda mean, x, grad: np.minimum(mean - 0.2 * grad(x), 10))
     covariance = theory.steady_state(method, QUADRATIC, RING, noise=0.5).covariance
@@ -245,7 +256,7 @@ def test_noise_is_predicted_only_while_it_stays_clear_of_a_kink():
         theory.steady_state(method, QUADRATIC, RING, noise=20)
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_the_error_of_a_clipped_transient_is_refused():
     def error(method, steps, x0):
         return theory.mean_square_error(method, ALIKE, RING, steps, noise=0.01, x0=x0)
@@ -288,7 +299,7 @@ def test_a_window_in_a_transient_confirms_nothing(steps):
     assert "where the linearization does not hold" in agreement.reason
 
 
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_iterates_that_a_bound_holds_for_a_while_are_not_at_rest():
     class Wound(algorithms.Algorithm):
         def init(self, comm, x, grad):
