@@ -15,6 +15,8 @@ from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import check_algorithm
 from dectool.theory._iteration import rate
 from dectool.theory._linearize import as_quadratic
+from dectool.theory._probe import probe_algorithm
+from dectool.theory._rest import NoRateError
 from dectool.theory._search import find_edge, scale_by
 from dectool.theory._split import common_eigenvectors, warn_if_slow
 from dectool.topology import Schedule, Topology
@@ -69,19 +71,23 @@ def largest_stable_lr(
         )
     target = as_quadratic(quadratic)
     changed: Any = dataclasses.replace
+    unit = 1.0 / target.L_max
+    parts: list[Problem] = [*_decouple(target)]
     # A user's step may couple the coordinates, or depend on their number or on that of samples.
-    alone: list[Problem] = [*_decouple(target)] if is_builtin(type(algorithm)) else [quadratic]
+    if not is_builtin(type(algorithm)) or not _is_affine(
+        changed(algorithm, lr=_FIRST * unit), parts[0], topology
+    ):
+        parts = [quadratic]
     # Each trial step size needs the eigenvalues of every decoupled part.
-    warn_if_slow(_FIELDS * target.size * alone[0].dim, times=_TRIES * len(alone))
+    warn_if_slow(_FIELDS * target.size * parts[0].dim, times=_TRIES * len(parts))
 
     def stable(lr: float) -> bool:
-        for k, one in enumerate(alone):
-            if not rate(changed(algorithm, lr=lr), one, topology) < 1.0:
-                alone.insert(0, alone.pop(k))  # this part is likely to fail again; try it first
+        for k, part in enumerate(parts):
+            if not _converges(changed(algorithm, lr=lr), part, topology):
+                parts.insert(0, parts.pop(k))  # this part is likely to fail again; try it first
                 return False
         return True
 
-    unit = 1.0 / target.L_max
     small = next(filter(stable, scale_by(0.1, _FIRST * unit, _SMALLEST * unit)), None)
     if small is None:
         raise ArgumentError(
@@ -92,10 +98,24 @@ def largest_stable_lr(
     return math.inf if edge is None else edge
 
 
+def _converges(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) -> bool:
+    try:
+        return rate(algorithm, problem, topology) < 1.0
+    except NoRateError:
+        return False
+
+
+def _is_affine(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) -> bool:
+    try:
+        return probe_algorithm(algorithm, problem, topology)[0].is_global
+    except NoRateError:
+        return False
+
+
 def _decouple(quadratic: Quadratic) -> list[Quadratic]:
     """Split a problem into decoupled parts, of one variable each if the Hessians commute."""
-    found = common_eigenvectors(quadratic)
-    if found is None or quadratic.dim == 1:
+    common = common_eigenvectors(quadratic)
+    if common is None or quadratic.dim == 1:
         return [quadratic]
     b = np.zeros((quadratic.size, 1))  # eigenvalues do not depend on it
-    return [Quadratic(h=h[:, None], b=b) for h in np.unique(found[1].T, axis=0)[::-1]]
+    return [Quadratic(h=h[:, None], b=b) for h in np.unique(common[1].T, axis=0)[::-1]]

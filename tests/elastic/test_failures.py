@@ -62,6 +62,7 @@ def test_a_rejoin_equals_its_replay_in_the_simulator(elastic, strategy, caplog):
     assert_equal(real.values, replay.values)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [optim.AWC(), optim.ADPSGD()], ids=repr)
 def test_a_gossiping_rank_rejoins_with_a_trained_model(elastic, strategy):
     real = run(elastic(), programs.train, strategy, 80, {(1, 30): KILL}, True, "range")

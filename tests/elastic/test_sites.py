@@ -243,6 +243,7 @@ print(f"rank {comm.rank} of {comm.size} on {comm.backend}, restarts: {comm.resta
 """
 
 
+@pytest.mark.rotating
 def test_init_under_torchrun_restarts_only_the_worker_that_hangs(port, tmp_path):
     (script := tmp_path / "script.py").write_text(SCRIPT)
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]

@@ -12,6 +12,8 @@ from dectool import algorithms, problems, sim, theory, topology
 from dectool.algorithms import State
 from dectool.errors import ArgumentError
 
+pytestmark = pytest.mark.slow
+
 RING = topology.ring(4)
 W = RING.to_dense()
 H = np.array([[1.0, 2.0], [2.0, 3.0], [3.0, 4.0], [2.0, 3.0]])
@@ -80,7 +82,6 @@ def coordinate(problem, j):
     return problems.Quadratic(h=h, b=-problem.grad(zero, problem.ranks)[:, [j]])
 
 
-@pytest.mark.slow
 def test_an_active_bound_leaves_the_rate_of_the_free_variable():
     prediction = theory.predict(Tracking(box(-10, 10)), QUADRATIC, RING)
     free = theory.rate(Tracking(lambda x: x), coordinate(QUADRATIC, 1), RING)
@@ -246,7 +247,6 @@ def test_a_chaotic_run_is_refused():
         theory.predict(logistic_map, ALIKE, RING, x0=[0.3, 0.4])
 
 
-@pytest.mark.slow
 def test_noise_is_predicted_only_while_it_stays_clear_of_a_kink():
     method = define(lambda mean, x, grad: np.minimum(mean - 0.2 * grad(x), 10))
     covariance = theory.steady_state(method, QUADRATIC, RING, noise=0.5).covariance
@@ -279,7 +279,6 @@ def test_a_cost_is_not_extrapolated_from_a_clipped_transient():
     assert continued.steps == whole.steps
 
 
-@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("steps", [20, 200])
 def test_a_window_in_a_transient_confirms_nothing(steps):

@@ -7,6 +7,7 @@ import pytest
 
 from dectool import algorithms, problems, theory, topology
 from dectool.errors import ArgumentError
+from dectool.theory._stability import _converges
 from tests.theory.q8 import QUADRATIC, RING, H, W
 
 L = 4.0
@@ -58,6 +59,18 @@ def test_very_small_stable_steps_are_found():
     pair = topology.from_matrix(np.array([[0.005, 0.995], [0.995, 0.005]]))
     problem = problems.Quadratic(h=[[1.0], [1.0]], b=[[0.0], [2.0]])
     assert largest(algorithms.DIGing(lr=0.1), problem, pair) == pytest.approx(5e-5, rel=1e-6)
+
+
+def test_a_step_size_without_a_rate_is_unstable():
+    # Beyond 2 / h, the clip keeps the iterates in a cycle.
+    class Clipped(algorithms.PeriodicAlgorithm):
+        def step(self, comm, s, grad):
+            return s.replace(x=comm.allreduce(np.clip(s.x - self.lr * grad(s.x), -5, 5)))
+
+    problem = problems.Quadratic(h=[[1.0], [1.0]], b=[[0.0], [2.0]])
+    clipped = Clipped(lr=0.1, period=1)
+    assert _converges(clipped, problem, topology.ring(2))
+    assert not _converges(Clipped(lr=3.0, period=1), problem, topology.ring(2))
 
 
 def test_what_is_never_stable_or_has_no_step_is_refused():

@@ -15,6 +15,8 @@ from dectool.theory.proofs._mixing import Mixing
 from dectool.theory.proofs._tracing import extract_system
 from tests.theory.proofs.methods import Tracking
 
+pytestmark = pytest.mark.slow
+
 RNG = np.random.default_rng(0)
 CALLS = itertools.count()
 
@@ -64,7 +66,6 @@ REFUSED = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("obstacle", "name"), [(obstacle, name) for obstacle in REFUSED for name in REFUSED[obstacle]]
 )
