@@ -8,6 +8,7 @@ of the algorithm and the schedule. Probing also gives the iterates within this p
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -71,7 +72,21 @@ class Iteration:
 
     @cached_property
     def _cores(self) -> list[Floats]:
-        return [_core(block) for _, block in self.blocks]
+        is_active = self._find_active()
+        blocks = self.blocks
+        if not is_active.all():
+            blocks = diagonal_blocks(self.matrix * is_active[:, None], self._turn)
+        return [_core(block) for _, block in blocks]
+
+    def _find_active(self) -> np.ndarray[Any, np.dtype[np.bool_]]:
+        """Return a mask of the arrays that x depends on; a running average for a plot is none."""
+        if "x" not in self.fields:
+            return np.ones(len(self.matrix), bool)
+        owners = np.repeat(np.arange(len(self.fields)), [*map(math.prod, self.fields.values())])
+        is_active = owners == [*self.fields].index("x")
+        for _ in self.fields:
+            is_active |= np.isin(owners, owners[self.matrix[is_active].any(axis=0)])
+        return np.asarray(is_active)
 
     @cached_property
     def conserved(self) -> int:
@@ -80,7 +95,10 @@ class Iteration:
 
     @cached_property
     def eigenvalues(self) -> _Complex:
-        """Eigenvalues of M by decreasing modulus, excluding zeros and conserved quantities."""
+        """Eigenvalues of M by decreasing modulus, excluding zeros and conserved quantities.
+
+        Arrays of the state that do not affect x are excluded too.
+        """
         found = []
         for core in self._cores:
             basis = nonconserved_basis(core, self._tolerance)

@@ -38,6 +38,7 @@ class Tuning:
         values: The best value of each field.
         rate: Its rate: proved for a class, or predicted for a problem.
         stable: For each field, the interval around its best value in which the rate is below 1,
+            or for a class is proved to be,
             with the other fields at their best values. An end is 0 if a thousandth of the best
             value is stable, and infinite if the largest value that was tried is.
         proof: For a class, the proof of ``rate``; otherwise ``None``.
@@ -184,7 +185,7 @@ class _ClassRates:
 
     def _analyze(self, algorithm: Algorithm) -> Analysis:
         try:
-            analysis = Analysis(algorithm, self.setting)
+            analysis = Analysis(algorithm, self.setting, quick=True)
         except Refusal as refusal:
             raise ArgumentError(
                 f"{algorithm.name} has no proof; {refusal.obstacle}: {refusal.detail}"
@@ -255,10 +256,13 @@ class _Search:
             for name, value in start.items()
             if isinstance(value, float)
         }
-        best = self._minimize(self._rates.estimate, start, is_positive)
-        # The estimate is a lower bound. If it is attained, no other values have a better rate.
+        best = start
+        # Freeing one field after another keeps the search from a ridge far from the best values.
+        for count in range(min(1, len(is_positive)), len(is_positive) + 1):
+            best = self._minimize(self._rates.estimate, best, dict([*is_positive.items()][:count]))
+        # The estimate is a lower bound. If it is attained, no other values are much better.
         attained = _cost(self._evaluate(self._rates.compute, best, math.inf))
-        if attained <= _cost(self._evaluate(self._rates.estimate, best, math.inf)) + 0.01:
+        if attained <= _cost(self._evaluate(self._rates.estimate, best, math.inf)) + 0.03:
             return best
         is_better = attained < _cost(self._evaluate(self._rates.compute, start, math.inf))
         return self._minimize(self._rates.compute, best if is_better else start, is_positive)

@@ -58,6 +58,17 @@ def test_values_that_stop_the_communication_are_not_stable():
     assert theory.fixed_point(best.algorithm, PROBLEM, PAIR).bias < 1e-9
 
 
+def test_a_field_that_does_not_affect_the_iterates_has_no_rate():
+    class Smoothed(HeavyBall):
+        def init(self, comm, x, grad):
+            return algorithms.State(x=x, last=x, average=x)
+
+        def step(self, comm, s, grad):
+            return s.replace(**super().step(comm, s, grad), average=0.999 * s.average + s.x / 1000)
+
+    assert theory.rate(Smoothed(lr=0.2), PROBLEM, PAIR) == pytest.approx(0.8)
+
+
 def test_errors_give_the_reason():
     with pytest.raises(ArgumentError, match=r"no hyperparameter 'momentun'.*momentum"):
         theory.tune(HeavyBall(lr=0.1), "momentun", rho=0.5, mu=1, L=2)

@@ -173,7 +173,7 @@ def _explain_failure(system: LinearSystem) -> str:
         return "a mixing matrix has rho = 1, and a proof needs every single matrix to contract"
     return (
         "all quadratics that were tried converge, but no Lyapunov function of the searched form "
-        "decreases; a smaller step size or less momentum may have a proof"
+        "decreases; that is common with large step sizes, large momentum or a tiny spectral gap"
     )
 
 
@@ -181,11 +181,13 @@ def _explain_failure(system: LinearSystem) -> str:
 class Analysis:
     """The stages of a proof, for one algorithm and class.
 
+    With ``quick``, the slowest problem is searched only among ranks with equal curvatures.
+
     Raises:
         Refusal: No linear system describes the algorithm, or the class has no linear rate.
     """
 
-    def __init__(self, algorithm: Algorithm, setting: ProblemClass) -> None:
+    def __init__(self, algorithm: Algorithm, setting: ProblemClass, *, quick: bool = False) -> None:
         problem = setting.problem
         if problem is not None and problem.regularizer is not None:
             raise Refusal(
@@ -199,6 +201,7 @@ class Analysis:
                 "penalty",
             )
         self._setting = setting
+        self._quick = quick
         self._mixing = setting.mixing
         dim = 3 if problem is None else problem.dim
         self.system = extract_system(algorithm, self._mixing, setting.mu, setting.L, dim)
@@ -207,7 +210,8 @@ class Analysis:
     @cached_property
     def slowest(self) -> SlowestProblem:
         """The slowest quadratic problem that a search finds."""
-        return find_slowest(self.system, self._mixing, self._setting.mu, self._setting.L)
+        mu, L = self._setting.mu, self._setting.L
+        return find_slowest(self.system, self.limit, self._mixing, mu, L, unequal=not self._quick)
 
     @property
     def allows_changes(self) -> bool:

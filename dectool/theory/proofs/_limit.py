@@ -15,7 +15,7 @@ import numpy as np
 import scipy.linalg
 
 from dectool.theory._arguments import Floats
-from dectool.theory.proofs._mixing import Mixing
+from dectool.theory.proofs._mixing import EXACT_MEAN, Mixing
 from dectool.theory.proofs._system import LinearStep, LinearSystem
 
 _ROUNDING = 1e-12
@@ -63,8 +63,52 @@ def find_limit(system: LinearSystem, mixing: Mixing) -> Limit:
     return limit
 
 
+def remove_drift(system: LinearSystem) -> LinearSystem:
+    """Return a system with the same iterates, without a mean state that drifts and has no effect.
+
+    A sum of iterates S that enters only as W S - S grows forever, while its disagreement converges.
+    """
+    hidden = [np.eye(len(step.fields)) for step in system.period]
+    count = -1
+    while count != (count := sum(map(len, hidden))):
+        for k, step in reversed([*enumerate(system.period)]):
+            after = hidden[(k + 1) % len(hidden)]
+            calls = step.gradient_calls
+            seen = step.next - after.T @ after @ step.next
+            effects = np.vstack([step.inputs[calls], step.outputs[calls], step.x, seen])
+            effects = effects @ _solve_averages(step, mean=True)[:, : len(step.fields)]
+            _, values, right = np.linalg.svd(effects)
+            hidden[k] = right[np.count_nonzero(values > _ROUNDING) :]
+    motion = hidden[0] @ _compose(system.period, mean=True)[:, : len(hidden[0].T)] @ hidden[0].T
+    if np.abs(np.linalg.eigvals(motion)).max(initial=0.0) < 1.0 - 1e-9:
+        return system
+    period = map(_subtract_mean, system.period, [*hidden[1:], hidden[0]])
+    warm_up = (*system.warm_up[:-1], _subtract_mean(system.warm_up[-1], hidden[0]))
+    return replace(system, warm_up=warm_up, period=tuple(period), centered=tuple(hidden))
+
+
+def _subtract_mean(step: LinearStep, combinations: Floats) -> LinearStep:
+    """Return a step that ends by subtracting the exact mean of some combinations of its result."""
+    count = len(combinations)
+    signals = np.eye(len(step.x) + count)
+    old, means = signals[: len(step.x)], signals[len(step.x) :]
+    return replace(
+        step,
+        mixings=step.mixings + (EXACT_MEAN,) * count,
+        inputs=np.vstack([step.inputs, combinations @ step.next]) @ old,
+        outputs=np.vstack([step.outputs @ old, means]),
+        next=step.next @ old - combinations.T @ means,
+        x=step.x @ old,
+        units=np.concatenate([step.units, np.ones(count)]),
+    )
+
+
 def _transition(step: LinearStep, *, mean: bool) -> Floats:
-    """Return the next mean state or disagreement, from the state and the calls that are unknown."""
+    return step.next @ _solve_averages(step, mean=mean)
+
+
+def _solve_averages(step: LinearStep, *, mean: bool) -> Floats:
+    """Return the signals' mean or disagreement, from the state and the calls that are unknown."""
     count = len(step.fields)
     signals = np.eye(len(step.x))
     is_free = np.ones(len(step.x), bool)
@@ -73,7 +117,7 @@ def _transition(step: LinearStep, *, mean: bool) -> Floats:
             eigenvalue = 1.0 if mean else mixing.low
             signals[count + call] = eigenvalue * step.inputs[call] @ signals
             is_free[count + call] = False
-    return step.next @ signals[:, is_free]
+    return signals[:, is_free]
 
 
 def _compose(steps: Sequence[LinearStep], *, mean: bool) -> Floats:

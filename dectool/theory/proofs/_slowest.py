@@ -5,15 +5,17 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from functools import partial
-from typing import Any, final
+from itertools import islice
+from typing import Any, Literal, final
 
 import numpy as np
 
 from dectool.problems import Curvature, Problem
 from dectool.theory._arguments import Floats
 from dectool.theory._iteration import Iteration
+from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._mixing import EXACT_MEAN, Mixing
-from dectool.theory.proofs._system import LinearSystem
+from dectool.theory.proofs._system import Average, LinearSystem
 from dectool.topology import Schedule, Topology, as_schedule, from_matrix
 
 _WORK = 3e7
@@ -33,15 +35,19 @@ class SlowestProblem(Problem):
     """
 
     def __init__(
-        self, h: Floats, topology: Topology | Schedule, rate: float, uses_gradient: bool
+        self,
+        h: Floats,
+        topology: Topology | Schedule,
+        rate: float,
+        start: Literal["common", "apart", "minimizers"],
     ) -> None:
         super().__init__(len(h), (1,), "slowest quadratic")
         self.h = h
         self.topology = topology
         self.rate = rate
         # Arbitrary values excite every mode. Gossip solves the problem only from the minimizers.
-        self._centers = np.random.default_rng(0).normal(size=len(h))
-        self._x0 = np.full(len(h), 4.0) if uses_gradient else self._centers
+        self._centers, offsets = np.random.default_rng(0).normal(size=(2, len(h)))
+        self._x0 = self._centers if start == "minimizers" else 4.0 + (start == "apart") * offsets
 
     def __repr__(self) -> str:
         h = np.array2string(self.h, precision=6, threshold=10, separator=", ")
@@ -74,23 +80,31 @@ def represent(rho: float) -> Topology:
     return from_matrix(np.kron(slow, fast), name=f"4 ranks with rho = {rho:.6g}")
 
 
-def find_slowest(system: LinearSystem, mixing: Mixing, mu: float, L: float) -> SlowestProblem:
+def find_slowest(
+    system: LinearSystem, limit: Limit, mixing: Mixing, mu: float, L: float, *, unequal: bool = True
+) -> SlowestProblem:
     """Return the slowest among some quadratics with curvatures from mu to L.
 
     Args:
         system: A normalized system.
+        limit: Its limit.
         mixing: The class of the run's mixing matrix.
         mu: Smallest curvature.
         L: Largest curvature.
+        unequal: Whether to try ranks with different curvatures, which costs more.
     """
     schedule = mixing.graphs or as_schedule(represent(mixing.high))
     search = _Search(system, mixing, schedule)
     for curvature in np.geomspace(mu, L, _CURVATURES if system.uses_gradient else 1):
         search.try_equal(curvature)
-    if system.uses_gradient and mu < L:
+    if unequal and system.uses_gradient and mu < L:
         search.try_unequal(mu, L)
     topology = schedule if mixing.changes else schedule.at(0)
-    return SlowestProblem(search.h, topology, search.rate, system.uses_gradient)
+    if not system.uses_gradient:
+        return SlowestProblem(search.h, topology, search.rate, "minimizers")
+    return SlowestProblem(
+        search.h, topology, search.rate, "common" if limit.common_start else "apart"
+    )
 
 
 @final
@@ -103,14 +117,19 @@ class _Search:
         self._schedule = schedule
         self._steps = math.lcm(len(system.period), schedule.period or 1)
         self._fields = len(system.period[0].fields)
+        steps = (*system.warm_up, *system.period)
+        self._mixings = {mixing for step in steps for mixing in step.mixings if mixing is not None}
         self.h = np.zeros(0)
         self.rate = -1.0
 
     def try_equal(self, curvature: float) -> None:
         """Try the same curvature on all ranks."""
         h = np.full(self._schedule.size, curvature)
-        others = set(self._system.mixings) - {self._mixing, EXACT_MEAN}
-        if self._mixing.changes or others or not self._mixing.symmetric:
+        if (
+            self._mixing.changes
+            or self._mixings - {self._mixing, EXACT_MEAN}
+            or not self._mixing.symmetric
+        ):
             self._try(h)
             return
         # The eigenvectors of W decouple, so three ranks with the extreme eigenvalues stand for
@@ -148,11 +167,12 @@ class _Search:
         def to_dense(mixing: Mixing, k: int) -> Floats:
             if mixing is EXACT_MEAN:
                 return np.full((len(h), len(h)), 1.0 / len(h))
-            return (mixing.graphs or self._schedule).at(self._system.first_step + k).to_dense()
+            return (mixing.graphs or self._schedule).at(k).to_dense()
 
-        used = self._system.mixings
         steps = range(self._schedule.period or 1)
-        self._keep(h, self._compute_rate(h, [{m: to_dense(m, k) for m in used} for k in steps]))
+        self._keep(
+            h, self._compute_rate(h, [{m: to_dense(m, k) for m in self._mixings} for k in steps])
+        )
 
     def _keep(self, h: Floats, rate: float) -> None:
         if rate > self.rate + 1e-12:
@@ -162,18 +182,46 @@ class _Search:
     def _compute_rate(self, h: Floats, matrices: list[dict[Mixing, Floats]]) -> float:
         """Return the rate for some curvatures, and the matrices of each step of the schedule."""
         size = self._fields * len(h)
+        first = self._system.first_step
+
+        def average_at(k: int) -> Average:
+            return partial(_multiply, matrices[k % len(matrices)])
+
+        # The columns are the starting points and the minimizers.
+        x0, b = np.split(np.eye(2 * len(h)), 2)
+        run = self._system.run(x0, h[:, None], h[:, None] * b, average_at)
         state = np.eye(size).reshape(self._fields, len(h), size)
         scaled = h[:, None] / self._system.gradient_unit
         with np.errstate(all="ignore"):
             for k in range(self._steps):
                 step = self._system.period[k % len(self._system.period)]
-                average = partial(_multiply, matrices[k % len(matrices)])
-                signals = step.compute_signals(state, scaled, 0.0, average)
+                signals = step.compute_signals(state, scaled, 0.0, average_at(first + k))
                 state = np.tensordot(step.next, signals, 1)
-        if not np.isfinite(state).all():
-            return math.inf
-        return Iteration(state.reshape(size, size), np.zeros(size), {}, self._steps).rate
+            ends = islice(run, first + 1, first + 2 + self._steps, self._steps)
+            before, after = (signals[: self._fields].reshape(size, -1) for _, signals in ends)
+            matrix = state.reshape(size, size)
+            if not np.isfinite([matrix.sum(), after.sum()]).all():
+                return math.inf
+        # A mode that init leaves at rest, such as the disagreement after an all-reduce, is no rate.
+        basis = _find_excited(matrix, after - before)
+        if not basis.size:
+            return 0.0
+        return Iteration(basis.T @ matrix @ basis, np.zeros(len(basis.T)), {}, self._steps).rate
 
 
 def _multiply(matrices: dict[Mixing, Floats], mixing: Mixing, sent: Floats) -> Floats:
     return matrices[mixing] @ sent
+
+
+def _find_excited(matrix: Floats, motions: Floats) -> Floats:
+    """Return an orthonormal basis of the smallest invariant subspace that holds some columns."""
+    basis = np.zeros((len(matrix), 0))
+    new = motions / max(1.0, np.abs(motions).max())
+    while new.size and len(basis.T) < len(matrix):
+        for _ in range(2):  # the second pass removes the rounding error of the first
+            new = new - basis @ (basis.T @ new)
+        left, values, _ = np.linalg.svd(new, full_matrices=False)
+        directions = left[:, values > 1e-11]
+        basis = np.hstack([basis, directions])
+        new = matrix @ directions
+    return basis if len(basis.T) < len(matrix) else np.eye(len(matrix))

@@ -167,15 +167,16 @@ class Counter:
     A step that asks only ``k % 4`` and ``k == 0`` repeats although k grows.
     """
 
-    __slots__ = ("uses", "value")
+    __slots__ = ("_divisor", "uses", "value")
 
-    def __init__(self, value: int, uses: CounterUses) -> None:
+    def __init__(self, value: int, uses: CounterUses, divisor: int = 1) -> None:
         self.value = value
         self.uses = uses
+        self._divisor = divisor  # of a counter such as k // 5
 
     def __add__(self, other: Any) -> Any:
         if isinstance(other, Integral):
-            return Counter(self.value + int(other), self.uses)
+            return Counter(self.value + int(other), self.uses, self._divisor)
         return int(self) + other
 
     def __sub__(self, other: Any) -> Any:
@@ -183,9 +184,21 @@ class Counter:
 
     def __mod__(self, other: Any) -> Any:
         if isinstance(other, Integral):
-            self.uses.modulus = int(np.lcm(self.uses.modulus, int(other)))
+            self.uses.modulus = int(np.lcm(self.uses.modulus, int(other) * self._divisor))
             return self.value % int(other)
         return int(self) % other
+
+    def __floordiv__(self, other: Any) -> Any:
+        if not (isinstance(other, Integral) and int(other) > 0):
+            return int(self) // other
+        self.uses.modulus = int(np.lcm(self.uses.modulus, int(other) * self._divisor))
+        return Counter(self.value // int(other), self.uses, self._divisor * int(other))
+
+    def __and__(self, mask: int) -> Any:
+        return self % (1 << mask.bit_length()) & mask if mask >= 0 else int(self) & mask
+
+    def __rpow__(self, base: Any) -> Any:
+        return base ** (self % 2 if abs(base) == 1 else int(self))
 
     def __bool__(self) -> bool:
         return bool(self != 0)
@@ -202,14 +215,11 @@ class Counter:
     __hash__ = _on_value(hash)
     __format__ = _on_value(format)
     __neg__ = _on_value(operator.neg)
-    __and__ = _on_value(operator.and_)
     __mul__ = __rmul__ = _on_value(operator.mul)
     __truediv__ = _on_value(operator.truediv)
-    __floordiv__ = _on_value(operator.floordiv)
     __pow__ = _on_value(operator.pow)
     __rsub__ = _on_value(operator.sub, reflected=True)
     __rtruediv__ = _on_value(operator.truediv, reflected=True)
-    __rpow__ = _on_value(operator.pow, reflected=True)
 
     def sqrt(self) -> float:
         """Return the square root; ``np.sqrt`` of an object calls this method."""

@@ -74,6 +74,8 @@ class LinearSystem:
         gradient_unit: The gradients are those of the problem divided by this number.
         reads_graph: Whether the coefficients were computed from the topology or its size.
         has_prox: Whether the step calls ``grad.prox_regularizer``.
+        centered: For each step of the period, orthonormal combinations (c, p) of the state whose
+            mean over the ranks is subtracted, because it affects no iterate; usually empty.
     """
 
     warm_up: tuple[LinearStep, ...]
@@ -81,6 +83,7 @@ class LinearSystem:
     gradient_unit: float = 1.0
     reads_graph: bool = False
     has_prox: bool = False
+    centered: tuple[Floats, ...] = ()
 
     @property
     def first_step(self) -> int:

@@ -25,6 +25,7 @@ from dectool.algorithms._states import _like, _parts
 from dectool.problems import Quadratic
 from dectool.sim._code import is_user_module
 from dectool.theory._arguments import Floats
+from dectool.theory.proofs._limit import remove_drift
 from dectool.theory.proofs._mixing import EXACT_MEAN, Mixing
 from dectool.theory.proofs._symbols import REFUSALS, Counter, CounterUses, LinearForm, Refusal
 from dectool.theory.proofs._system import (
@@ -75,12 +76,12 @@ def extract_system(
         raise Refusal(
             "not linear",
             f"the step fails on symbolic vectors{_locate(error)}, which support only sums and "
-            f"multiples: {error}",
+            f"multiples, in arrays such as np.zeros_like(x): {error}",
         ) from None
     system = drop_unused_fields(system)
     if not all(step.fields for step in system.period):
         raise Refusal("no proof found", "the step does not depend on its state")
-    system = normalize(system, mu, L)
+    system = remove_drift(normalize(system, mu, L))
     run.check(system)
     return system
 
@@ -160,11 +161,7 @@ def _trace(algorithm: Algorithm, mixing: Mixing) -> LinearSystem:
         for counter in skeleton.counters.values():
             counter.uses.step = k
         state = algorithm.at(grad.step).step(comm, renewed, grad)
-    raise Refusal(
-        "changes from step to step",
-        f"the step depends on {_name_changes(*skeletons[-2:])}, which does not repeat within "
-        f"{_MOST_STEPS} steps",
-    )
+    raise Refusal("changes from step to step", _explain_changes(*skeletons[-2:]))
 
 
 def _renew(
@@ -242,16 +239,20 @@ def _repeats(first: _Skeleton, last: _Skeleton, step: int) -> bool:
     return all(uses.needed_at < step and uses not in renewed for uses in growth)
 
 
-def _name_changes(before: _Skeleton, after: _Skeleton) -> str:
-    changed = [
-        name for name, value in after.constants.items() if before.constants.get(name) != value
-    ]
-    changed += [
-        name
-        for name, counter in after.counters.items()
-        if counter.uses.needed_at >= _MOST_STEPS - 2
-    ]
-    return ", ".join(changed) or "its number"
+def _explain_changes(before: _Skeleton, after: _Skeleton) -> str:
+    """Say what keeps the last two skeletons of a trace apart."""
+    used = [name for name, c in after.counters.items() if c.uses.needed_at >= _MOST_STEPS - 2]
+    if used:
+        return (
+            f"the step still uses the value of {used[0]} after {_MOST_STEPS} steps; write a period "
+            "as k % H, and special first steps under a condition such as k < 10"
+        )
+    names = [name for name, value in after.constants.items() if before.constants.get(name) != value]
+    if names:
+        return (
+            f"{', '.join(names)} still changes after {_MOST_STEPS} steps; remove it if it is unused"
+        )
+    return f"the step does not repeat within {_MOST_STEPS} steps"
 
 
 @final

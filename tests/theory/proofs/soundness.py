@@ -72,6 +72,9 @@ class Generated(Algorithm):
         elif self.correction == "primal-dual":  # the limit of y depends on W
             x = self.mix(comm, s, moved) - self.lr * g - (s.y - self.mix(comm, s, s.y)) / 4
             y = s.y + x - self.mix(comm, s, x)
+        elif self.correction == "summed":  # the mean of y grows, without effect
+            x = self.mix(comm, s, moved) - self.lr * g - (s.y - self.mix(comm, s, s.y)) / 2
+            y = s.y + s.x
         else:
             x = self.mix(comm, s, moved - self.lr * g)
         x, last, y = np.stack([x, s.x, y]) + np.array(self.leaks) @ np.stack([s.x, s.last, x])
@@ -139,7 +142,7 @@ def draw_algorithm(rng, constants, graph):
         return dataclasses.replace(algorithm, **scaled)
     return Generated(
         lr=rng.uniform(0.1, 1.9) / constants.L_max,
-        correction=str(rng.choice(["none", "tracking", "dual", "primal-dual"])),
+        correction=str(rng.choice(["none", "tracking", "dual", "primal-dual", "summed"])),
         momentum=sometimes(-0.2, 0.7, 0.5),
         lookahead=sometimes(0, 0.7),
         extragradient=bool(rng.random() < 0.15),
@@ -183,6 +186,10 @@ def evaluate_signals(certificate, k, state, problem, schedule):
     signals = np.zeros((len(step.units), problem.size, problem.dim))
     for row, name in enumerate(step.fields):
         signals[row] = state[name] / step.units[row]
+    if system.centered:
+        hidden = system.centered[(k - system.first_step) % len(system.period)]
+        mean = signals[: len(step.fields)].mean(axis=1, keepdims=True)
+        signals[: len(step.fields)] -= np.tensordot(hidden.T @ hidden, mean, 1)
     for call, mixing in enumerate(step.mixings):
         own = len(step.fields) + call
         given = np.tensordot(step.inputs[call], signals, 1)
@@ -317,6 +324,7 @@ def check(seed):
             "exact": proof.exact,
             "with memory": proof.certificate.memory > 0,
             "with bands": bool(proof.certificate.bands),
+            "centered": bool(proof.certificate.system.centered),
             "periodic": len(proof.certificate.unknowns) > 1,
             "within 1% of the proved rate": 1 - worst < 1.01 * (1 - proof.rate),
         }

@@ -10,6 +10,7 @@ import dectool
 from dectool import algorithms, problems, theory, topology
 from dectool.errors import ArgumentError
 from tests.theory.proofs.methods import HeavyBall, Tracking, design_svl
+from tests.theory.proofs.soundness import Generated
 
 pytest.importorskip("cvxpy", reason="needs the extra opt")
 pytestmark = pytest.mark.slow
@@ -126,6 +127,27 @@ def test_changing_graphs_need_a_limit_that_does_not_depend_on_w():
     extra = certify(algorithms.EXTRA(lr=0.1))
     assert is_tight(extra, 0.9)
     assert 0.91 < extra.changing_graph_rate < 0.94
+
+
+def test_a_sum_that_grows_without_effect_does_not_prevent_a_proof():
+    proof = certify(Generated(lr=0.05, correction="summed"))  # EXTRA, as its authors derive it
+    assert is_tight(proof, 0.95)
+    assert proof.exact
+    assert proof.changing_graph_rate == math.inf
+
+
+def test_a_mode_that_init_leaves_at_rest_is_not_the_slowest():
+    class Central(HeavyBall):
+        def init(self, comm, x, grad):
+            return super().init(comm, comm.allreduce(x), grad)
+
+        def step(self, comm, s, grad):
+            y = s.x + self.momentum * (s.x - s.last)
+            return s.replace(x=y - self.lr * comm.allreduce(grad(y)), last=s.x)
+
+    # One step reaches the optimum. A disagreement would grow by the momentum, but there is none.
+    proof = theory.certify(Central(lr=1.0, momentum=1.05), rho=0.5, mu=1, L=1)
+    assert proof.slowest.rate < 1e-6
 
 
 def test_a_slowly_mixing_graph_is_proved_band_by_band():

@@ -128,6 +128,15 @@ def test_first_steps_and_period_are_found_and_unused_fields_dropped():
 
 
 @pytest.mark.parametrize(
+    ("phase", "period"),
+    [(lambda k: k & 2, 4), (lambda k: (-1) ** k, 2), (lambda k: (k + 1) // 5 % 2, 10)],
+)
+def test_periods_are_found_in_any_spelling(phase, period):
+    method = Tracking(change=lambda comm, grad, x: x * (1 - phase(grad.step) / 100))
+    assert len(extract_system(method, Mixing(-0.5, 0.5), 1.0, 10.0).period) == period
+
+
+@pytest.mark.parametrize(
     ("arguments", "message"),
     [
         ({"mu": 1, "L": 2}, "pass one of them"),
