@@ -190,6 +190,28 @@ ZERO_GRAD = Patch(
     "workers wait for its messages.",
     "`--strategy` with FSDP, unless it only averages gradients",
 )
+OPTIMIZER_SUBCLASSES = Patch(
+    ("torch.optim.Optimizer.__init_subclass__",),
+    "Wraps the methods of optimizer classes from outside `torch.optim`, in which the worker is the "
+    "world. An optimizer that divides its step among all ranks would undo the strategy.",
+    "`--strategy`",
+)
+UPDATE_COLLECTIVES = Patch(
+    tuple(
+        f"torch.distributed.{name}"
+        for name in (
+            *("get_rank", "get_world_size", "barrier", "broadcast", "gather", "scatter"),
+            *("all_reduce", "all_reduce_coalesced", "reduce", "all_to_all", "all_to_all_single"),
+            *("all_gather", "all_gather_into_tensor", "all_gather_single", "_all_gather_base"),
+            *("reduce_scatter", "reduce_scatter_tensor", "reduce_scatter_single"),
+            *("_reduce_scatter_base", "all_gather_object", "broadcast_object_list"),
+            *("gather_object", "scatter_object_list"),
+        )
+    ),
+    "Keeps a script's own gradient reduction and its optimizers' calls within the worker.",
+    "`--strategy`",
+    may_be_absent=True,
+)
 WORKER_STATE = Patch(
     (
         f"{_PLANNERS}.DefaultSavePlanner.set_up_planner",

@@ -357,6 +357,24 @@ def in_backward_node() -> bool:
     return _torch._C._current_autograd_node() is not None
 
 
+def find_accumulating_parameter() -> torch.Tensor | None:
+    """Return the parameter whose gradient hooks are running, if any."""
+    parameter: torch.Tensor | None = getattr(_torch._C._current_autograd_node(), "variable", None)
+    return parameter
+
+
+def place_function_mode(mode: object, *, active: bool) -> bool:
+    """Add or remove a ``TorchFunctionMode`` outside of a block; return whether that changed any."""
+    stack = _torch.overrides._get_current_function_mode_stack()
+    if (mode in stack) == active:
+        return False
+    for _ in stack:
+        _torch.overrides._pop_mode()
+    for other in [*stack, mode] if active else [other for other in stack if other is not mode]:
+        _torch.overrides._push_mode(other)
+    return True
+
+
 def at_end_of_backward(callback: Callable[[], Any]) -> None:
     """Call a function when the running graph task has finished, in the order of these calls."""
     _torch.autograd.Variable._execution_engine.queue_callback(callback)

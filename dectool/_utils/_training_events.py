@@ -108,6 +108,8 @@ def subscribe_to_steps(
     if before is not None:
         _before_step.append(before)
     _after_step.append(after)
+    if _hooks and any(_torch_compat.optimizer_step_frames()):  # PyTorch may be iterating over them
+        return
     # Registered anew, to run after the global hooks that the program has registered until now.
     for hook in _hooks:
         hook.remove()

@@ -105,6 +105,8 @@ def show(report: ScriptReport, title: str, assumed: Mapping[str, str]) -> None:
         kinds = ", ".join(f"{count} {name}" for name, count in calls.most_common())
         waited = mean(rank.collective_seconds for rank in report.ranks)
         rows["torch.distributed calls"] = f"{calls.total()} ({kinds}), {waited:.4g} s of waiting"
+    if report.ranks and report.ranks[0].kept_lines:
+        rows["kept within a worker"] = "; ".join(report.ranks[0].kept_lines)
     if any(one and one.has_widened for one in report._observed):
         rows["half precision"] = "products ran in float32 and were rounded; timed in 16 bits"
     lines = format_table([*rows.items(), *assumed.items()], widths=[23])

@@ -240,6 +240,11 @@ class Communicator:
         duplicate.local_size = ops.local_size
         return self._group(duplicate)
 
+    def _list_world_ranks(self) -> list[int]:
+        """Return the number of each rank in the whole run."""
+        operations: Any = self._operations
+        return [*map(operations.world, range(self.size))]
+
     def _among_survivors(self, name: str, work: Callable[[Self, Sequence[int]], Any]) -> Any:
         """Return ``work(group, ranks)`` for the live ranks; all of them must call it.
 

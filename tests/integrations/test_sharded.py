@@ -55,24 +55,9 @@ def test_either_worker_loses_a_process_and_rejoins(tmp_path, monkeypatch, strate
 
 
 @pytest.mark.rotating
-@pytest.mark.parametrize(
-    ("body", "words"),
-    [
-        (
-            "dist.all_reduce(model.weight.grad)",
-            r"reduce the gradients itself \(script.py, line 9\)",
-        ),
-        (
-            "model = step and model or DDP(model); assert step < 3",
-            "under DiLoCo, the ranks' weights and optimizer states differ",
-        ),
-    ],
-    ids=["its own all-reduce", "a check of the replicas"],
-)
-@pytest.mark.sample(1)
-def test_an_error_has_the_true_reason(tmp_path, monkeypatch, body, words):
+def test_a_check_of_the_replicas_is_explained(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    text = f"""
+    text = """
         import torch, torch.distributed as dist
         from torch.nn.parallel import DistributedDataParallel as DDP
         dist.init_process_group("gloo")
@@ -80,8 +65,9 @@ def test_an_error_has_the_true_reason(tmp_path, monkeypatch, body, words):
         sgd = torch.optim.SGD(model.parameters(), lr=0.1)
         for step in range(9):
             model(torch.rand(1, 2)).sum().backward()
-            {body}
+            model = step and model or DDP(model); assert step < 3
             sgd.step()
     """
     options = ["-n", 2, "--strategy", "diloco:every=2"]
-    assert re.search(words, call(*DECTOOL, written(tmp_path, text), *options, succeeds=False))
+    output = call(*DECTOOL, written(tmp_path, text), *options, succeeds=False)
+    assert "under DiLoCo, the ranks' weights and optimizer states differ" in output

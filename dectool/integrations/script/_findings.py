@@ -43,6 +43,7 @@ class Observed(NamedTuple):
         lacks_rank_0: Whether that run has finished without rank 0.
         shard: The number of its shard, if FSDP divides the model.
         has_widened: Whether it has computed half-precision products in float32.
+        doubts: Its warnings that the strategy may not be what ran.
     """
 
     report: RankReport
@@ -57,12 +58,14 @@ class Observed(NamedTuple):
     lacks_rank_0: bool = False
     shard: int | None = None
     has_widened: bool = False
+    doubts: Sequence[str] = ()
 
 
 def findings(ranks: Sequence[Observed | None]) -> Iterator[str]:
     """Yield the warnings about a run; ``None`` stands for a rank that has crashed."""
     alive = [observed for observed in ranks if observed is not None]
     if len(alive) > 1:
+        yield from dict.fromkeys(doubt for observed in alive for doubt in observed.doubts)
         yield from _find_frequent_collectives(alive)
         yield from _find_saved_replicas(ranks)
 

@@ -124,6 +124,29 @@ def calling_line() -> str:
     return _names[key]
 
 
+_markers: dict[tuple[CodeType, int], str | None] = {}
+
+
+def read_marker() -> str | None:
+    """Return "gradient" or "metric", from the innermost comment ``# dectool:`` on the stack."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        key = frame.f_code, frame.f_lasti
+        if key not in _markers:
+            _markers[key] = _parse_marker(frame) if is_scripts(frame) else None
+        if marker := _markers[key]:
+            return marker
+        frame = frame.f_back
+    return None
+
+
+def _parse_marker(frame: FrameType) -> str | None:
+    first, last, *_ = [*frame.f_code.co_positions()][frame.f_lasti // 2]
+    call = linecache.getlines(frame.f_code.co_filename)[(first or 1) - 1 : last or 0]
+    match = re.search(r"#\s*dectool:\s*(gradient|metric)", "".join(call))
+    return match[1] if match else None
+
+
 @contextmanager
 def locate_warnings() -> Iterator[None]:
     """Show each warning once, and dectool's own at the script's line that has led to them."""

@@ -40,7 +40,8 @@ class ReducedParameters(NamedTuple):
     nbytes: int
 
 
-_wrappers = weakref.WeakKeyDictionary[torch.nn.Module, ReducedParameters]()
+wrappers = weakref.WeakKeyDictionary[torch.nn.Module, ReducedParameters]()
+"""The script's instances of PyTorch's class."""
 
 
 def install() -> None:
@@ -55,7 +56,7 @@ def install() -> None:
         ignored = _torch_compat.ignored_by_ddp(wrapper.module)
         trained = [p for name, p in named_parameters if p.requires_grad and name not in ignored]
         n = wrapper.process_group.size()
-        _wrappers[wrapper] = ReducedParameters(
+        wrappers[wrapper] = ReducedParameters(
             trained, n, 2 * (n - 1) * sum(p.nbytes for p in trained) // n
         )
 
@@ -71,7 +72,7 @@ def _follow_pass(backward: BackwardPass) -> AbstractContextManager[None] | None:
     rank = _state.rank
     root = backward.roots[0] if backward.roots else None
     node = root.grad_fn if isinstance(root, torch.Tensor) else root and root.node
-    return _count_reduction(rank, node) if rank and node and _wrappers else None
+    return _count_reduction(rank, node) if rank and node and wrappers else None
 
 
 @contextmanager
@@ -83,7 +84,7 @@ def _count_reduction(rank: _state.RankContext, root: Any) -> Iterator[None]:
         # The reducer waits in a callback that it queues later.
         _torch_compat.at_end_of_backward(lambda: computed.append(time.perf_counter()))
 
-    before = {module: _torch_compat.read_reducer_times(module) for module in _wrappers}
+    before = {module: _torch_compat.read_reducer_times(module) for module in wrappers}
     with root.register_prehook(queue_first_callback):
         yield
     end = time.perf_counter()
@@ -91,7 +92,7 @@ def _count_reduction(rank: _state.RankContext, root: Any) -> Iterator[None]:
         module for module in before if _torch_compat.read_reducer_times(module) != before[module]
     ]
     for wrapper in reduced:
-        rank.plain_ddp = _wrappers[wrapper]
+        rank.plain_ddp = wrappers[wrapper]
         cast("MPIOperations", rank.comm._operations).engine.bytes += rank.plain_ddp.nbytes
     if reduced and computed:
         site = _state.GRADIENTS, ""

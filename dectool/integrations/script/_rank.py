@@ -136,6 +136,10 @@ def _patch_torch(options: Options, own_group: bool) -> None:
         from dectool.integrations.script import _curve
 
         _curve.install(shifts_seeds=options.isolation is not None)
+    if options.strategy is not None:
+        from dectool.integrations.script import updates
+
+        updates.install()
 
 
 def _find_root(options: Options) -> str:
@@ -274,13 +278,21 @@ def _observe(rank: RankContext) -> Observed:
     for (operation, _), count in rank.calls.items():
         calls[operation] += count
     sites = [
-        CallSite(*key, count, rank.waited.get(key, 0.0), rank.steps[key][0])
+        CallSite(
+            *key,
+            count,
+            rank.waited.get(key, 0.0),
+            rank.steps[key][0],
+            rank.crossing_bytes[key],
+            key[1] in rank.kept_lines,
+        )
         for key, count in rank.calls.items()
     ]
     sites.sort(key=lambda site: -site.seconds)
     comm = rank.comm
     waited = sum(rank.waited.values(), 0.0)
     report = RankReport(comm.now(), comm.bytes_sent, dict(calls), waited, call_sites=tuple(sites))
+    report = report._replace(kept_lines=tuple(rank.kept_lines))
     if not _patched:
         if rank.options.strategy is not None:
             raise ContractError("--strategy had no effect: the script never imported PyTorch")
@@ -292,6 +304,7 @@ def _observe(rank: RankContext) -> Observed:
     _saving.note_replica(rank)
     waits = all(averages_gradients(optimizer._strategy) for optimizer in rank.optimizers)
     observed = Observed(_training.with_steps(report, rank), _saving.replicas, waits)
+    observed = observed._replace(doubts=tuple(rank.doubts))
     observed = observed._replace(sync_batch_norm=_training.has_sync_batch_norm(rank))
     observed = observed._replace(shard=rank.workers.own.rank if rank.workers else None)
     if rank.plain_ddp is not None:

@@ -23,6 +23,8 @@ class CallSite(NamedTuple):
         calls: Number of calls.
         seconds: Time spent waiting for them [s].
         steps: Number of a strategy's steps in which there were any.
+        bytes: Under a strategy, the size of the inputs of those that involved other workers.
+        within_worker: Whether they belong to the update, and were kept within the worker.
     """
 
     operation: str
@@ -30,6 +32,8 @@ class CallSite(NamedTuple):
     calls: int
     seconds: float
     steps: int = 0
+    bytes: int = 0
+    within_worker: bool = False
 
 
 class RankReport(NamedTuple):
@@ -48,6 +52,7 @@ class RankReport(NamedTuple):
         consensus_distance: See :meth:`dectool.optim.DistributedOptimizer.consensus_distance`.
         first_batch: Checksum of the first batch; 0 if unknown.
         call_sites: The calls of ``torch.distributed`` by line, the most expensive first.
+        kept_lines: The lines of the script's own update whose collectives stayed in the worker.
     """
 
     seconds: float
@@ -61,6 +66,7 @@ class RankReport(NamedTuple):
     consensus_distance: float | None = None
     first_batch: int = 0
     call_sites: tuple[CallSite, ...] = ()
+    kept_lines: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, repr=False)

@@ -78,7 +78,8 @@ class _Sharding:
         if self._training is None:
             rank = _state.current()
             self._peers = peers
-            workers = divide(rank.comm, peers, _find_topology(rank, len(peers)))
+            workers = divide(rank.comm, peers, find_worker_topology(rank, len(peers)))
+            rank.sharded = workers
             self._training = ShardedTraining(rank.options.strategy, workers)
         if peers != self._peers:
             raise UnsupportedOperation(
@@ -190,7 +191,7 @@ class _Sharding:
             self.training.watch(wrapper)
 
 
-def _find_topology(rank: _state.RankContext, count: int) -> Topology | Schedule | None:
+def find_worker_topology(rank: _state.RankContext, count: int) -> Topology | Schedule | None:
     """Return the topology of the workers, or ``None`` for a ring."""
     topology = rank.options.worker_topology
     if topology is not None and not isinstance(topology, (Topology, Schedule)):

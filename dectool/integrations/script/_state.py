@@ -9,7 +9,7 @@ from __future__ import annotations
 import copyreg
 import os
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, SupportsIndex, cast
 
@@ -20,7 +20,6 @@ from dectool.errors import UnsupportedOperation
 if TYPE_CHECKING:
     from dectool.backends.elastic._operations import ElasticOperations
     from dectool.backends.elastic._worker import Worker
-    from dectool.communicator.operations._group import GroupMember
     from dectool.integrations.script._plain_ddp import ReducedParameters
     from dectool.optim import DistributedOptimizer
     from dectool.optim._engine._workers import WorkerGroups
@@ -114,7 +113,12 @@ class RankContext:
         waited: The time spent in them [s].
         steps: The number of a strategy's steps that had such calls, and the last of those steps.
         sent_in_pass: Called with the bytes of each gradient bucket, before it is sent.
-        plain_ddp: With ``keeps_ddp``, what PyTorch's DDP has last averaged.
+        plain_ddp: With ``keeps_ddp``, what PyTorch's DDP has last averaged; or what the script's
+            own reduction averages, where that stands for the strategy.
+        sharded: The workers, once FSDP has sharded a module under a strategy.
+        kept_lines: The lines whose collectives were kept within the worker, in order.
+        crossing_bytes: What the calls of each operation and line have sent to other workers.
+        doubts: Warnings that the strategy may not be what ran, in order.
     """
 
     comm: Communicator
@@ -128,14 +132,24 @@ class RankContext:
     steps: dict[tuple[str, str], tuple[int, int]] = field(default_factory=dict)
     sent_in_pass: Callable[[int], None] | None = None
     plain_ddp: ReducedParameters | None = None
+    sharded: WorkerGroups | None = None
+    kept_lines: dict[str, None] = field(default_factory=dict)
+    crossing_bytes: Counter[tuple[str, str]] = field(default_factory=Counter)
+    doubts: dict[str, None] = field(default_factory=dict)
     pid: int = field(default_factory=os.getpid)
 
-    def count_call(self, site: tuple[str, str], group: Communicator) -> None:
+    def count_call(
+        self, site: tuple[str, str], group: Communicator, args: Sequence[Any] = ()
+    ) -> None:
         """Count a call of ``torch.distributed``; one within a worker makes no other wait."""
+        ranks = group._list_world_ranks()
+        if on_call is not None:
+            on_call(self, site, ranks, args)
         self.calls[site] += 1
         step = self.optimizers[-1]._replica.timing.steps if self.optimizers else -1
         count, last = self.steps.get(site, (0, -1))
-        if self.workers is None or not _list_ranks(group) <= _list_ranks(self.workers.own):
+        worker = self.workers.own._list_world_ranks() if self.workers else [self.comm.rank]
+        if site[1] not in self.kept_lines and not {*ranks} <= {*worker}:
             count += step != last
             last = step
         self.steps[site] = count, last
@@ -162,9 +176,8 @@ class RankContext:
         return len(self.nodes.beside(self.comm.rank))
 
 
-def _list_ranks(group: Communicator) -> set[int]:
-    return {*map(cast("GroupMember", group._operations).world, range(group.size))}
-
+on_call: Callable[[RankContext, tuple[str, str], list[int], Sequence[Any]], None] | None = None
+"""With a strategy, checks a call of ``torch.distributed``: its site, ranks and arguments."""
 
 rank: RankContext | None = None
 """Set when the script starts."""

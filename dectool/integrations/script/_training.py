@@ -231,25 +231,17 @@ def check_strategy(rank: _state.RankContext, what: str) -> None:
         return
     if any(o._strategy is chosen for o in rank.optimizers):
         return
-    fix = "omit --strategy to run its own communication"
-    reductions = [
-        site for site in rank.calls if site[0].startswith(("allreduce", "reduce_scatter"))
-    ]
-    if (
-        reductions
-        and rank.calls[site := max(reductions, key=rank.calls.__getitem__)] >= _TRIAL_STEPS
-    ):
-        fix = (
-            f"it seems to reduce the gradients itself ({site[1]}), which no strategy can replace; "
-            "remove that and wrap the model, or omit --strategy"
-        )
+    fix = (
+        "if it all-reduces its gradients in a way that was not recognized, end that line with the "
+        "comment `# dectool: gradient`; otherwise omit --strategy to run its own communication"
+    )
     if not rank.calls and (rank.counts_calls or not dist.is_initialized()):
         fix = "it has not communicated at all, so turn on its distributed mode"
         if not rank.options.cuda_is_cpu and not torch.cuda.is_available():
             fix += ", or pass --cuda-is-cpu if it needs GPUs for that"
     raise ContractError(
         f"--strategy had no effect on rank {rank.comm.rank}: the script {what} training a "
-        f"DistributedDataParallel or FSDP model; {fix}"
+        f"DistributedDataParallel or FSDP model, or reducing its gradients; {fix}"
     )
 
 

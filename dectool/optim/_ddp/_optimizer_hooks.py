@@ -29,11 +29,11 @@ from dectool.optim._ddp._handle import OptimizerHandle
 from dectool.optim._ddp._module import WrappedModule, find_modules
 from dectool.optim._engine._module_optimizer import stepping
 from dectool.optim._engine._step import FoundInf
-from dectool.optim._engine._wrapping import find_inner, find_innermost, is_sharded_optimizer
+from dectool.optim._engine._wrapping import find_inner, find_innermost, list_sharing_ranks
 from dectool.optim._optimizer import DistributedOptimizer
 from dectool.optim._params._parameters import parameters_of
 
-_FORWARDING = {"accelerate", "dectool", "lightning", "pytorch_lightning"}
+FORWARDING = {"accelerate", "dectool", "lightning", "pytorch_lightning"}
 """Packages whose wrappers of an optimizer only pass the step on."""
 
 
@@ -50,7 +50,7 @@ def _check_supported(optimizer: torch.optim.Optimizer, module: WrappedModule) ->
     if module.strategy.only_averages_gradients:
         return
     own = set(parameters_of(optimizer))
-    if is_sharded_optimizer(optimizer):
+    if len(list_sharing_ranks(optimizer).intersection(module.comm._list_world_ranks())) > 1:
         reason = "broadcasts the parameters from the ranks that own them"
     elif any(not own.issuperset(parameters_of(inner)) for inner in find_inner(optimizer)):
         reason = "overwrites the parameters with master weights"
@@ -184,7 +184,7 @@ class StepCall:
         return any(
             owner is not self.optimizer
             and hasattr(owner, "param_groups")
-            and type(owner).__module__.partition(".")[0] not in _FORWARDING
+            and type(owner).__module__.partition(".")[0] not in FORWARDING
             for owner in owners
         )
 

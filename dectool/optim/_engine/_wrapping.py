@@ -10,13 +10,22 @@ import torch
 
 from dectool.optim._params._parameters import parameters_of
 
-_SHARDED = {"ZeroRedundancyOptimizer", "OSS"}
-"""Optimizers that give each rank a part of the step, and then broadcast the parameters."""
+
+def list_sharing_ranks(optimizer: torch.optim.Optimizer) -> set[int]:
+    """Return the ranks among which an optimizer divides its parameters, as ZeRO does; or none.
+
+    Such an optimizer holds a process group, and an inner optimizer for this rank's part.
+    """
+    if not (torch.distributed.is_available() and torch.distributed.is_initialized()):
+        return set()
+    values = vars(optimizer).values() if find_inner(optimizer) else ()
+    groups = [value for value in values if isinstance(value, torch.distributed.ProcessGroup)]
+    return {rank for group in groups for rank in torch.distributed.get_process_group_ranks(group)}
 
 
 def is_sharded_optimizer(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether each rank's optimizer has the state of only some parameters."""
-    return any(kind.__name__ in _SHARDED for kind in type(optimizer).__mro__)
+    return len(list_sharing_ranks(optimizer)) > 1
 
 
 def find_inner(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:

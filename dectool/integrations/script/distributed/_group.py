@@ -76,7 +76,7 @@ def _operation(
                 rank.sent_in_pass(sum(x.numel() * x.element_size() for x in tensors))
         elif _clock.active is not None:
             _clock.active.settle()
-        rank.count_call(site := (name, calling_line()), group.comm)
+        rank.count_call(site := (name, calling_line()), group.comm, args)
         with count_time(site), torch.no_grad():
             work = ScriptWork(method(group, *args, **named), site, group)
         if collective:

@@ -1,0 +1,117 @@
+"""Counts what a script's own collectives send between workers, and checks that it is no model."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, final
+
+import torch
+
+from dectool._utils._tensors import find_tensors
+from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
+from dectool.errors import ContractError
+from dectool.integrations.script import _state
+from dectool.integrations.script._lines import read_marker
+from dectool.integrations.script.updates._reduction import ASK, own
+from dectool.integrations.script.updates._workers import list_worker_ranks
+from dectool.optim._ddp._module import wrapped_modules
+from dectool.optim._engine._fsdp import local
+from dectool.optim._strategy import averages_gradients
+
+_CHECKED_STEPS = 32
+_REPEATS = 3
+"""Consecutive steps in which a line must send the model; a script may do so for an evaluation."""
+
+_streaks: dict[tuple[str, bool], tuple[int, int]] = {}
+"""By line and certainty, the last step in which it sent the model, and the steps in a row."""
+
+
+@final
+class _UpdateWindow:
+    """The time from the end of a backward pass to the next step."""
+
+    is_open = False
+
+    @contextmanager
+    def on_backward(self, backward: BackwardPass) -> Iterator[None]:
+        self.is_open = False
+        yield
+        self.is_open = backward.accumulates
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        self.is_open = False
+
+
+_window = _UpdateWindow()
+
+
+def install() -> None:
+    """Follow the calls of dectool's process groups, and the updates."""
+    _state.on_call = note_call
+    subscribe_to_backward(_window.on_backward)
+    subscribe_to_steps(after=_window.after_step)
+
+
+def note_call(
+    rank: _state.RankContext, site: tuple[str, str], ranks: Collection[int], args: Sequence[Any]
+) -> None:
+    """Count and check a call of ``torch.distributed`` among some ranks.
+
+    Raises:
+        ContractError: It carries parameters or gradients between workers in every step.
+    """
+    # Outputs come first among the arguments.
+    tensors = next(filter(None, map(find_tensors, reversed(args))), [])
+    if not tensors or set(list_worker_ranks(rank)).issuperset(ranks):
+        return
+    rank.crossing_bytes[site] += sum(x.numel() * x.element_size() for x in tensors)
+    if read_marker() == "metric":
+        return
+    if own.is_watching and not own.holds_gradients(tensors):
+        own.note_unexplained(site[1], tensors)
+    if rank.optimizers and not averages_gradients(rank.options.strategy):
+        step = rank.optimizers[-1]._replica.timing.steps
+        if step < _CHECKED_STEPS and any(x.is_floating_point() for x in tensors):
+            _check(rank, site, step, find_tensors(args))
+
+
+def _check(
+    rank: _state.RankContext, site: tuple[str, str], step: int, tensors: list[torch.Tensor]
+) -> None:
+    operation, line = site
+    modules = [*wrapped_modules.values()]
+    parameters = [p for module in modules for p in module.parameters if p.requires_grad]
+    sizes = [p.numel() for p in parameters]
+    largest = max(x.numel() for x in tensors)
+    if not parameters or largest < min(sizes) // rank.comm.size:
+        return
+    memory = {_find_address(x) for p in parameters for x in (p, p.grad) if x is not None} - {0}
+    is_model = not memory.isdisjoint(map(_find_address, tensors))
+    may_be_reduction = _window.is_open and ("reduce" in operation or operation == "broadcast")
+    if not (is_model or (may_be_reduction and largest >= max(2, *sizes))):
+        return
+    if not _repeats(line, step, is_certain=is_model):
+        return
+    if is_model:
+        raise ContractError(
+            f"{line} sends parameters or gradients to other workers in every step ({operation}), "
+            f"so {rank.options.strategy.name} is not what runs. Remove the call or use --strategy "
+            f"allreduce; for an all_reduce, {ASK}"
+        )
+    rank.doubts[
+        f"{line} sends a tensor as large as the largest parameter to other workers, between every "
+        f"backward pass and its step. If it holds gradients, the strategy is not what ran; {ASK}"
+    ] = None
+
+
+def _find_address(tensor: torch.Tensor) -> int:
+    values = local(tensor)
+    return values.untyped_storage().data_ptr() if values.layout == torch.strided else 0
+
+
+def _repeats(line: str, step: int, *, is_certain: bool) -> bool:
+    last, count = _streaks.get((line, is_certain), (-2, 0))
+    count = count + step - last if step - last in (0, 1) else 1
+    _streaks[line, is_certain] = step, count
+    return count >= _REPEATS

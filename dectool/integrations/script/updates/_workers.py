@@ -1,0 +1,65 @@
+"""The ranks of this process's worker, and its part of a process group."""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from dectool.errors import ArgumentError
+from dectool.integrations.script import _plain_ddp, _state
+from dectool.optim import AllReduce
+from dectool.optim._ddp._module import wrapped_modules
+
+_parts = weakref.WeakKeyDictionary[dist.ProcessGroup, dict[tuple[int, ...], dist.ProcessGroup]]()
+"""For the default group, the groups that were created within the worker, by their ranks."""
+
+
+def list_worker_ranks(rank: _state.RankContext) -> list[int]:
+    """Return the ranks that FSDP shards over, else those of ``--ranks-per-worker``, else one."""
+    if rank.sharded is not None:
+        return rank.sharded.own._list_world_ranks()
+    count = rank.options.ranks_per_worker or 1
+    if rank.comm.size % count:
+        raise ArgumentError(
+            f"--ranks-per-worker {count} does not divide the {rank.comm.size} ranks; choose a "
+            "number that does"
+        )
+    first = rank.comm.rank - rank.comm.rank % count
+    return [*range(first, first + count)]
+
+
+class OptimizerParameters(torch.nn.ParameterList):
+    """Stands for the module of a script that has no wrapper."""
+
+
+def has_wrapper(rank: _state.RankContext) -> bool:
+    """Return whether the script has wrapped or sharded a model, or uses dectool's optimizer."""
+    modules = [wrapped.module for wrapped in wrapped_modules.values()]
+    if modules:
+        return not all(type(module) is OptimizerParameters for module in modules)
+    return bool(rank.sharded or rank.optimizers or _plain_ddp.wrappers)
+
+
+def keeps_own_reduction(rank: _state.RankContext) -> bool:
+    """Return whether the strategy is the exact mean, which a script's own reduction computes."""
+    strategy = rank.options.strategy
+    is_exact = type(strategy) is AllReduce and strategy.compressor is None
+    # Only dectool's all-reduce can lose a rank and take it back.
+    return is_exact and rank.sharded is None and not rank.comm._operations.survives
+
+
+def restrict(rank: _state.RankContext, group: Any) -> dist.ProcessGroup:
+    """Return the part of a group within this worker; its members create it at the first call."""
+    world: Any = dist.group.WORLD
+    ranks = dist.get_process_group_ranks(group or world)
+    worker = set(list_worker_ranks(rank))
+    inside = tuple(member for member in ranks if member in worker)
+    if len(inside) == len(ranks):
+        return group or world
+    parts = _parts.setdefault(world, {})
+    if inside not in parts:
+        parts[inside] = dist.new_group([*inside], use_local_synchronization=True)
+    return parts[inside]
