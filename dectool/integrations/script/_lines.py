@@ -14,6 +14,7 @@ import traceback
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 from typing import Any
 
@@ -26,6 +27,8 @@ from dectool.errors import DectoolError
 from dectool.integrations.script._state import Options
 
 _MACHINERY = frozenset({"torch", "dectool", "contextlib", "functools", "runpy", "importlib"})
+_MAIN = str(Path(__file__).parents[2] / "__main__.py")
+"""The file of ``python -m dectool``, whose module is not named after its package."""
 
 _GPU_PACKAGES = (
     *("apex", "bitsandbytes", "cupy", "deepspeed", "flash_attn", "liger_kernel", "mamba_ssm"),
@@ -47,7 +50,7 @@ def is_scripts(frame: FrameType) -> bool:
     """Return whether a frame has the user's own code."""
     file = frame.f_code.co_filename
     return package(frame) not in _MACHINERY and not (
-        file.startswith(("<", *_INSTALLED)) or "site-packages" in file
+        file.startswith(("<", _MAIN, *_INSTALLED)) or "site-packages" in file
     )
 
 

@@ -84,8 +84,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
     Raises:
         ArgumentError: There is no communicator.
         UnsupportedOperation: An option is not supported. At the first step: the strategy acts on
-            parameters that the script overwrites, from master weights or by
-            ``ZeroRedundancyOptimizer``.
+            parameters that the script overwrites, from master weights or by an optimizer that
+            divides them among the ranks, such as ``ZeroRedundancyOptimizer``.
 
     Example:
         >>> import torch, dectool

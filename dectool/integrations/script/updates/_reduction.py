@@ -23,7 +23,7 @@ from dectool._utils._training_events import (
     subscribe_to_steps,
 )
 from dectool.communicator import _ambient
-from dectool.errors import ContractError
+from dectool.errors import ContractError, UnsupportedOperation
 from dectool.integrations.script import _state
 from dectool.integrations.script._plain_ddp import ReducedParameters
 from dectool.integrations.script._sharding import find_worker_topology
@@ -251,6 +251,11 @@ class OwnReduction:
         count = len(list_worker_ranks(rank))
         if count == 1:
             return rank.comm
+        if rank.comm._operations.survives:
+            raise UnsupportedOperation(
+                f"with its own gradient reduction, a worker of {count} ranks cannot survive the "
+                "loss of one; omit --ranks-per-worker, or pass --missing error"
+            )
         peers = range(rank.comm.rank % count, rank.comm.size, count)
         return divide(rank.comm, peers, find_worker_topology(rank, len(peers))).peers
 
