@@ -125,7 +125,7 @@ def _route_gradients(rank: _state.RankContext, name: str, arguments: dict[str, A
             "use --strategy allreduce, or if the call only logs them, end its line with the "
             "comment `# dectool: metric`"
         )
-    if whole.size() != count * part.size():
+    if dist.get_world_size(whole) != count * part.size():
         raise UnsupportedOperation(
             f"{calling_line()} reduces gradients among the ranks "
             f"{dist.get_process_group_ranks(whole)}, which do not span all {count} workers; pass "

@@ -268,7 +268,7 @@ def _evaluate_closure(
     closure: Callable[[], Any] | None = args[1] if len(args) > 1 else named.get("closure")
     if closure is None or not type(optimizer).step.__module__.startswith("torch.optim"):
         return None
-    with torch.enable_grad():  # type: ignore[no-untyped-call]
+    with torch.enable_grad():
         losses = [closure()]
     return args[:1], {**named, "closure": lambda: losses.pop() if losses else closure()}
 

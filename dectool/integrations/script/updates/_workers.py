@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from typing import Any
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -51,9 +51,9 @@ def keeps_own_reduction(rank: _state.RankContext) -> bool:
     return is_exact and rank.sharded is None and not rank.comm._operations.survives
 
 
-def restrict(rank: _state.RankContext, group: Any) -> dist.ProcessGroup:
+def restrict(rank: _state.RankContext, group: dist.ProcessGroup | None) -> dist.ProcessGroup:
     """Return the part of a group within this worker; its members create it at the first call."""
-    world: Any = dist.group.WORLD
+    world = cast(dist.ProcessGroup, dist.group.WORLD)
     ranks = dist.get_process_group_ranks(group or world)
     worker = set(list_worker_ranks(rank))
     inside = tuple(member for member in ranks if member in worker)
