@@ -109,6 +109,7 @@ CLOCKS = Patch(
 MODEL_WRITERS = Patch(
     (
         "torch.save",
+        "torch.nn.Module.state_dict",
         "safetensors.torch.save_file",
         f"{_PLANNERS}.DefaultSavePlanner.create_local_plan",
     ),

@@ -247,6 +247,12 @@ def optimizer_step_frames() -> Iterator[FrameType]:
     return _find_frames("torch.optim.optimizer", "wrapper")
 
 
+def is_nested_step(optimizer: object) -> bool:
+    """Return whether a step hook runs for the ``super().step()`` of an optimizer's own step."""
+    outer = [*optimizer_step_frames()][1:]
+    return any(frame.f_locals.get("self") is optimizer for frame in outer)
+
+
 _STATE_DICT = "torch.distributed.checkpoint.state_dict"
 
 
@@ -694,6 +700,14 @@ def list_fsdp_parameters(module: Any) -> set[torch.Tensor]:
     if hasattr(module, "_get_fsdp_state"):
         return {p for p in module.parameters() if hasattr(p, "device_mesh")}
     return {p for p in module.parameters() if p not in module._ignored_params}
+
+
+def describe_fsdp1_name(name: str, tensor: torch.Tensor) -> str:
+    """Return a tensor's name without FSDP1's wrappers; for a flat parameter, those of its parts."""
+    name = name.replace("_fsdp_wrapped_module.", "")
+    if parts := getattr(tensor, "_fqns", None):
+        return name.removesuffix("_flat_param") + parts[0] + (", ..." if parts[1:] else "")
+    return name
 
 
 def list_fsdp2_shards(module: torch.nn.Module) -> list[torch.Tensor]:

@@ -6,14 +6,20 @@ one could be matched with a collective of a rank that still trains.
 
 from __future__ import annotations
 
+import json
 import logging
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
+import numpy as np
+
+from dectool.communicator import Communicator
 from dectool.errors import DectoolError
-from dectool.integrations.script import _training
-from dectool.integrations.script._findings import Observed
+from dectool.integrations.script import _replicas, _training
+from dectool.integrations.script._findings import ModelDigests, Observed
 from dectool.integrations.script._state import RankContext
+from dectool.optim._params._collectives import run_among_survivors
 
 
 def conclude(rank: RankContext, observed: Observed) -> Observed:
@@ -30,7 +36,20 @@ def conclude(rank: RankContext, observed: Observed) -> Observed:
     # A failure must not cost the result of a run that is over.
     with suppress(DectoolError), worker.departure.report_together():
         observed = observed._replace(report=_training.with_consensus(observed.report, rank))
+        observed = observed._replace(models=_gather_digests(rank))
     return observed
+
+
+def _gather_digests(rank: RankContext) -> dict[int, list[ModelDigests]]:
+    """Return the digests of all surviving ranks, since a site sees only its own ranks' results."""
+    text = json.dumps([int(rank.comm.rank), _replicas.collect(rank)]).encode()
+
+    def gather(group: Communicator) -> Any:
+        size = int(group.allreduce(float(len(text)), "max"))
+        return group.allgather(np.frombuffer(text.ljust(size), np.uint8).copy())
+
+    rows = (json.loads(row.tobytes()) for row in run_among_survivors(rank.comm, gather))
+    return {number: [*map(ModelDigests.from_json, models)] for number, models in rows}
 
 
 def _save_without_rank_0(rank: RankContext) -> None:

@@ -5,7 +5,9 @@ These warnings are derived from what the ranks return, so finding them adds no m
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import islice
 from statistics import mean
 from typing import Any, NamedTuple, cast
 
@@ -27,6 +29,61 @@ class Replicas(NamedTuple):
     saves: dict[int, tuple[str, str]]
 
 
+class StepFindings(NamedTuple):
+    """Where a rank's strategy has counted other steps than its script.
+
+    Attributes:
+        shifts: The warnings.
+        dropped: By engine and step, a warning that applies if no worker took that step.
+    """
+
+    shifts: list[str]
+    dropped: dict[tuple[int, int], str]
+
+
+class Digest(NamedTuple):
+    """A rank's copy or shard of a parameter or buffer.
+
+    Attributes:
+        value: A hash of all its elements.
+        is_frozen: Whether it is a parameter that requires no gradient.
+        position: Which shard it is, if its values look random.
+    """
+
+    value: str
+    is_frozen: bool
+    position: str | None
+
+
+class ModelDigests(NamedTuple):
+    """A rank's replica of one model.
+
+    Attributes:
+        line: The line that has wrapped it; empty if unknown.
+        peers: The ranks that hold the same tensors, one of each worker.
+        start: By name, the tensors that must be equal at the start.
+        end: The tensors at the end of the run.
+        fix: How to get the mean model; ``None`` if the strategy keeps the replicas equal.
+    """
+
+    line: str
+    peers: tuple[int, ...]
+    start: dict[str, Digest]
+    end: dict[str, Digest]
+    fix: str | None
+
+    @classmethod
+    def from_json(cls, fields: list[Any]) -> ModelDigests:
+        """Return the digests that were encoded as JSON."""
+        line, peers, *moments, fix = fields
+        start, end = ({name: Digest(*x) for name, x in moment.items()} for moment in moments)
+        return cls(line, tuple(peers), start, end, fix)
+
+    def describe(self, name: str) -> str:
+        """Return the words for one of its tensors."""
+        return f"{name!r} of the model wrapped at {self.line}" if self.line else repr(name)
+
+
 class Observed(NamedTuple):
     """What a rank returns.
 
@@ -44,6 +101,8 @@ class Observed(NamedTuple):
         shard: The number of its shard, if FSDP divides the model.
         has_widened: Whether it has computed half-precision products in float32.
         doubts: Its warnings that the strategy may not be what ran.
+        steps: The result of the check of its step counts.
+        models: By rank, the digests of the models: its own, and in an elastic run everyone's.
     """
 
     report: RankReport
@@ -59,15 +118,119 @@ class Observed(NamedTuple):
     shard: int | None = None
     has_widened: bool = False
     doubts: Sequence[str] = ()
+    steps: StepFindings = StepFindings([], {})
+    models: Mapping[int, Sequence[ModelDigests]] = {}
 
 
-def findings(ranks: Sequence[Observed | None]) -> Iterator[str]:
-    """Yield the warnings about a run; ``None`` stands for a rank that has crashed."""
+def findings(ranks: Sequence[Observed | None], *, in_study: bool = False) -> Iterator[str]:
+    """Yield the warnings about a run.
+
+    Args:
+        ranks: What each rank has returned; ``None`` if it has crashed, or runs at another site.
+        in_study: Whether the run belongs to a study. That keeps no final model, so it is not told
+            of replicas that differ by the strategy's design.
+    """
     alive = [observed for observed in ranks if observed is not None]
     if len(alive) > 1:
         yield from dict.fromkeys(doubt for observed in alive for doubt in observed.doubts)
         yield from _find_frequent_collectives(alive)
         yield from _find_saved_replicas(ranks)
+    yield from _find_shifted_rounds(alive)
+    models = {rank: own for observed in alive for rank, own in observed.models.items()}
+    groups = _group_peers(models)
+    yield from islice(_find_different_starts(groups), 1)
+    yield from islice(_find_repeated_shards(models), 1)
+    yield from _find_different_ends(groups, in_study)
+
+
+def _find_shifted_rounds(ranks: Sequence[Observed]) -> Iterator[str]:
+    """Yield warnings if the strategy's steps are not the script's."""
+    texts = next(([*observed.steps.shifts] for observed in ranks if observed.steps.shifts), [])
+    if len(ranks) > 1:
+        dropped = ranks[0].steps.dropped.items()
+        common = (text for step, text in dropped if all(step in o.steps.dropped for o in ranks))
+        texts += islice(common, 1)
+    yield from islice(dict.fromkeys(texts), _MOST_LINES)
+
+
+_Peers = dict[int, ModelDigests]
+"""The replicas of one model, or of one shard of it, by rank."""
+
+
+def _group_peers(models: Mapping[int, Sequence[ModelDigests]]) -> list[_Peers]:
+    """Return the replicas of each model; peers wrap their models in the same order."""
+    groups = defaultdict[tuple[tuple[int, ...], int], _Peers](dict)
+    for rank in sorted(models):
+        counts = Counter[tuple[int, ...]]()
+        for model in models[rank]:
+            counts[model.peers] += 1
+            groups[model.peers, counts[model.peers]][rank] = model
+    return [*groups.values()]
+
+
+def _find_differences(digests: Mapping[int, dict[str, Digest]]) -> Iterator[tuple[str, int, int]]:
+    """Yield the name of each tensor that differs, with two ranks between which it does."""
+    holders: dict[str, int] = {}
+    for rank, own in digests.items():
+        for name, digest in own.items():
+            first = holders.setdefault(name, rank)
+            if digests[first][name].value != digest.value:
+                yield name, first, rank
+
+
+def _find_different_starts(groups: Sequence[_Peers]) -> Iterator[str]:
+    """Yield a warning for each tensor with which the workers have started differently."""
+    for peers in groups:
+        starts = {rank: model.start for rank, model in peers.items()}
+        for name, first, other in _find_differences(starts):
+            yield (
+                f"the workers start with different models: {peers[first].describe(name)} differs "
+                f"between ranks {first} and {other}; load it on all ranks, or initialize it with "
+                "the same seed"
+            )
+
+
+def _find_repeated_shards(models: Mapping[int, Sequence[ModelDigests]]) -> Iterator[str]:
+    """Yield a warning for each tensor of which two shards start with the same random values."""
+    seen: dict[tuple[int, str, str], tuple[int, str]] = {}
+    for rank in sorted(models):
+        for index, model in enumerate(models[rank]):
+            for name, (value, _, position) in model.start.items():
+                if position is not None:
+                    first, first_position = seen.setdefault((index, name, value), (rank, position))
+                    if first_position != position:
+                        yield (
+                            f"ranks {first} and {rank} start with the same values in different "
+                            f"shards of {model.describe(name)}; if they are meant to be random, "
+                            "initialize the whole parameter, not each rank's local tensor"
+                        )
+
+
+def _find_different_ends(groups: Sequence[_Peers], in_study: bool) -> Iterator[str]:
+    """Yield a warning if the replicas differ at the end."""
+    explained = []
+    unexplained = []
+    for peers in groups:
+        reported = {name for name, _, _ in _find_differences({k: peers[k].start for k in peers})}
+        for name, first, other in _find_differences({k: peers[k].end for k in peers}):
+            model = peers[first]
+            if model.fix is not None and not model.end[name].is_frozen:
+                explained.append(model.fix)
+            elif name not in reported:
+                unexplained.append(
+                    f"{model.describe(name)} differs between ranks {first} and {other}"
+                )
+    if explained and not in_study:
+        yield (
+            "the run has ended with different models on its workers, so each has its own, not the "
+            f"mean; {explained[0]}"
+        )
+    # A parameter that the script has frozen within a round differs like the trained ones.
+    elif unexplained:
+        yield (
+            f"the run has ended with different models on its workers: {unexplained[0]}, and the "
+            "strategy does not average it; load or change it on all ranks alike"
+        )
 
 
 def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:

@@ -213,7 +213,7 @@ def _launch_here(
         ranks = [None if observed and observed.has_left else observed for observed in ranks]
     report = ScriptReport(
         dataclasses.replace(result, values=[observed and observed.report for observed in ranks]),
-        tuple(findings(ranks)),
+        tuple(findings(ranks, in_study=options.isolation is not None)),
         ranks if options.curve else (),
         is_complete=not any(observed and observed.lacks_rank_0 for observed in ranks),
     )

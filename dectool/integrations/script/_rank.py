@@ -132,6 +132,7 @@ def _patch_torch(options: Options, own_group: bool) -> None:
         _dry_batches.install()
     for module in (_training, _writers, _spawn, _resuming):
         module.install()
+    _install_checks()
     if options.curve:
         from dectool.integrations.script import _curve
 
@@ -140,6 +141,14 @@ def _patch_torch(options: Options, own_group: bool) -> None:
         from dectool.integrations.script import updates
 
         updates.install()
+
+
+def _install_checks() -> None:
+    """Check the steps and replicas of any strategy, also of one that the script creates itself."""
+    from dectool.integrations.script import _replicas, _step_counts
+
+    _replicas.install()
+    _step_counts.install()
 
 
 def _find_root(options: Options) -> str:
@@ -297,7 +306,7 @@ def _observe(rank: RankContext) -> Observed:
         if rank.options.strategy is not None:
             raise ContractError("--strategy had no effect: the script never imported PyTorch")
         return Observed(report, Replicas({}, {}))
-    from dectool.integrations.script import _elastic, _saving, _training
+    from dectool.integrations.script import _elastic, _replicas, _saving, _step_counts, _training
     from dectool.optim._strategy import averages_gradients
 
     _training.check_strategy(rank, "ended without")
@@ -307,11 +316,16 @@ def _observe(rank: RankContext) -> Observed:
     observed = observed._replace(doubts=tuple(rank.doubts))
     observed = observed._replace(sync_batch_norm=_training.has_sync_batch_norm(rank))
     observed = observed._replace(shard=rank.workers.own.rank if rank.workers else None)
+    _step_counts.counter.compare(rank)
+    observed = observed._replace(steps=_step_counts.counter.findings)
     if rank.plain_ddp is not None:
         from dectool.integrations.script._plain_ddp import measure_consensus
 
         distance = measure_consensus(comm, rank.plain_ddp)
-        return observed._replace(report=observed.report._replace(consensus_distance=distance))
-    if comm.backend == "elastic":
+        report = observed.report._replace(consensus_distance=distance)
+    elif comm.backend == "elastic":
         return _elastic.conclude(rank, observed)
-    return observed._replace(report=_training.with_consensus(observed.report, rank))
+    else:
+        report = _training.with_consensus(observed.report, rank)
+    # After the consensus distance, which completes an average that is in flight.
+    return observed._replace(report=report, models={comm.rank: _replicas.collect(rank)})

@@ -6,10 +6,12 @@ step, and the checksums are compared when the run has ended.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 import torch
 
 from dectool._utils._tensors import find_leaves, hash_sample
-from dectool.integrations.script import _clock, _state
+from dectool.integrations.script import _clock, _replicas, _state
 from dectool.integrations.script._findings import Replicas
 from dectool.integrations.script._lines import calling_line
 from dectool.optim import DistributedOptimizer
@@ -23,6 +25,9 @@ _ELEMENTS = 32
 
 replicas = Replicas({}, {})
 
+_read_at: int | None = None
+"""The last step after which the script has read a model's ``state_dict``."""
+
 
 def _find_watched(rank: _state.RankContext) -> DistributedOptimizer | None:
     """Return the optimizer under which the ranks' models may differ, if there is one."""
@@ -32,16 +37,21 @@ def _find_watched(rank: _state.RankContext) -> DistributedOptimizer | None:
     return None if optimizer._is_averaged else optimizer
 
 
-def _sample(optimizer: DistributedOptimizer) -> list[torch.Tensor]:
-    """Return a few of the trained parameters, evenly spaced, that have data."""
-    plain = [p for p in optimizer._replica.trained if type(p.data) is torch.Tensor]
+def _trained(optimizer: DistributedOptimizer) -> Sequence[torch.Tensor]:
     if (shards := optimizer._tensors.shards) is not None:  # its copies lag behind
-        plain = [p for p in parameters_of(shards.inner) if p.requires_grad]
-    return [p for p in plain[:: 1 + len(plain) // _TENSORS] if not p.is_meta]
+        return [p for p in parameters_of(shards.inner) if p.requires_grad]
+    return optimizer._replica.trained
+
+
+def _sample(optimizer: DistributedOptimizer) -> list[torch.Tensor]:
+    """Return the local values of a few trained parameters, evenly spaced, that have data."""
+    trained = _trained(optimizer)
+    chosen = map(local, trained[:: 1 + len(trained) // _TENSORS])
+    return [x for x in chosen if type(x.data) is torch.Tensor and not x.is_meta]
 
 
 def _checksum(optimizer: DistributedOptimizer) -> str:
-    return hash_sample(map(local, _sample(optimizer)), _ELEMENTS)
+    return hash_sample(_sample(optimizer), _ELEMENTS)
 
 
 def note_replica(rank: _state.RankContext) -> None:
@@ -52,14 +62,39 @@ def note_replica(rank: _state.RankContext) -> None:
             replicas.checksums[optimizer._replica.timing.steps] = _checksum(optimizer)
 
 
+def note_state_dict(module: torch.nn.Module) -> None:
+    """Record the step if the script reads the ``state_dict`` of a model, as it does to save it."""
+    global _read_at
+    if _replicas.is_model(module) and _state.rank and (optimizer := _find_watched(_state.rank)):
+        _read_at = optimizer._replica.timing.steps
+
+
+def note_full_checkpoint() -> None:
+    """Record that the ``state_dict`` has gone into a checkpoint of all workers' models."""
+    global _read_at
+    _read_at = None
+
+
 def note_save(value: object) -> None:
-    """Record this rank's weights if a value that is being saved has the model's."""
+    """Record this rank's weights if a value that is being saved has the model's.
+
+    It has them if it shares their memory, or if it has floating-point tensors and the script has
+    read the model's ``state_dict`` since the last step: FSDP and ``.cpu()`` return copies.
+    """
     optimizer = _find_watched(_state.rank) if _state.rank else None
-    if optimizer is not None and (sample := _sample(optimizer)):
-        leaves = [*find_leaves(value, depth=6)]  # a container may contain itself
-        modules = [leaf for leaf in leaves if isinstance(leaf, torch.nn.Module)]
-        leaves += [p for module in modules for p in module.parameters()]
-        shapes = {x.shape for x in leaves if isinstance(x, torch.Tensor)}
-        if 2 * sum(p.shape in shapes for p in sample) >= len(sample):
-            step = optimizer._replica.timing.steps
-            replicas.saves[step] = calling_line(), _checksum(optimizer)
+    if optimizer is None or not _sample(optimizer):
+        return
+    leaves = [*find_leaves(value, depth=6)]  # a container may contain itself
+    modules = [leaf for leaf in leaves if isinstance(leaf, torch.nn.Module)]
+    leaves += [p for module in modules for p in module.parameters()]
+    tensors = [x for x in leaves if isinstance(x, torch.Tensor) and x.is_floating_point()]
+    step = optimizer._replica.timing.steps
+    is_copy = bool(tensors) and _read_at == step
+    if is_copy or not _find_addresses(tensors).isdisjoint(_find_addresses(_trained(optimizer))):
+        replicas.saves.setdefault(step, (calling_line(), _checksum(optimizer)))
+
+
+def _find_addresses(tensors: Iterable[torch.Tensor]) -> set[int]:
+    """Return the addresses of the dense tensors that have data."""
+    plain = (x for x in map(local, tensors) if type(x.data) is torch.Tensor)
+    return {x.data_ptr() for x in plain if x.layout is torch.strided} - {0}

@@ -21,7 +21,7 @@ from dectool._utils import _torch_compat
 from dectool._utils._script_patches import DEEPSPEED, FSDP, FSDP_DIVIDE_FACTOR
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError, UnsupportedOperation
-from dectool.integrations.script import _state
+from dectool.integrations.script import _replicas, _state
 from dectool.optim._ddp._sharded import ShardedTraining
 from dectool.optim._engine._workers import divide
 from dectool.topology import Schedule, Topology
@@ -154,6 +154,7 @@ class _Sharding:
                 named["reshard_after_forward"] = True
             result = shard(module, mesh=worker_mesh, **named)
             for sharded in module if isinstance(module, list) else [module]:
+                _replicas.watch_sharded(sharded, self.training.workers.peers)
                 self.training.watch(sharded)
                 if worker_mesh.size() == 1:
                     self._unsharded.add(sharded)
@@ -188,6 +189,7 @@ class _Sharding:
             if (name := getattr(arguments.get("sharding_strategy"), "name", "")) in _WITHIN:
                 arguments["sharding_strategy"] = fsdp.ShardingStrategy[_WITHIN[name]]
             construct(arguments.pop("self"), **arguments)
+            _replicas.watch_sharded(wrapper, self.training.workers.peers)
             self.training.watch(wrapper)
 
 

@@ -7,7 +7,7 @@ original from the target, and ``_saving`` notes whose weights are saved.
 from __future__ import annotations
 
 from types import ModuleType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -28,7 +28,9 @@ def _watch_planner(planners: ModuleType) -> None:
     def create_local_plan(planner: DefaultSavePlanner) -> object:
         workers = _state.rank.workers if _state.rank else None
         is_whole = any(str(key).startswith("dectool.") for key in planner.state_dict)
-        if workers and not workers.peers.rank and not is_whole:
+        if is_whole:
+            _saving.note_full_checkpoint()
+        elif workers and not workers.peers.rank:
             _saving.note_save(planner.state_dict)
         return create(planner)
 
@@ -46,8 +48,19 @@ def _watch(module: ModuleType, name: str) -> None:
         return save(*args, **named)
 
 
+def _watch_state_dict() -> None:
+    """Watch the reads of models; a hook on the module would be pickled with it."""
+    read = torch.nn.Module.state_dict
+
+    @MODEL_WRITERS.replace(torch.nn.Module, "state_dict")
+    def state_dict(module: torch.nn.Module, *args: Any, **named: Any) -> Any:
+        _saving.note_state_dict(module)
+        return read(module, *args, **named)
+
+
 def install() -> None:
     """Watch the functions that write models."""
     _watch(torch, "save")
+    _watch_state_dict()
     when_imported(PLANNERS, _watch_planner)
     when_imported("safetensors.torch", lambda module: _watch(module, "save_file"))

@@ -38,6 +38,12 @@ if TYPE_CHECKING:
 wrapped_modules: weakref.WeakValueDictionary[int, WrappedModule] = weakref.WeakValueDictionary()
 """The wrapped modules of this process, by number; simulated ranks may share a process."""
 
+on_wrapped: list[Callable[[WrappedModule], None]] = []
+"""Called with each new wrapped module; the checks of a script's run subscribe."""
+
+on_first_forward: list[Callable[[WrappedModule], None]] = []
+"""Called before a wrapped module's first forward pass that records gradients."""
+
 
 def find_modules(parameters: Collection[torch.Tensor]) -> list[WrappedModule]:
     """Return the wrapped modules that have any of some parameters, the newest first."""
@@ -126,6 +132,8 @@ class WrappedModule:
         self._adopt_new_tensors(buffers=True)
         WrappedModule._count += 1
         wrapped_modules[WrappedModule._count] = self
+        for notify in on_wrapped:
+            notify(self)
 
     # -- the module's parameters -----------------------------------------------------------------
 
@@ -223,6 +231,8 @@ class WrappedModule:
                 self.engines[0].skip_local_step(overflow=self.updates.has_overflowed)
             self.engines[0].stepper.forget_step()
         self.prepare()
+        for notify in () if self._forward_count else on_first_forward:
+            notify(self)
         if self.module.training:
             # Two forward passes in a row; PyTorch's DDP broadcasts buffers before each.
             if self._awaits_backward and self.engines:

@@ -84,7 +84,7 @@ def find_differing(comm: Communicator, tensors: Sequence[torch.Tensor]) -> list[
     """Return the tensors whose values differ between ranks, by exchanging hashes; collective."""
     if not tensors or comm.size == 1:
         return []
-    digests = np.frombuffer(b"".join(map(_digest, tensors)), np.uint64).copy()
+    digests = np.frombuffer(b"".join(map(digest_tensor, tensors)), np.uint64).copy()
     highest, inverted_lowest = allreduce_survivors(comm, (digests, ~digests), "max")
     return [
         tensor
@@ -93,7 +93,7 @@ def find_differing(comm: Communicator, tensors: Sequence[torch.Tensor]) -> list[
     ]
 
 
-def _digest(tensor: torch.Tensor) -> bytes:
+def digest_tensor(tensor: torch.Tensor) -> bytes:
     """Return an 8-byte hash of a tensor's values; zeros if it has none."""
     if tensor.is_meta or not tensor.numel():
         return bytes(8)

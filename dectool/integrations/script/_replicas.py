@@ -1,0 +1,231 @@
+"""Takes digests of the parameters and buffers of a script's models, at their start and at the end.
+
+Invariant: taking them sends no message and takes no simulated time. Each rank returns its digests,
+and ``_findings`` compares those of peers.
+
+A model starts with its first forward pass, since a script may load or initialize it after wrapping
+it. If that pass is an evaluation, the first one that trains replaces it.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any, cast
+
+import torch
+from torch.utils.hooks import RemovableHandle
+from torch.utils.weak import WeakIdKeyDictionary
+
+from dectool._utils import _torch_compat
+from dectool.communicator import Communicator
+from dectool.communicator.operations._group import GroupMember
+from dectool.integrations.script import _clock, _state
+from dectool.integrations.script._findings import Digest, ModelDigests
+from dectool.integrations.script._lines import calling_line
+from dectool.optim import DistributedOptimizer
+from dectool.optim._ddp import _module
+from dectool.optim._ddp._handle import OptimizerHandle
+from dectool.optim._engine._fsdp import is_sharded, local, unwrap
+from dectool.optim._params._collectives import digest_tensor
+from dectool.optim._params._parameters import parameters_of
+
+_SAMPLE = 32
+"""A shard looks random if this many of its first elements are nearly all different."""
+
+
+@dataclass
+class _Model:
+    """A module that the script has wrapped or sharded.
+
+    Attributes:
+        module: The module; a script may delete it to free its memory.
+        line: The line that has wrapped it.
+        peers: The ranks that hold the same tensors.
+        starts_equal: False if the script has asked for different replicas.
+        shares_buffers: Whether its buffers are kept equal; with FSDP, each rank has its own.
+        hook: Waits for the first forward pass of a sharded module.
+        is_nested: Whether it is part of another.
+        start: Its digests at the start.
+        is_late: Whether it has started after a step, so that it may be a copy of a replica.
+    """
+
+    module: weakref.ref[torch.nn.Module]
+    line: str
+    peers: tuple[int, ...]
+    starts_equal: bool = True
+    shares_buffers: bool = False
+    hook: RemovableHandle | None = None
+    is_nested: bool = False
+    start: dict[str, Digest] | None = None
+    is_late: bool = False
+
+
+_models: list[_Model] = []
+_by_module = WeakIdKeyDictionary()
+
+
+def install() -> None:
+    """Follow the modules that get a wrapper."""
+    _module.on_wrapped.append(_watch_wrapped)
+    _module.on_first_forward.append(lambda wrapped: _note_start(wrapped.module))
+
+
+def _list_ranks(comm: Communicator) -> tuple[int, ...]:
+    """Return the members of a communicator as ranks of the job."""
+    return tuple(map(cast(GroupMember, comm._operations).world, range(comm.size)))
+
+
+def _watch(module: torch.nn.Module, peers: Communicator) -> _Model:
+    if module not in _by_module:
+        _models.append(_Model(weakref.ref(module), calling_line(), ()))
+        _by_module[module] = _models[-1]
+    model = cast(_Model, _by_module[module])
+    model.peers = _list_ranks(peers)
+    return model
+
+
+def _watch_wrapped(wrapped: _module.WrappedModule) -> None:
+    if _state.rank is not None:
+        model = _watch(wrapped.module, wrapped.comm)
+        model.starts_equal = wrapped._broadcast or wrapped.workers is not None
+        model.shares_buffers = wrapped._shares_buffers
+
+
+def watch_sharded(module: torch.nn.Module, peers: Communicator) -> None:
+    """Follow a module of FSDP, which may never train; call it before the strategy follows it."""
+    # It runs after the hooks that are prepended later, and before FSDP gathers the parameters.
+    hook = torch.compiler.disable(_before_sharded_forward)  # type: ignore[no-untyped-call]
+    _watch(module, peers).hook = module.register_forward_pre_hook(hook, prepend=True)
+
+
+def _before_sharded_forward(module: torch.nn.Module, inputs: object) -> None:
+    if module in _by_module and _by_module[module].start is None:
+        _note_start(module)
+
+
+def _note_start(module: torch.nn.Module) -> None:
+    """Take the first digests of a module, which include those of the sharded modules inside it."""
+    if _state.rank is None or module not in _by_module:
+        return
+    model = _by_module[module]
+    with _clock.pause_timing():
+        for inner in module.modules():
+            if (part := _by_module.get(inner)) is not None and part.hook is not None:
+                part.hook.remove()
+                part.is_nested = part is not model
+        model.is_late = any(optimizer._replica.timing.steps for optimizer in _state.rank.optimizers)
+        model.start = _digest_module(module, buffers=True) if len(model.peers) > 1 else {}
+
+
+def _digest_module(module: torch.nn.Module, *, buffers: bool) -> dict[str, Digest]:
+    """Return the digests of a module's tensors by name, except those that it keeps local."""
+    ignored = _torch_compat.ignored_by_ddp(module)
+    named: list[tuple[str, torch.Tensor]] = [*module.named_parameters(remove_duplicate=False)]
+    named += module.named_buffers(remove_duplicate=False) if buffers else ()
+    # A tied parameter is ignored if any of its names is.
+    seen = {id(tensor) for name, tensor in named if name in ignored}
+    digests = {}
+    for name, tensor in named:
+        if id(tensor) not in seen and not torch.nn.parameter.is_lazy(tensor):
+            seen.add(id(tensor))
+            digests[_torch_compat.describe_fsdp1_name(name, tensor)] = _digest(tensor)
+    return digests
+
+
+def _digest(tensor: torch.Tensor) -> Digest:
+    value = b"".join(map(digest_tensor, _find_plain_parts(local(tensor).detach()))).hex()
+    is_frozen = isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
+    return Digest(value, is_frozen, _locate_random_shard(tensor))
+
+
+def _find_plain_parts(tensor: Any) -> Iterator[torch.Tensor]:
+    """Yield the dense tensors that hold the values of a sparse or quantized one, or itself."""
+    if hasattr(tensor, "__tensor_flatten__"):
+        for name in tensor.__tensor_flatten__()[0]:
+            yield from _find_plain_parts(getattr(tensor, name))
+    elif tensor.is_quantized:
+        yield tensor.dequantize()
+    elif tensor.layout is not torch.strided:
+        entries = tensor.to_sparse_coo().coalesce()
+        yield from (entries.indices(), entries.values())
+    elif tensor.untyped_storage().nbytes():  # FSDP frees the storage of whole parameters
+        yield tensor.as_subclass(torch.Tensor)
+
+
+def _locate_random_shard(tensor: Any) -> str | None:
+    """Return the position of a ``DTensor``'s shard, if its values are too varied to repeat."""
+    if not is_sharded(tensor) or tensor.is_meta or type(shard := local(tensor)) is not torch.Tensor:
+        return None
+    sample = shard.detach().flatten()[:_SAMPLE].tolist()
+    if 4 * len(set(sample)) < 3 * _SAMPLE:
+        return None
+    places = zip(tensor.device_mesh.get_coordinate() or (), tensor.placements, strict=False)
+    return str([index for index, placement in places if not placement.is_replicate()])
+
+
+def _suggest_fix(rank: _state.RankContext) -> str | None:
+    """Return how to get the mean model, or ``None`` if the strategy keeps the replicas equal."""
+    steppers = [o._stepper for o in rank.optimizers if o._stepper.differs_between_ranks]
+    for stepper in reversed(steppers):
+        period = stepper.strategy.round_length
+        if period is not None and (past := stepper.r.k % period):
+            return f"stop at the end of a round: the last one had {past} of its {period} steps"
+    if not steppers:
+        return None
+    if rank.workers is not None:
+        return "for a common model, use a strategy whose rounds end with one, such as local_sgd"
+    owner = "model" if isinstance(rank.optimizers[-1], OptimizerHandle) else "optimizer"
+    return f"to save or evaluate the mean, enter `with {owner}.averaged():` on all ranks"
+
+
+def _digest_optimizer(optimizer: DistributedOptimizer) -> dict[str, Digest]:
+    """Return the digests of the model of an optimizer that the script has wrapped itself."""
+    tensors = optimizer._tensors
+    if tensors.module is not None and tensors.shards is None:
+        return _digest_module(tensors.module, buffers=tensors._buffers != "own")
+    return _digest_parameters(parameters_of(unwrap(tensors.optimizer)))
+
+
+def _digest_parameters(parameters: Iterable[torch.Tensor]) -> dict[str, Digest]:
+    return {f"parameter {index}": _digest(p) for index, p in enumerate(parameters)}
+
+
+def collect(rank: _state.RankContext) -> list[ModelDigests]:
+    """Return the digests of all models, after the script has ended."""
+    fix = _suggest_fix(rank)
+    # After a resume within a round, the replicas differ from the start.
+    is_resumed = any(o._replica.k != o._replica.timing.steps for o in rank.optimizers)
+    results = []
+    with _clock.pause_timing(), torch.no_grad():
+        for model in _models:
+            start = model.start or {}
+            end = start if model.is_late else {}
+            module = model.module()
+            # A sharded module without a forward pass is part of another, or was never used.
+            is_used = model.start is not None or model.hook is None
+            if module is not None and is_used and len(model.peers) > 1:
+                for inner in module.modules():  # FSDP2 keeps whole parameters after an evaluation
+                    if hasattr(inner, "unshard"):
+                        cast(Any, inner).reshard()
+                end = _digest_module(module, buffers=model.shares_buffers)
+            if model.is_late or not model.starts_equal:
+                start = {}
+            elif is_resumed or rank.comm.restarts:
+                start = {name: digest for name, digest in start.items() if digest.is_frozen}
+            if not model.is_nested:
+                results.append(ModelDigests(model.line, model.peers, start, end, fix))
+        for optimizer in rank.optimizers:
+            if not isinstance(optimizer, OptimizerHandle):
+                peers = _list_ranks(optimizer._replica.comm)
+                results.append(ModelDigests("", peers, {}, _digest_optimizer(optimizer), fix))
+        if rank.plain_ddp is not None and rank.plain_ddp.ranks == rank.comm.size:
+            end = _digest_parameters(rank.plain_ddp.parameters)
+            results.append(ModelDigests("", _list_ranks(rank.comm), {}, end, None))
+    return results
+
+
+def is_model(module: torch.nn.Module) -> bool:
+    """Return whether the script has wrapped or sharded a module."""
+    return module in _by_module

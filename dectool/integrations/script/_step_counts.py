@@ -1,0 +1,258 @@
+"""Checks that a strategy takes one step for each of the script's.
+
+The script's steps are counted from PyTorch's hooks, without asking the wrapper what it took for a
+step. The two counts are compared before each backward pass, when both have settled. The check
+sends nothing, and reads from the device only at an optimizer's first step.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import final
+
+import torch
+from torch.utils.weak import WeakIdKeyDictionary
+
+from dectool._utils import _torch_compat
+from dectool._utils._training_events import (
+    BackwardPass,
+    StepArguments,
+    subscribe_to_backward,
+    subscribe_to_steps,
+)
+from dectool.integrations.script import _clock, _state
+from dectool.integrations.script._findings import StepFindings
+from dectool.integrations.script._lines import calling_line
+from dectool.optim._ddp._engine import DDPEngine
+from dectool.optim._ddp._handle import OptimizerHandle
+from dectool.optim._engine._fsdp import local
+from dectool.optim._engine._module_optimizer import stepping
+from dectool.optim._engine._wrapping import find_innermost
+from dectool.optim._params._parameters import parameters_of
+
+
+@dataclass
+class _Calls:
+    """The calls of one optimizer's ``step`` since the last comparison.
+
+    Attributes:
+        parameters: Its parameters.
+        line: The line of the first call.
+        resumed_at: The count in its loaded state, if these are its first steps in this run.
+        may_skip: Whether it is fused, and skips the step by itself after an overflow.
+        count: Number of calls.
+    """
+
+    parameters: list[torch.nn.Parameter]
+    line: str
+    resumed_at: int
+    may_skip: bool
+    count: int = 0
+
+
+@final
+class _EngineCheck:
+    """Compares the steps of one instance of the strategy with the script's.
+
+    Args:
+        engine: The instance.
+        index: Its position in the rank's optimizers.
+        findings: Gets the results.
+    """
+
+    def __init__(self, engine: DDPEngine, index: int, findings: StepFindings) -> None:
+        self.engine = engine
+        self.index = index
+        self._findings = findings
+        self._seen = 0
+        self._has_stepped = False
+        self._missed = 0
+        self._missed_line = ""
+        self._is_over = False
+
+    def compare(self, calls: list[_Calls], pass_line: str) -> None:
+        """Account for the steps since the last call, which followed the pass at a line."""
+        stepper = self.engine.stepper
+        # A rank that catches up takes steps that do nothing; its peers check the same script.
+        self._is_over |= stepper.is_dry
+        steps = stepper.r.timing.steps - stepper.join.missed
+        taken = steps - self._seen
+        self._seen = steps
+        if self._is_over or not (taken or calls):
+            return
+        # Optimizers of the same engine may each be a step, or together be one.
+        fewest = max((call.count for call in calls if not call.may_skip), default=0)
+        extra = taken - sum(call.count for call in calls)
+        if taken < fewest:
+            self._missed += fewest - taken
+            self._missed_line = self._missed_line or calls[0].line
+        # Local steps after the strategy's last one shift no round.
+        if taken and self._missed:
+            self._report(
+                f"has missed {self._missed} of the script's optimizer steps ({self._missed_line})",
+                self._missed,
+                "compute each loss by calling the wrapped model, and call step() after backward()",
+            )
+        elif extra > 0 and stepper.loss_scale.scaler is None:
+            self._note_pass_without_step(extra, pass_line)
+        elif taken and calls and not self._has_stepped and stepper.r.k == stepper.r.timing.steps:
+            self._check_resume(max(calls, key=lambda call: call.resumed_at))
+        self._has_stepped |= bool(calls)
+
+    def _note_pass_without_step(self, extra: int, line: str) -> None:
+        """Handle steps that the strategy took when the script dropped its gradients."""
+        problem = f"has counted a backward pass without an optimizer step ({line}) as a step"
+        fix = "compute the gradients of a trial pass with torch.autograd.grad"
+        if not self._has_stepped:
+            self._report(problem, -extra, fix)
+        else:  # one worker may skip a step, so only all ranks together can tell
+            text = self._describe(problem, -extra, f"if it was no skipped step, {fix}")
+            self._findings.dropped[self.index, self.engine.stepper.r.k] = text
+
+    def _check_resume(self, call: _Calls) -> None:
+        """Report a strategy that counts from zero, while the optimizer is within a round."""
+        period = self.engine.stepper.strategy.round_length
+        if period is not None and call.resumed_at % period:
+            self._report(
+                f"starts anew, but the optimizer ({call.line}) resumes after step "
+                f"{call.resumed_at}",
+                call.resumed_at,
+                f"resume from a multiple of {period} steps, or from a checkpoint with the "
+                "strategy's state",
+            )
+
+    def _describe(self, problem: str, lead: int, fix: str) -> str:
+        """Return the warning for a script whose count exceeds the strategy's by ``lead``."""
+        stepper = self.engine.stepper
+        period = stepper.strategy.round_length
+        effect = "their counts differ"
+        if period is not None and lead % period:
+            first = max(1, -(-stepper.r.k // period)) * period + lead
+            first += period if first < 1 else 0
+            effect = (
+                f"rounds end at the script's steps {first}, {first + period}, ..., and a model "
+                f"that is saved at a multiple of {period} is one worker's"
+            )
+        return f"{stepper.strategy.name} {problem}, so {effect}; {fix}"
+
+    def _report(self, problem: str, lead: int, fix: str) -> None:
+        self._is_over = True
+        text = self._describe(problem, lead, fix)
+        rank = _state.current()
+        # A real run may take days to reach its report.
+        if not (self._findings.shifts or rank.options.simulated or rank.comm.rank):
+            logging.getLogger("dectool").warning(text)
+        self._findings.shifts.append(text)
+
+
+@final
+class StepCounter:
+    """The optimizer steps of this rank's script.
+
+    Attributes:
+        findings: The differences so far.
+    """
+
+    def __init__(self) -> None:
+        self.findings = StepFindings([], {})
+        self._checks: list[_EngineCheck] = []
+        self._known_engines = 0
+        self._calls: dict[tuple[int, int], _Calls] = {}
+        self._resumed_at = WeakIdKeyDictionary()
+        self._initialized = WeakIdKeyDictionary()
+        self._pass_line = ""
+        self._selections: list[list[torch.nn.Parameter]] = []
+        self._owners: dict[int, list[_EngineCheck]] = {}
+
+    def before_step(self, optimizer: torch.optim.Optimizer, arguments: StepArguments) -> None:
+        """Read the count that an optimizer has loaded, before its first step."""
+        if optimizer in self._resumed_at:
+            return
+        if _torch_compat.is_initializing_state():
+            self._initialized[optimizer] = True
+            return
+        with _clock.pause_timing():
+            count = _read_step_count(optimizer)
+        # torch.distributed.checkpoint creates the state with a step, also if it loads nothing.
+        self._resumed_at[optimizer] = 0 if count == 1 and optimizer in self._initialized else count
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Count a step, unless it is part of another or the strategy has called it."""
+        rank = _state.rank
+        if rank is None or id(optimizer) in stepping or _torch_compat.is_initializing_state():
+            return
+        if _torch_compat.is_nested_step(optimizer) or find_innermost(optimizer) != [optimizer]:
+            return
+        # For an engine that is created later, this is a local step before the wrapper.
+        key = id(optimizer), len(rank.optimizers)
+        if key not in self._calls:
+            self._calls[key] = _Calls(
+                parameters_of(optimizer),
+                calling_line(),
+                self._resumed_at.get(optimizer, 0),
+                may_skip="found_inf" in vars(optimizer),
+            )
+        self._calls[key].count += 1
+        self._resumed_at[optimizer] = 0
+
+    def on_backward(self, backward: BackwardPass) -> None:
+        """Compare the counts before a backward pass."""
+        if (rank := _state.rank) is not None:
+            self.compare(rank)
+            if self._checks and backward.accumulates:
+                self._pass_line = calling_line()
+
+    def compare(self, rank: _state.RankContext) -> None:
+        """Compare each engine's steps since the last call with the script's."""
+        self._follow_engines(rank)
+        calls = defaultdict(list)
+        for (_, known_engines), call in self._calls.items():
+            owners = {check for p in call.parameters for check in self._owners.get(id(p), ())}
+            for check in owners:
+                if check.index < known_engines:
+                    calls[check].append(call)
+        self._calls.clear()
+        for check in self._checks:
+            check.compare(calls[check], self._pass_line)
+
+    def _follow_engines(self, rank: _state.RankContext) -> None:
+        """Add checks for new engines, and find the engines of each parameter."""
+        for index in range(self._known_engines, len(rank.optimizers)):
+            handle = rank.optimizers[index]
+            # Nothing is inferred if the script calls a DistributedOptimizer, or if the strategy
+            # has finished before the optimizer's step.
+            is_inferred = not handle._strategy.only_averages_gradients
+            if (
+                isinstance(handle, OptimizerHandle)
+                and is_inferred
+                and handle._replica.comm.size > 1
+            ):
+                self._checks.append(_EngineCheck(handle.engine, index, self.findings))
+        self._known_engines = len(rank.optimizers)
+        selections = [check.engine.local.parameters for check in self._checks]
+        if [*map(id, selections)] != [*map(id, self._selections)]:
+            self._selections = selections
+            self._owners = {}
+            for check in self._checks:
+                for parameter in check.engine.local.parameters:
+                    self._owners.setdefault(id(parameter), []).append(check)
+
+
+def _read_step_count(optimizer: torch.optim.Optimizer) -> int:
+    """Return the largest ``step`` in an optimizer's state; 0 if it keeps none, as SGD does."""
+    states = getattr(optimizer, "state", {}).values()
+    counts = [local(state.get("step")) for state in states if isinstance(state, dict)]
+    tensors = [x for x in counts if isinstance(x, torch.Tensor) and x.numel() == 1]
+    numbers = [x for x in counts if isinstance(x, (int, float))]
+    return int(max([0, *numbers, *(x.item() for x in tensors if not x.is_meta)]))
+
+
+counter = StepCounter()
+
+
+def install() -> None:
+    """Follow backward passes and steps."""
+    subscribe_to_backward(counter.on_backward)
+    subscribe_to_steps(before=counter.before_step, after=counter.after_step)

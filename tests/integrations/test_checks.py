@@ -1,0 +1,71 @@
+"""The checks of a script's step counts and replicas: silent on correct runs, precise on faults."""
+
+import re
+
+import pytest
+
+from tests.integrations.launch import DECTOOL, SCRIPTS, call
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+SCRIPT = SCRIPTS / "checked.py"
+BACKENDS = [
+    "sim",
+    pytest.param("mpi", marks=pytest.mark.rotating),
+    pytest.param("elastic", marks=pytest.mark.rotating),
+]
+
+
+@pytest.fixture(autouse=True)
+def _in_a_new_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def run(scenarios, *options, strategy="local_sgd:every=4"):
+    """Return the output, with each line of the script replaced by the word in its comment."""
+    output = call(*DECTOOL, SCRIPT, "--strategy", strategy, *options, "--", *scenarios)
+    lines = SCRIPT.read_text().splitlines()
+    return re.sub(
+        r"[\w/.-]*checked.py, line (\d+)",
+        lambda match: f"<{lines[int(match[1]) - 1].partition('  # ')[2]}>",
+        output,
+    )
+
+
+def test_correct_scripts_get_no_warning():
+    scenarios = ["local_tensors", "local_steps_before_and_after", "overflows"]
+    scenarios += ["several_optimizers", "nested_steps_and_closures", "exact_resume_within_a_round"]
+    assert "Warning" not in run(scenarios, "-n", 2)
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_each_fault_is_named_with_its_line(backend):
+    scenarios = ["load_on_rank_0_after_wrapping", "step_past_the_wrapper"]
+    scenarios += ["resume_without_the_strategy", "save_copies_within_a_round"]
+    output = run(scenarios, "-n", 2, "--backend", backend)
+    assert "start with different models: '0.weight' of the model wrapped at <wrap>" in output
+    assert "after a missed step, the ranks agree at [5, 9]" in output
+    assert "optimizer steps (<miss>), so rounds end at the script's steps 5, 9, ..." in output
+    assert "(<resume>) resumes after step 3, so rounds end at the script's steps 7, 11," in output
+    assert "rank 0 saved its own model after step 2 (<save>)" in output
+    assert "not the mean; stop at the end of a round: the last one had 2 of its 4 steps" in output
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize(
+    ("strategy", "message"),
+    [
+        ("allreduce", "'1.running_var' of the model wrapped at <buffers> differs between ranks 0"),
+        ("awc", "not the mean; to save or evaluate the mean, enter `with model.averaged():`"),
+    ],
+)
+def test_different_replicas_are_reported_without_a_save(strategy, message):
+    assert message in run(["change_a_buffer_at_the_end"], "-n", 2, strategy=strategy)
+
+
+def test_shards_and_models_that_never_train_are_checked():
+    output = run(["sharded_faults"], "-n", 4, "--ranks-per-node", 2)
+    assert "same values in different shards of 'weight' of the model wrapped at <shard>" in output
+    assert "'bias' of the model wrapped at <shard> differs between ranks 0 and 2" in output
+    assert "start with different models" not in output
+    assert "(<trial>) as a step, so rounds end at the script's steps 3, 7, ..." in output
