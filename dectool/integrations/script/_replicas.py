@@ -48,7 +48,8 @@ class _Model:
         hook: Waits for the first forward pass of a sharded module.
         is_nested: Whether it is part of another.
         start: Its digests at the start.
-        is_late: Whether it has started after a step, so that it may be a copy of a replica.
+        is_late: Whether it does not train, and has started after a step. It may then be derived
+            from a replica, as a moving average is.
     """
 
     module: weakref.ref[torch.nn.Module]
@@ -69,7 +70,7 @@ _by_module = WeakIdKeyDictionary()
 def install() -> None:
     """Follow the modules that get a wrapper."""
     _module.on_wrapped.append(_watch_wrapped)
-    _module.on_first_forward.append(lambda wrapped: _note_start(wrapped.module))
+    _module.on_first_forward.append(_before_training)
 
 
 def _list_ranks(comm: Communicator) -> tuple[int, ...]:
@@ -101,22 +102,33 @@ def watch_sharded(module: torch.nn.Module, peers: Communicator) -> None:
 
 
 def _before_sharded_forward(module: torch.nn.Module, inputs: object) -> None:
-    if module in _by_module and _by_module[module].start is None:
-        _note_start(module)
+    model = _by_module.get(module)
+    if _state.rank is not None and model is not None and model.start is None:
+        model.start = _start(model, module)
+        model.is_late = any(optimizer._replica.timing.steps for optimizer in _state.rank.optimizers)
 
 
-def _note_start(module: torch.nn.Module) -> None:
-    """Take the first digests of a module, which include those of the sharded modules inside it."""
-    if _state.rank is None or module not in _by_module:
+def _before_training(wrapped: _module.WrappedModule) -> None:
+    if (model := _by_module.get(wrapped.module)) is None:
         return
-    model = _by_module[module]
+    start = _start(model, wrapped.module)
+    steppers = [engine.stepper for engine in wrapped.engines]
+    if any(stepper.is_dry for stepper in steppers):  # it has yet to get the model of a peer
+        start = {}
+    elif any(stepper.r.k for stepper in steppers):  # it may have resumed within a round
+        start = {name: digest for name, digest in start.items() if digest.is_frozen}
+    model.start = start
+    model.is_late = False
+
+
+def _start(model: _Model, module: torch.nn.Module) -> dict[str, Digest]:
+    """Return a module's first digests, which include those of the sharded modules inside it."""
     with _clock.pause_timing():
         for inner in module.modules():
             if (part := _by_module.get(inner)) is not None and part.hook is not None:
                 part.hook.remove()
                 part.is_nested = part is not model
-        model.is_late = any(optimizer._replica.timing.steps for optimizer in _state.rank.optimizers)
-        model.start = _digest_module(module, buffers=True) if len(model.peers) > 1 else {}
+        return _digest_module(module, buffers=True) if len(model.peers) > 1 else {}
 
 
 def _digest_module(module: torch.nn.Module, *, buffers: bool) -> dict[str, Digest]:
@@ -195,8 +207,6 @@ def _digest_parameters(parameters: Iterable[torch.Tensor]) -> dict[str, Digest]:
 def collect(rank: _state.RankContext) -> list[ModelDigests]:
     """Return the digests of all models, after the script has ended."""
     fix = _suggest_fix(rank)
-    # After a resume within a round, the replicas differ from the start.
-    is_resumed = any(o._replica.k != o._replica.timing.steps for o in rank.optimizers)
     results = []
     with _clock.pause_timing(), torch.no_grad():
         for model in _models:
@@ -210,10 +220,8 @@ def collect(rank: _state.RankContext) -> list[ModelDigests]:
                     if hasattr(inner, "unshard"):
                         cast(Any, inner).reshard()
                 end = _digest_module(module, buffers=model.shares_buffers)
-            if model.is_late or not model.starts_equal:
+            if model.is_late or not model.starts_equal or rank.comm.restarts:
                 start = {}
-            elif is_resumed or rank.comm.restarts:
-                start = {name: digest for name, digest in start.items() if digest.is_frozen}
             if not model.is_nested:
                 results.append(ModelDigests(model.line, model.peers, start, end, fix))
         for optimizer in rank.optimizers:

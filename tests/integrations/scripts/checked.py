@@ -20,8 +20,8 @@ def create(**options):
     return kept[-1]
 
 
-def backward(model, scale=1.0):
-    (scale * (model(torch.ones(2, 8)) - rank).square().mean()).backward()
+def backward(model):
+    (model(torch.arange(16.0).view(2, 8) + rank) - rank).square().mean().backward()
 
 
 def train(model, optimizer, steps):
