@@ -89,13 +89,15 @@ def time_rounds(links: dict[str, list[TextIO]]) -> dict[str, np.ndarray]:
     return {name: np.array(found[name][WARM_UP:]) for name in JOBS}
 
 
-def summarize(name: str, own: np.ndarray, baseline: np.ndarray, goal: float | None = None) -> Row:
+def summarize(
+    name: str, own: np.ndarray, baseline: np.ndarray, goal: float | None = None, digits: int = 2
+) -> Row:
     """Return the row of paired times; it meets a goal that is not below its interval."""
     ratios = own / baseline
     draws = np.random.default_rng(0).choice(ratios, (2000, len(ratios)))
     low, high = np.quantile(np.median(draws, axis=1), [0.025, 0.975])
     return Row(
-        f"{name} ({low:.2f} to {high:.2f})",
+        f"{name} ({low:.{digits}f} to {high:.{digits}f})",
         *(1e3 * float(np.median(times)) for times in (own, baseline)),
         ratio=float(np.median(ratios)),
         budget=None if goal is None else f"ratio <= {goal:g}",

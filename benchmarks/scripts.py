@@ -1,6 +1,7 @@
 """A step under ``dectool run --strategy``, against the same loop with a wrapped optimizer.
 
-Both loops alternate in one job of two processes, on an MLP of 2 million parameters.
+Both loops alternate in one job of two processes, on an MLP of 2 million parameters. A second job
+alternates single steps with and without the checks of step counts and replicas.
 
     python -m benchmarks.scripts
 """
@@ -11,16 +12,24 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from statistics import median
+from typing import TYPE_CHECKING
+from unittest import mock
 
+import numpy as np
 import torch
 
 import dectool
 from dectool import optim
 from dectool.optim._params._timing import Timing
 
+if TYPE_CHECKING:
+    from benchmarks._table import Row
+
 STRATEGIES = ("allreduce", "awc", "diloco:every=10")
+ROUNDS = 500
 
 
 def job() -> None:
@@ -47,6 +56,67 @@ def job() -> None:
         print("times", json.dumps([median(found) for found in times]))
 
 
+@contextmanager
+def without_checks() -> Iterator[None]:
+    """Remove all that the checks do in a step."""
+    from dectool._utils import _training_events as events
+    from dectool.integrations.script import _saving, _step_counts
+
+    with ExitStack() as stack:
+        # A builtin, since a call of a Mock takes as long as a check.
+        stack.enter_context(mock.patch.object(_saving, "note_replica", id))
+        for name in ("_backward_subscribers", "_before_step", "_after_step"):
+            others = [
+                subscriber
+                for subscriber in getattr(events, name)
+                if getattr(subscriber, "__self__", None) is not _step_counts.counter
+            ]
+            stack.enter_context(mock.patch.object(events, name, others))
+        yield
+
+
+def checks_job() -> None:
+    """Print the CPU times of steps with and without the checks [s], in paired rounds."""
+    from dectool.integrations.script import _state, _step_counts
+
+    torch.distributed.init_process_group("gloo")
+    layers = torch.nn.Sequential(*(torch.nn.Linear(512, 512) for _ in range(8)))
+    model = torch.nn.parallel.DistributedDataParallel(layers)
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-5, fused=True)
+    x = torch.randn(64, 512)
+    order = np.random.default_rng(0)
+    times: dict[bool, list[float]] = {True: [], False: []}
+    for _ in range(ROUNDS):
+        for checked in order.permutation([True, False]).tolist():
+            with nullcontext() if checked else without_checks():
+                start = time.thread_time()
+                # A step's checks end in the next backward pass, so the step comes first.
+                optimizer.step()
+                optimizer.zero_grad()
+                model(x).square().mean().backward()
+                times[checked].append(time.thread_time() - start)
+            if not checked:  # or the next comparison would find a step that it has not counted
+                _step_counts.counter.after_step(optimizer)
+                _step_counts.counter.compare(_state.current())
+    if torch.distributed.get_rank() == 0:
+        print("times", json.dumps([times[True], times[False]]))
+
+
+def run_job(name: str, strategy: str) -> list:
+    """Return the times that a job prints."""
+    command = [sys.executable, "-m", "dectool", "run", __file__, "-n2", "--backend=mpi"]
+    output = subprocess.check_output([*command, "--strategy", strategy, "--", name], text=True)
+    return json.loads(output.partition("times")[2].splitlines()[0])
+
+
+def measure_checks() -> Row:
+    """Return the cost of the checks in the local steps of DiLoCo, which are the shortest."""
+    from benchmarks.paired import summarize
+
+    checked, unchecked = map(np.array, run_job("checks", f"diloco:every={2 * ROUNDS}"))
+    return summarize("with checks; without", checked, unchecked, 1.01, digits=3)
+
+
 def measure(tell: Callable[[str], None]) -> tuple[list, list[str]]:
     """Run the job with each strategy."""
     from benchmarks._table import compare
@@ -54,15 +124,16 @@ def measure(tell: Callable[[str], None]) -> tuple[list, list[str]]:
     rows = []
     for strategy in STRATEGIES:
         tell(strategy)
-        command = [sys.executable, "-m", "dectool", "run", __file__, "-n2", "--backend=mpi"]
-        output = subprocess.check_output([*command, "--strategy", strategy, "--", "job"], text=True)
-        ours, by_hand = json.loads(output.partition("times")[2].splitlines()[0])
+        ours, by_hand = run_job("job", strategy)
         rows.append(compare(f"{strategy}; wrapped by hand", ours, by_hand, ratio_at_most=1.03))
-    return rows, []
+    tell("checks")
+    return [*rows, measure_checks()], []
 
 
 if __name__ == "__main__" and sys.argv[1:] == ["job"]:
     job()
+elif __name__ == "__main__" and sys.argv[1:] == ["checks"]:
+    checks_job()
 elif __name__ == "__main__":
     from benchmarks._table import main
 

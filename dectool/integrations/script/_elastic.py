@@ -25,6 +25,8 @@ from dectool.optim._params._collectives import run_among_survivors
 def conclude(rank: RankContext, observed: Observed) -> Observed:
     """Add what needs the other ranks, or note that this one has left before them."""
     worker = rank.elastic_worker
+    dropped = observed.steps.dropped
+    observed = observed._replace(steps=observed.steps._replace(dropped={}))
     if not (rank.optimizers and worker.mailbox.me.has_joined):
         return observed
     if not worker.await_members():
@@ -36,20 +38,28 @@ def conclude(rank: RankContext, observed: Observed) -> Observed:
     # A failure must not cost the result of a run that is over.
     with suppress(DectoolError), worker.departure.report_together():
         observed = observed._replace(report=_training.with_consensus(observed.report, rank))
-        observed = observed._replace(models=_gather_digests(rank))
+        numbers, models, keys = zip(
+            *_allgather(rank, [int(rank.comm.rank), _replicas.collect(rank), [*dropped]]),
+            strict=True,
+        )
+        decoded = ([*map(ModelDigests.from_json, own)] for own in models)
+        common = {key: text for key, text in dropped.items() if all(key in own for own in keys)}
+        observed = observed._replace(
+            models=dict(zip(numbers, decoded, strict=True)),
+            steps=observed.steps._replace(dropped=common),
+        )
     return observed
 
 
-def _gather_digests(rank: RankContext) -> dict[int, list[ModelDigests]]:
-    """Return the digests of all surviving ranks, since a site sees only its own ranks' results."""
-    text = json.dumps([int(rank.comm.rank), _replicas.collect(rank)]).encode()
+def _allgather(rank: RankContext, value: object) -> list[Any]:
+    """Return each surviving rank's value through JSON; a site sees only its own ranks' results."""
+    text = json.dumps(value).encode()
 
     def gather(group: Communicator) -> Any:
         size = int(group.allreduce(float(len(text)), "max"))
         return group.allgather(np.frombuffer(text.ljust(size), np.uint8).copy())
 
-    rows = (json.loads(row.tobytes()) for row in run_among_survivors(rank.comm, gather))
-    return {number: [*map(ModelDigests.from_json, models)] for number, models in rows}
+    return [json.loads(row.tobytes()) for row in run_among_survivors(rank.comm, gather)]
 
 
 def _save_without_rank_0(rank: RankContext) -> None:

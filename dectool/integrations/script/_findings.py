@@ -38,7 +38,7 @@ class StepFindings(NamedTuple):
     """
 
     shifts: list[str]
-    dropped: dict[tuple[int, int], str]
+    dropped: dict[str, str]
 
 
 class Digest(NamedTuple):
@@ -146,7 +146,7 @@ def findings(ranks: Sequence[Observed | None], *, in_study: bool = False) -> Ite
 def _find_shifted_rounds(ranks: Sequence[Observed]) -> Iterator[str]:
     """Yield warnings if the strategy's steps are not the script's."""
     texts = next(([*observed.steps.shifts] for observed in ranks if observed.steps.shifts), [])
-    if len(ranks) > 1:
+    if ranks:
         dropped = ranks[0].steps.dropped.items()
         common = (text for step, text in dropped if all(step in o.steps.dropped for o in ranks))
         texts += islice(common, 1)

@@ -138,6 +138,10 @@ def _digest_module(module: torch.nn.Module, *, buffers: bool) -> dict[str, Diges
     named += module.named_buffers(remove_duplicate=False) if buffers else ()
     # A tied parameter is ignored if any of its names is.
     seen = {id(tensor) for name, tensor in named if name in ignored}
+    if module in _by_module and _by_module[module].hook is not None:
+        seen |= {*map(id, module.parameters())} - {
+            *map(id, _torch_compat.list_fsdp_parameters(module))
+        }
     digests = {}
     for name, tensor in named:
         if id(tensor) not in seen and not torch.nn.parameter.is_lazy(tensor):

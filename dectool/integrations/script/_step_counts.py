@@ -41,14 +41,15 @@ class _Calls:
         parameters: Its parameters.
         line: The line of the first call.
         resumed_at: The count in its loaded state, if these are its first steps in this run.
-        may_skip: Whether it is fused, and skips the step by itself after an overflow.
+        is_optional: Whether a call need not be a step: a fused optimizer skips it by itself after
+            an overflow, and one inside a backward pass may be repeated after the pass.
         count: Number of calls.
     """
 
     parameters: list[torch.nn.Parameter]
     line: str
     resumed_at: int
-    may_skip: bool
+    is_optional: bool
     count: int = 0
 
 
@@ -83,7 +84,7 @@ class _EngineCheck:
         if self._is_over or not (taken or calls):
             return
         # Optimizers of the same engine may each be a step, or together be one.
-        fewest = max((call.count for call in calls if not call.may_skip), default=0)
+        fewest = max((call.count for call in calls if not call.is_optional), default=0)
         extra = taken - sum(call.count for call in calls)
         if taken < fewest:
             self._missed += fewest - taken
@@ -104,12 +105,10 @@ class _EngineCheck:
     def _note_pass_without_step(self, extra: int, line: str) -> None:
         """Handle steps that the strategy took when the script dropped its gradients."""
         problem = f"has counted a backward pass without an optimizer step ({line}) as a step"
-        fix = "compute the gradients of a trial pass with torch.autograd.grad"
-        if not self._has_stepped:
-            self._report(problem, -extra, fix)
-        else:  # one worker may skip a step, so only all ranks together can tell
-            text = self._describe(problem, -extra, f"if it was no skipped step, {fix}")
-            self._findings.dropped[self.index, self.engine.stepper.r.k] = text
+        fix = "if it was a trial pass, compute its gradients with torch.autograd.grad"
+        # One worker may skip a step, so only all ranks together can tell.
+        key = f"{self.index} {self.engine.stepper.r.k}"
+        self._findings.dropped[key] = self._describe(problem, -extra, fix)
 
     def _check_resume(self, call: _Calls) -> None:
         """Report a strategy that counts from zero, while the optimizer is within a round."""
@@ -192,7 +191,7 @@ class StepCounter:
                 parameters_of(optimizer),
                 calling_line(),
                 self._resumed_at.get(optimizer, 0),
-                may_skip="found_inf" in vars(optimizer),
+                is_optional="found_inf" in vars(optimizer) or _torch_compat.graph_task_id() != -1,
             )
         self._calls[key].count += 1
         self._resumed_at[optimizer] = 0

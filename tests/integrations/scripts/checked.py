@@ -7,7 +7,7 @@ import sys
 
 import torch
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.nn.parallel import DistributedDataParallel
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
@@ -16,7 +16,7 @@ kept = []
 
 def create(**options):
     torch.manual_seed(rank)
-    kept.append(DDP(torch.nn.Linear(8, 8), **options))
+    kept.append(DistributedDataParallel(torch.nn.Linear(8, 8), **options))
     return kept[-1]
 
 
@@ -57,7 +57,7 @@ def local_steps_before_and_after():
     module = torch.nn.Linear(8, 8)
     optimizer = adam(module)
     train(module, optimizer, 3)
-    model = DDP(module)
+    model = DistributedDataParallel(module)
     train(model, optimizer, 4)
     train(module, adam(module, lr=0.0), 2)
 
@@ -105,7 +105,10 @@ def local_tensors():
     module = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8))
     module[0].bias.data.fill_(rank)
     module._ddp_params_and_buffers_to_ignore = ["0.bias"]
-    for model in (DDP(module, broadcast_buffers=False), create(init_sync=False)):
+    for model in (
+        DistributedDataParallel(module, broadcast_buffers=False),
+        create(init_sync=False),
+    ):
         train(model, adam(model), 4)
 
 
@@ -131,7 +134,7 @@ def exact_resume_within_a_round():
 
 def load_on_rank_0_after_wrapping():
     module = torch.nn.Sequential(torch.nn.Linear(8, 8).requires_grad_(False), torch.nn.Linear(8, 8))
-    model = DDP(module)  # wrap
+    model = DistributedDataParallel(module)  # wrap
     if rank == 0:
         module[0].weight[3, 5] += 1.0
     train(model, adam(model), 4)
@@ -153,7 +156,7 @@ def resume_without_the_strategy():
     module = torch.nn.Linear(8, 8)
     earlier = adam(module)
     train(module, earlier, 3)
-    model = DDP(module)
+    model = DistributedDataParallel(module)
     optimizer = adam(model)
     optimizer.load_state_dict(earlier.state_dict())
     for _ in range(4):
@@ -171,7 +174,7 @@ def save_copies_within_a_round():
 
 def change_a_buffer_at_the_end():
     module = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8))
-    model = DDP(module)  # buffers
+    model = DistributedDataParallel(module)  # buffers
     train(model, adam(model), 4)
     module[1].running_var[7] += rank
 
