@@ -38,17 +38,16 @@ def conclude(rank: RankContext, observed: Observed) -> Observed:
     # A failure must not cost the result of a run that is over.
     with suppress(DectoolError), worker.departure.report_together():
         observed = observed._replace(report=_training.with_consensus(observed.report, rank))
-        numbers, models, keys = zip(
-            *_allgather(rank, [int(rank.comm.rank), _replicas.collect(rank), [*dropped]]),
-            strict=True,
-        )
-        decoded = ([*map(ModelDigests.from_json, own)] for own in models)
-        common = {key: text for key, text in dropped.items() if all(key in own for own in keys)}
-        observed = observed._replace(
-            models=dict(zip(numbers, decoded, strict=True)),
-            steps=observed.steps._replace(dropped=common),
-        )
-    return observed
+        return _with_all_checks(rank, observed, dropped)
+    return observed._replace(models={rank.comm.rank: _replicas.collect(rank)})
+
+
+def _with_all_checks(rank: RankContext, observed: Observed, dropped: dict[str, str]) -> Observed:
+    """Add all surviving ranks' digests, and the steps that all have dropped; collective."""
+    rows = _allgather(rank, [int(rank.comm.rank), _replicas.collect(rank), [*dropped]])
+    models = {number: [*map(ModelDigests.from_json, own)] for number, own, _ in rows}
+    common = {key: text for key, text in dropped.items() if all(key in keys for *_, keys in rows)}
+    return observed._replace(models=models, steps=observed.steps._replace(dropped=common))
 
 
 def _allgather(rank: RankContext, value: object) -> list[Any]:
