@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from benchmarks._table import Row
 
 STRATEGIES = ("allreduce", "awc", "diloco:every=10")
-ROUNDS = 500
+ROUNDS = 200
 
 
 def job() -> None:

@@ -25,8 +25,8 @@ class Replicas(NamedTuple):
         saves: By step, the line that saved the model, and its checksum then.
     """
 
-    checksums: dict[int, str]
-    saves: dict[int, tuple[str, str]]
+    checksums: dict[int, int | None]
+    saves: dict[int, tuple[str, int | None]]
 
 
 class StepFindings(NamedTuple):

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 import torch
 
-from dectool._utils._tensors import find_leaves, hash_sample
+from dectool._utils._tensors import find_leaves
 from dectool.integrations.script import _clock, _replicas, _state
 from dectool.integrations.script._findings import Replicas
 from dectool.integrations.script._lines import calling_line
@@ -19,9 +19,8 @@ from dectool.optim._engine._fsdp import local
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._strategy import averages_gradients
 
-_TENSORS = 4
 _ELEMENTS = 32
-"""Size of the sample of the weights."""
+"""Size of the sample of a tensor."""
 
 replicas = Replicas({}, {})
 
@@ -43,15 +42,21 @@ def _trained(optimizer: DistributedOptimizer) -> Sequence[torch.Tensor]:
     return optimizer._replica.trained
 
 
-def _sample(optimizer: DistributedOptimizer) -> list[torch.Tensor]:
-    """Return the local values of a few trained parameters, evenly spaced, that have data."""
+def _checksum(optimizer: DistributedOptimizer) -> int | None:
+    """Return a hash of a few elements of the first and the last trained tensor, if they have data.
+
+    It is taken in every step, where each operator costs more than the elements do.
+    """
     trained = _trained(optimizer)
-    chosen = map(local, trained[:: 1 + len(trained) // _TENSORS])
-    return [x for x in chosen if type(x.data) is torch.Tensor and not x.is_meta]
-
-
-def _checksum(optimizer: DistributedOptimizer) -> str:
-    return hash_sample(_sample(optimizer), _ELEMENTS)
+    values: list[float] = []
+    for parameter in (*trained[:1], *trained[-1:]):
+        x = parameter.data
+        if type(x) is not torch.Tensor:
+            x = local(x)
+        if type(x) is torch.Tensor and not x.is_meta:
+            values += x.ravel()[:: 1 + x.numel() // _ELEMENTS].tolist()
+    # The hash of a number is the same in every process, except that of NaN.
+    return hash(tuple(value for value in values if value == value)) if values else None
 
 
 def note_replica(rank: _state.RankContext) -> None:
@@ -82,7 +87,7 @@ def note_save(value: object) -> None:
     read the model's ``state_dict`` since the last step: FSDP and ``.cpu()`` return copies.
     """
     optimizer = _find_watched(_state.rank) if _state.rank else None
-    if optimizer is None or not _sample(optimizer):
+    if optimizer is None:
         return
     leaves = [*find_leaves(value, depth=6)]  # a container may contain itself
     modules = [leaf for leaf in leaves if isinstance(leaf, torch.nn.Module)]

@@ -8,9 +8,11 @@ sends nothing, and reads from the device only at an optimizer's first step.
 from __future__ import annotations
 
 import logging
+import weakref
 from collections import defaultdict
+from collections.abc import Collection
 from dataclasses import dataclass
-from typing import final
+from typing import Any, final
 
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
@@ -30,7 +32,25 @@ from dectool.optim._ddp._handle import OptimizerHandle
 from dectool.optim._engine._fsdp import local
 from dectool.optim._engine._module_optimizer import stepping
 from dectool.optim._engine._wrapping import find_innermost
-from dectool.optim._params._parameters import parameters_of
+
+
+@dataclass
+class _Optimizer:
+    """What is known of one of the script's optimizers; finding it in each step would be slow.
+
+    Attributes:
+        is_innermost: Whether it takes its steps itself, and wraps no other optimizer.
+        may_nest: Whether its class may call ``super().step()``.
+        resumed_at: The count in its loaded state, until it has stepped.
+        checks: Those of the engines that have its parameters.
+        layout: The version of the engines and its number of parameters, for which they were found.
+    """
+
+    is_innermost: bool
+    may_nest: bool
+    resumed_at: int
+    checks: Collection[_EngineCheck] = ()
+    layout: tuple[int, int] | None = None
 
 
 @dataclass
@@ -38,7 +58,8 @@ class _Calls:
     """The calls of one optimizer's ``step`` since the last comparison.
 
     Attributes:
-        parameters: Its parameters.
+        optimizer: What is known of it.
+        groups: Its parameter groups.
         line: The line of the first call.
         resumed_at: The count in its loaded state, if these are its first steps in this run.
         is_optional: Whether a call need not be a step: a fused optimizer skips it by itself after
@@ -46,7 +67,8 @@ class _Calls:
         count: Number of calls.
     """
 
-    parameters: list[torch.nn.Parameter]
+    optimizer: _Optimizer
+    groups: list[dict[str, Any]]
     line: str
     resumed_at: int
     is_optional: bool
@@ -81,7 +103,8 @@ class _EngineCheck:
         steps = stepper.r.timing.steps - stepper.join.missed
         taken = steps - self._seen
         self._seen = steps
-        if self._is_over or not (taken or calls):
+        is_regular = len(calls) == 1 and calls[0].count == taken and not self._missed
+        if self._is_over or not (taken or calls) or (is_regular and self._has_stepped):
             return
         # Optimizers of the same engine may each be a step, or together be one.
         fewest = max((call.count for call in calls if not call.is_optional), default=0)
@@ -96,7 +119,7 @@ class _EngineCheck:
                 self._missed,
                 "compute each loss by calling the wrapped model, and call step() after backward()",
             )
-        elif extra > 0 and stepper.loss_scale.scaler is None:
+        elif extra > 0 and pass_line and stepper.loss_scale.scaler is None:
             self._note_pass_without_step(extra, pass_line)
         elif taken and calls and not self._has_stepped and stepper.r.k == stepper.r.timing.steps:
             self._check_resume(max(calls, key=lambda call: call.resumed_at))
@@ -159,15 +182,16 @@ class StepCounter:
         self._checks: list[_EngineCheck] = []
         self._known_engines = 0
         self._calls: dict[tuple[int, int], _Calls] = {}
-        self._resumed_at = WeakIdKeyDictionary()
+        self._optimizers: dict[int, _Optimizer] = {}
         self._initialized = WeakIdKeyDictionary()
         self._pass_line = ""
         self._selections: list[list[torch.nn.Parameter]] = []
+        self._version = 0
         self._owners: dict[int, list[_EngineCheck]] = {}
 
     def before_step(self, optimizer: torch.optim.Optimizer, arguments: StepArguments) -> None:
         """Read the count that an optimizer has loaded, before its first step."""
-        if optimizer in self._resumed_at:
+        if id(optimizer) in self._optimizers:
             return
         if _torch_compat.is_initializing_state():
             self._initialized[optimizer] = True
@@ -175,32 +199,42 @@ class StepCounter:
         with _clock.pause_timing():
             count = _read_step_count(optimizer)
         # torch.distributed.checkpoint creates the state with a step, also if it loads nothing.
-        self._resumed_at[optimizer] = 0 if count == 1 and optimizer in self._initialized else count
+        self._optimizers[id(optimizer)] = _Optimizer(
+            is_innermost=find_innermost(optimizer) == [optimizer],
+            may_nest=not type(optimizer).__module__.startswith("torch.optim."),
+            resumed_at=0 if count == 1 and optimizer in self._initialized else count,
+        )
+        weakref.finalize(optimizer, self._optimizers.pop, id(optimizer))
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Count a step, unless it is part of another or the strategy has called it."""
         rank = _state.rank
-        if rank is None or id(optimizer) in stepping or _torch_compat.is_initializing_state():
+        known = self._optimizers.get(id(optimizer))
+        if rank is None or known is None or not known.is_innermost or id(optimizer) in stepping:
             return
-        if _torch_compat.is_nested_step(optimizer) or find_innermost(optimizer) != [optimizer]:
+        if known.may_nest and _torch_compat.is_nested_step(optimizer):
+            return
+        if _torch_compat.is_initializing_state():
             return
         # For an engine that is created later, this is a local step before the wrapper.
         key = id(optimizer), len(rank.optimizers)
         if key not in self._calls:
             self._calls[key] = _Calls(
-                parameters_of(optimizer),
+                known,
+                optimizer.param_groups,
                 calling_line(),
-                self._resumed_at.get(optimizer, 0),
+                known.resumed_at,
                 is_optional="found_inf" in vars(optimizer) or _torch_compat.graph_task_id() != -1,
             )
         self._calls[key].count += 1
-        self._resumed_at[optimizer] = 0
+        known.resumed_at = 0
 
     def on_backward(self, backward: BackwardPass) -> None:
         """Compare the counts before a backward pass."""
         if (rank := _state.rank) is not None:
             self.compare(rank)
-            if self._checks and backward.accumulates:
+            # Only under FSDP can a pass without a step count as one.
+            if self._checks and backward.accumulates and rank.workers is not None:
                 self._pass_line = calling_line()
 
     def compare(self, rank: _state.RankContext) -> None:
@@ -208,13 +242,21 @@ class StepCounter:
         self._follow_engines(rank)
         calls = defaultdict(list)
         for (_, known_engines), call in self._calls.items():
-            owners = {check for p in call.parameters for check in self._owners.get(id(p), ())}
-            for check in owners:
+            for check in self._find_checks(call):
                 if check.index < known_engines:
                     calls[check].append(call)
         self._calls.clear()
         for check in self._checks:
             check.compare(calls[check], self._pass_line)
+
+    def _find_checks(self, call: _Calls) -> Collection[_EngineCheck]:
+        known = call.optimizer
+        layout = self._version, sum(len(group["params"]) for group in call.groups)
+        if layout != known.layout:
+            parameters = (p for group in call.groups for p in group["params"])
+            known.checks = {check for p in parameters for check in self._owners.get(id(p), ())}
+            known.layout = layout
+        return known.checks
 
     def _follow_engines(self, rank: _state.RankContext) -> None:
         """Add checks for new engines, and find the engines of each parameter."""
@@ -233,6 +275,7 @@ class StepCounter:
         selections = [check.engine.local.parameters for check in self._checks]
         if [*map(id, selections)] != [*map(id, self._selections)]:
             self._selections = selections
+            self._version += 1
             self._owners = {}
             for check in self._checks:
                 for parameter in check.engine.local.parameters:
