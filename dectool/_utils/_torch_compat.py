@@ -706,7 +706,7 @@ def describe_fsdp1_name(name: str, tensor: torch.Tensor) -> str:
     """Return a tensor's name without FSDP1's wrappers; for a flat parameter, those of its parts."""
     name = name.replace("_fsdp_wrapped_module.", "")
     if parts := getattr(tensor, "_fqns", None):
-        return name.removesuffix("_flat_param") + parts[0] + (", ..." if parts[1:] else "")
+        return name.removesuffix("_flat_param") + str(parts[0]) + (", ..." if parts[1:] else "")
     return name
 
 

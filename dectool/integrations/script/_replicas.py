@@ -10,7 +10,7 @@ it. If that pass is an evaluation, the first one that trains replaces it.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, MutableMapping
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -64,7 +64,7 @@ class _Model:
 
 
 _models: list[_Model] = []
-_by_module = WeakIdKeyDictionary()
+_by_module: MutableMapping[torch.nn.Module, _Model] = WeakIdKeyDictionary()
 
 
 def install() -> None:
@@ -82,7 +82,7 @@ def _watch(module: torch.nn.Module, peers: Communicator) -> _Model:
     if module not in _by_module:
         _models.append(_Model(weakref.ref(module), calling_line(), ()))
         _by_module[module] = _models[-1]
-    model = cast(_Model, _by_module[module])
+    model = _by_module[module]
     model.peers = _list_ranks(peers)
     return model
 
