@@ -5,13 +5,23 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import FrameType
+from typing import NamedTuple
 
 from dectool.communicator import describe_channel, source_line
+from dectool.communicator._step_counts import count_steps, explain_deadlock
 from dectool.sim._mailbox import MISSING, Key
 from dectool.sim._task import Task
 
 _MOST = 32
 _PACKAGE_DIR = Path(__file__).resolve().parent
+
+
+class Whereabouts(NamedTuple):
+    """The line at which a task waits, the likely causes, and the step count of a script's rank."""
+
+    line: str
+    hints: list[str]
+    steps: int | None
 
 
 def describe(blocked: Sequence[Task], size: int) -> str:
@@ -28,20 +38,28 @@ def describe(blocked: Sequence[Task], size: int) -> str:
     awaited = {id(receipt) for task in blocked for receipt in task.waits or ()}
     blocked = [task for task in blocked if id(task.receipt) not in awaited]
     places = [whereabouts(task.greenlet.gr_frame) for task in blocked[:_MOST]]
-    for task, (line, _) in zip(blocked, places, strict=False):
-        lines.append(_line(task, _find_missing(task, operations), line))
+    for task, place in zip(blocked, places, strict=False):
+        lines.append(_line(task, _find_missing(task, operations), place.line))
     if len(blocked) > _MOST:
         lines.append(f"  ... and {len(blocked) - _MOST} more")
+    if any(place.steps is not None for place in places):  # the one behind may not be listed
+        places += [whereabouts(task.greenlet.gr_frame) for task in blocked[_MOST:]]
+    counts = {
+        task.state.rank: place.steps
+        for task, place in zip(blocked, places, strict=False)
+        if place.steps is not None
+    }
     lines.append(
-        "Every receive needs a matching send: the same operation, tag and order on both ranks"
+        explain_deadlock(counts)
+        or "Every receive needs a matching send: the same operation, tag and order on both ranks"
     )
-    return "\n".join([*lines, *(hint for _, hints in places for hint in hints)])
+    return "\n".join([*lines, *(hint for place in places[:_MOST] for hint in place.hints)])
 
 
-def whereabouts(frame: FrameType | None) -> tuple[str, list[str]]:
-    """Return the user's line that waits, and the likely causes.
+def whereabouts(frame: FrameType | None) -> Whereabouts:
+    """Return where the task with this innermost frame waits.
 
-    Blocked functions state those in a local ``__deadlock_hint__``. A function that waits for
+    Blocked functions state causes in a local ``__deadlock_hint__``. A function that waits for
     another process has a local ``__deadlock_whereabouts__``, which asks that process.
     """
     line, hints = source_line(frame, _PACKAGE_DIR), []
@@ -51,7 +69,7 @@ def whereabouts(frame: FrameType | None) -> tuple[str, list[str]]:
         if "__deadlock_hint__" in frame.f_locals:
             hints.append(frame.f_locals["__deadlock_hint__"])
         frame = frame.f_back
-    return line, hints
+    return Whereabouts(line, hints, count_steps())
 
 
 def _find_missing(task: Task, operations: Mapping[int, Task]) -> list[Key]:

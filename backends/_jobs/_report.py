@@ -43,10 +43,13 @@ def deadlock(lines: Sequence[str], size: int) -> str:
     """Return the message of a :class:`~dectool.errors.DeadlockError`.
 
     Args:
-        lines: One line for each rank that reported.
+        lines: One line for each rank that reported; a second one gives the cause, if it is known.
         size: Number of ranks.
     """
-    shown = [f"  {line}" for line in lines[:_MAX_LINES]]
+    parts = [line.partition("\n") for line in lines]
+    shown = [f"  {line}" for line, _, _ in parts[:_MAX_LINES]]
+    # The longest names the most ranks.
+    cause = max((cause for _, _, cause in parts), key=len, default="")
     if len(lines) > _MAX_LINES:
         shown.append(f"  ... and {len(lines) - _MAX_LINES} more")
     waits = sum(" waits in " in line for line in lines)
@@ -54,7 +57,8 @@ def deadlock(lines: Sequence[str], size: int) -> str:
         [
             f"deadlock: {waits} of {size} ranks are waiting for messages that have not arrived",
             *shown,
-            "Every receive needs a matching send: the same operation, tag and order on both "
+            cause
+            or "Every receive needs a matching send: the same operation, tag and order on both "
             "ranks. If a rank is just busy computing, pass a larger timeout= to run",
         ]
     )

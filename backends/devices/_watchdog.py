@@ -43,11 +43,16 @@ class Watchdog:
     Args:
         device: Its device.
         timeout: Maximum time that the oldest transfer may remain incomplete [s].
+
+    Attributes:
+        explain_delay: Called in the thread while a transfer is pending; returns why it can never
+            complete, if that is known.
     """
 
     def __init__(self, device: Device, timeout: float) -> None:
         self._device = device
         self._timeout = timeout
+        self.explain_delay: Callable[[], str | None] = lambda: None
         self._connections: list[DeviceConnection] = []
         self._lock = threading.Lock()  # an abort frees what other calls use
         self._call: _PendingCall | None = None
@@ -142,7 +147,10 @@ class Watchdog:
                     f"NCCL lost the connection to another rank{during}: {failures[0]}; this "
                     "rank's latest results are not valid"
                 )
-        if oldest is not None and now - max(oldest.since, self._progress_at) > self._timeout:
+        delay = 0.0 if oldest is None else now - max(oldest.since, self._progress_at)
+        if delay > PAUSE and (cause := self.explain_delay()):
+            return DeadlockError, cause
+        if oldest is not None and delay > self._timeout:
             return DeadlockError, (
                 f"{oldest.what} did not complete on the GPU within timeout={self._timeout:g} s; "
                 "this rank's latest results are not valid. All ranks must start the same "

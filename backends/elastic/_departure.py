@@ -27,6 +27,7 @@ from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._peers import Peer
 from dectool.backends.elastic._rendezvous import read_ending, write_ending
 from dectool.backends.elastic._store import Keys
+from dectool.communicator._step_counts import count_steps
 from dectool.communicator.operations import Missing
 from dectool.errors import BackendError
 
@@ -134,7 +135,7 @@ class Departure:
             return
         if was_terminated:
             mailbox.publish(unfinished_at=step)
-        mailbox.publish(finished=True, last_step=step)
+        mailbox.publish(finished=True, last_step=step, step_count=count_steps())
         self._flush()
 
         def others_go_on() -> bool:

@@ -27,7 +27,9 @@ from dectool.backends.elastic._events import logger
 from dectool.backends.elastic._links import LinkState, PeerAddress, Sockets
 from dectool.backends.elastic._options import ElasticOptions
 from dectool.backends.elastic._peers import Peer, Status, WorkerReceipt
+from dectool.backends.elastic._stalls import StallWatch
 from dectool.communicator import Channel, Message, Settings
+from dectool.communicator._step_counts import count_steps, explain_deadlock
 from dectool.errors import DeadlockError
 
 
@@ -43,6 +45,7 @@ class Mesh:
         unit: The ranks that fail together with this one.
         handlers: By the kind of a packet, a function of its sender, its message and its arguments.
             Receiving threads call it one at a time, without the lock.
+        stalls: Finds deadlocks between ranks whose step counts differ.
         observers: Called with the lock and a peer that was met or lost or has a new status.
         on_delay: Called with the lock, while a wait lasts, with its peers and its duration [s].
         error: Raised by every wait.
@@ -70,6 +73,7 @@ class Mesh:
                 peer, "has closed its link to this worker"
             ),
         }
+        self.stalls = StallWatch(self)
         self.observers: list[Callable[[Peer], None]] = []
         self.on_delay: Callable[[list[Peer], float], None] = lambda peers, seconds: None
         self.recorder: TraceRecorder | None = None
@@ -376,10 +380,11 @@ class Mesh:
             waiter: The condition variable, if receipts notify it.
 
         Raises:
-            DeadlockError: The time is up.
+            DeadlockError: The time is up, or a deadlock is proven.
         """
         settings = self.settings
         waiter = waiter or threading.Condition(self.lock)
+        has_deadline = timeout is not None
         timeout = settings.timeout if timeout is None else timeout
         # Python takes a thread of C++ for a daemon, but autograd's runs the program's backward().
         thread = threading.current_thread()
@@ -392,7 +397,9 @@ class Mesh:
         with self.lock:
             self._waiters[waiter] = None if missing is tuple else missing
             try:
-                while not done():
+                # A proof comes first: the rank that has it leaves, and that would end this wait.
+                while self.stalls.is_proven or not done():
+                    self.stalls.check()
                     if is_program:
                         self.active_at = math.inf
                     if self.error is not None:
@@ -409,8 +416,11 @@ class Mesh:
                         self._on_long_wait(
                             [peer for peer in self.others if peer.rank in sources], waited
                         )
+                    self.stalls.poll(tuple if has_deadline else missing, waited)
+                    self.stalls.check()
                     waiter.wait(min(timeout - waited, 1.0))
             finally:
+                self.stalls.end_wait()
                 del self._waiters[waiter]
                 if is_program:
                     self.active_at = time.monotonic()
@@ -432,11 +442,15 @@ class Mesh:
 
     def describe_wait(self, missing: Sequence[WorkerReceipt]) -> str:
         """Return this rank's line in the report of a deadlock."""
+        missing = self.stalls.expand(missing)
         sources = {receipt.source for receipt in missing}
         ended = [
             peer.rank for peer in self.peers.values() if peer.rank in sources and peer.has_finished
         ]
-        return waiting(self.me.rank, missing, ended)
+        line = waiting(self.me.rank, missing, ended)
+        counts = {rank: self.peers[rank].status.get("step_count") for rank in ended}
+        cause = explain_deadlock({**counts, self.me.rank: count_steps()})
+        return f"{line}\n{cause}" if cause else line
 
     def attach_line(self, error: BaseException, missing: Sequence[WorkerReceipt]) -> BaseException:
         """Return an error with a ``line``, which the launcher combines with other ranks' lines."""

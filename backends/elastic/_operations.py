@@ -21,6 +21,7 @@ from dectool.backends.bulk._sending import Transfer
 from dectool.backends.devices._device import DeviceCollective
 from dectool.backends.elastic._devices import run_collective
 from dectool.backends.elastic._peers import PENDING, WorkerReceipt
+from dectool.backends.elastic._stalls import OPERATION
 from dectool.backends.elastic._windows import MessageStore
 from dectool.backends.elastic._wire import decode_channel, encode_channel
 from dectool.communicator import Channel, Clock, Message, Pending
@@ -153,7 +154,7 @@ class ElasticOperations(StreamingOperations):
 
         running.add(receipt)  # before the thread, which removes it
         context = contextvars.copy_context()  # which has NumPy's error state
-        threading.Thread(target=context.run, args=(run,), daemon=True).start()
+        threading.Thread(target=context.run, args=(run,), name=OPERATION, daemon=True).start()
         return receipt
 
     def open_window(self, opening: Opening) -> Store:

@@ -120,6 +120,7 @@ class Status(TypedDict, total=False):
         is_shard: Whether each of those instead gets and gives a state of its own.
         finished: Whether its program has returned.
         last_step: The step after which it did.
+        step_count: Then, the count of a script's rank, if it must equal that of the others.
         unfinished_at: A step at which the run was not complete.
         reported: False during the collectives of a report, and true after them.
     """
@@ -136,6 +137,7 @@ class Status(TypedDict, total=False):
     is_shard: bool
     finished: bool
     last_step: int
+    step_count: int | None
     unfinished_at: int
     reported: bool
 

@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from dectool.communicator._communicator import Communicator
+
+
+class CountsSteps(Protocol):
+    """What backends ask of ``StepCounter``, in `integrations/script/_step_counts.py`."""
+
+    final_count: int | None
+
+    def count(self) -> int | None:
+        """Return the steps that the rank has begun; ``None`` if counts need not be equal."""
+
+    def explain_missed_round(self, final_counts: Mapping[int, int]) -> str | None:
+        """Return an error's text if a rank has ended before a round that this one has begun."""
 
 
 @dataclass
@@ -22,12 +34,14 @@ class ScriptRank:
         strategy: The value of ``dectool run --strategy``.
         begin_pass: Called where the rank may have entered or left its dry steps, with whether a
             training iteration begins there.
+        steps: Counts its optimizer steps under ``dectool run``, for reports of deadlocks.
     """
 
     comm: Communicator
     optimizers: list[Any] | None = None
     strategy: Any = None
     begin_pass: Callable[[bool], None] | None = None
+    steps: CountsSteps | None = None
 
     def add(self, optimizer: Any) -> None:
         """Note a new distributed optimizer."""

@@ -13,7 +13,14 @@ from dectool.errors import BackendError
 
 _PACKAGE_DIR = Path(__file__).resolve().parent
 _OWN = [
-    _PACKAGE_DIR.parent / name for name in ("communicator", "optim", "_utils", "testing/devices")
+    _PACKAGE_DIR.parent / name
+    for name in (
+        "communicator",
+        "optim",
+        "_utils",
+        "testing/devices",
+        "integrations/script/distributed",
+    )
 ]
 _MANAGERS = contextlib.__file__
 """Standard library module whose frames lie between a program and its context managers."""
@@ -59,6 +66,8 @@ def source_line(frame: FrameType | None, backend: Path) -> str:
     """
     last = None
     for last in _frames(frame):
+        if "__waits_at__" in last.f_code.co_varnames:  # dectool waits, at no line of the program
+            return str(last.f_locals["__waits_at__"])
         name = last.f_code.co_filename
         within = Path(name).resolve().parents
         # PyTorch's frames lie between a script and the hooks that communicate.

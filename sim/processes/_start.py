@@ -43,7 +43,7 @@ from dectool.communicator import (
 from dectool.communicator.operations._survivors import Survivors
 from dectool.communicator.windows._cells import Cell, Store
 from dectool.errors import ArgumentError, BackendError
-from dectool.sim._deadlock import whereabouts
+from dectool.sim._deadlock import Whereabouts, whereabouts
 from dectool.sim._mailbox import Receipt
 from dectool.sim._operations import SimOperations
 from dectool.sim._start import run_sim
@@ -337,12 +337,14 @@ def _run(mirror: Proxy, clock: Proxy, rank: int) -> Any:
         return _ambient.call(program, Communicator(ops, settings), args)
 
 
-def _whereabouts(conversation: int) -> tuple[str, list[str]]:
+def _whereabouts(conversation: int) -> Whereabouts:
     """Return where the program waits, outside dectool and PyTorch."""
     frame = innermost = _job[0].waiting[conversation].gr_frame
     libraries = [Path(__file__).parents[2]]
     if "torch" in sys.modules:
         libraries.append(Path(sys.modules["torch"].__path__[0]))
     while frame is not None and any(map(Path(frame.f_code.co_filename).is_relative_to, libraries)):
+        if "__waits_at__" in frame.f_code.co_varnames:
+            break
         frame = frame.f_back
-    return whereabouts(frame or innermost)[0], whereabouts(innermost)[1]
+    return whereabouts(innermost)._replace(line=whereabouts(frame or innermost).line)

@@ -25,6 +25,7 @@ from dectool.backends.mpi.messages._objects import gather, post_object, receive_
 from dectool.backends.mpi.messages._progress_thread import ProgressThread, threads_may_call
 from dectool.backends.mpi.messages._records import StepRecorder
 from dectool.backends.mpi.messages._send_flusher import SendFlusher
+from dectool.backends.mpi.messages._stalls import StallWatch
 from dectool.backends.mpi.messages._streams import open_streams
 from dectool.backends.mpi.operations._clock import MPIClock
 from dectool.backends.mpi.operations._ledger import mismatches
@@ -154,6 +155,7 @@ def execute(
         engine.progress_thread = ProgressThread(engine.create_sibling(world.Dup()), engine)
     elif threads_may_call():
         engine.send_flusher = SendFlusher(engine.release_sent)
+    engine.stalls = StallWatch(engine)
     windows = engine.windows = WindowService(engine, world.Dup())
     local_size = options.local_size or nodes.common_size
     settings: Settings | None = None

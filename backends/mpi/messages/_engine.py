@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
     from dectool.backends.devices import Session
+    from dectool.backends.mpi.messages._stalls import StallWatch
     from dectool.backends.mpi.messages._streams import HostStreams
     from dectool.backends.mpi.operations._ledger import Ledger
     from dectool.backends.mpi.windows._service import WindowService
@@ -59,6 +60,8 @@ _SPINS_BETWEEN_HOSTS = 200
 """Number of polls in multi-node jobs: longer than a small message takes, about 2 ms."""
 _STREAMS_CHECK = 0.1
 """Time without a message after which the frames of streams count as progress [s]."""
+_STALL_CHECK = 0.25
+"""Time without progress after which a rank checks whether it is idle [s]."""
 
 
 class MPIEngine(MPIMailbox):
@@ -93,6 +96,7 @@ class MPIEngine(MPIMailbox):
         self.windows: WindowService | None = None
         self.devices: Session
         self.ledger: Ledger | None = None
+        self.stalls: StallWatch | None = None
         self.meanwhile: list[Callable[[], Sequence[MPIReceipt]]] = []
         self._awaited_transfers = 0
         self._tasks: list[BackgroundTask] = []
@@ -162,11 +166,12 @@ class MPIEngine(MPIMailbox):
     @property
     def awaits_only_streams(self) -> bool:
         """Whether it waits for transfers, and for nothing that needs polling."""
-        return (
-            self.streams is not None
-            and bool(self._awaited_transfers or self._incoming)
-            and not self.awaits_any
-        )
+        return self.streams is not None and self.is_receiving and not self.awaits_any
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether a large message or a transfer has begun, and is not complete."""
+        return bool(self._awaited_transfers or self._incoming)
 
     @property
     def in_background(self) -> bool:
@@ -267,6 +272,10 @@ class MPIEngine(MPIMailbox):
             elif waited > self._stall_timeout and not has_reported:
                 has_reported = True
                 self._tell(f"after {waited:.1f} s {self._describe_wait(missing())}")
+            if waited > _STALL_CHECK and self.stalls is not None and not self._finishing:
+                awaited = missing()
+                if cause := self.stalls.poll(progress_at, awaited):
+                    raise StalledError(f"{self._describe_wait(awaited)}\n{cause}")
             if pause is not None:
                 pause()
             elif awaits_streams:

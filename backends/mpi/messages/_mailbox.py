@@ -5,9 +5,10 @@ Nothing here blocks. Messages are received only while the engine (`_engine.py`) 
 
 from __future__ import annotations
 
+import json
 import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -44,6 +45,8 @@ class MPIMailbox:
         streams: The path of large arrays to other hosts, if there is one.
         wake: Set when a transfer ends, so that nothing has to poll for it.
         unclaimed: Messages that have arrived before their receipt, by source and channel.
+        on_note: Called with the source of each note on a deadlock, and the note.
+        final_counts: The step count of each rank that has told of its script's end.
         ended: How each rank ended whose last message has arrived.
         failed: Whether any rank has ended otherwise than by returning.
         messages: Messages that the program has sent.
@@ -68,6 +71,8 @@ class MPIMailbox:
         self.wake = threading.Event()
         self._completed_packets = 0
         self._pending_sends: deque[tuple[Any, Any]] = deque()
+        self.on_note: Callable[[int, Any], None] = lambda source, note: None
+        self.final_counts: dict[int, int] = {}
         self.ended: dict[int, int] = {}
         self.failed = False
         self.messages = 0
@@ -139,12 +144,18 @@ class MPIMailbox:
         """Send a packet."""
         self._pending_sends.append((self.comm.Isend([data, self._mpi.BYTE], dest, tag), data))
 
+    def send_note(self, dest: int, note: object, tag: int = _wire.NOTE) -> None:
+        """Send a note on a deadlock, which arrives after the first packets of earlier messages."""
+        data = json.dumps(note).encode()
+        self._pending_sends.append((self.comm.Isend(data, dest, tag), data))
+        self._keep_sending()
+
     def release_sent(self) -> bool:
         """Release completed sends; return whether all have completed. Thread-safe."""
         with self._test_lock:
             while self._pending_sends and self._pending_sends[0][0].Test():
-                self._pending_sends.popleft()
-                self._completed_packets += 1
+                _, data = self._pending_sends.popleft()
+                self._completed_packets += type(data) is not bytes  # a note is no progress
             return not self._pending_sends
 
     # -- receiving -------------------------------------------------------------------------------
@@ -211,15 +222,28 @@ class MPIMailbox:
         if message is None:
             return False
         source = self._status.Get_source()
-        is_last_message = self._status.Get_tag() == _wire.END
+        tag = self._status.Get_tag()
         first = np.empty(self._status.Get_count(self._mpi.BYTE), np.uint8)
         message.Recv([first, self._mpi.BYTE])
-        if is_last_message:
+        if tag in (_wire.NOTE, _wire.SCRIPT_ENDED):
+            keep = self.on_note if tag == _wire.NOTE else self.final_counts.__setitem__
+            keep(source, json.loads(first.tobytes()))
+            # As progress, a note would keep a wait from timing out.
+            return self._receive_first_packet()
+        if tag == _wire.END:
             self.ended[source] = int(first[0])
             self.failed = self.failed or first[0] != RETURNED
         else:
             self._begin_receive(source, first)
         return True
+
+    def receive_final_counts(self) -> None:
+        """Add the counts that have arrived to ``final_counts``; any thread may call it."""
+        status = self._mpi.Status()
+        while (message := self.comm.Improbe(tag=_wire.SCRIPT_ENDED, status=status)) is not None:
+            data = bytearray(status.Get_count(self._mpi.BYTE))
+            message.Recv(data)
+            self.final_counts[status.Get_source()] = json.loads(data)
 
     def _begin_receive(self, source: int, first: np.ndarray[Any, Any]) -> None:
         """Deliver a message, or start receiving its data packets, in the order of its source."""

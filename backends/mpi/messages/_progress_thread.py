@@ -101,6 +101,8 @@ class ProgressThread:
         self._wake = engine.wake
         self._finished = threading.Event()
         self._is_awaited = False
+        self._is_resting = True
+        self._actions = 0
 
     def start(self, work: Callable[[], Any]) -> ThreadFuture:
         """Start an operation; return a receipt for its result."""
@@ -131,6 +133,13 @@ class ProgressThread:
         """The operations that are not complete."""
         return [future for future in self._futures if not future.complete]
 
+    @property
+    def epoch(self) -> int | None:
+        """A number that changes whenever the thread has done something; ``None`` while it may."""
+        actions = self._actions
+        is_idle = self._is_resting and not (self._submitted or self.engine.is_receiving)
+        return actions if is_idle and actions == self._actions else None
+
     def check(self) -> None:
         """Raise the error of a failed operation that was never waited for."""
         for future in self._futures:
@@ -157,9 +166,14 @@ class ProgressThread:
         while not self._is_stopping:
             # Clear before draining the queue, or a wake-up from start() could be lost.
             self._wake.clear()
+            self._is_resting = False
             while self._submitted:
+                self._actions += 1
                 self._begin(*self._submitted.popleft())
-            if not engine.progress():
+            if engine.progress():
+                self._actions += 1
+            else:
+                self._is_resting = True
                 program = self._program
                 needs_polling = engine.awaits_any or (program.awaits_any and not program.is_polling)
                 for _ in range(_POLLS if needs_polling else 0):

@@ -28,6 +28,9 @@ FIRST = 1
 DATA = 2
 END = 3
 """Tags of the first packet of a message, of data packets, and of a rank's last message."""
+NOTE = 4
+SCRIPT_ENDED = 5
+"""Tags of the notes that prove a deadlock, and of a script's final step count; both are JSON."""
 
 INLINE = 64 * 1024
 """Maximum payload of the first packet [byte]."""

@@ -100,6 +100,11 @@ class WindowService:
 
     # -- windows of this rank ------------------------------------------------------------------
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether this rank has a window, or awaits a response from one."""
+        return bool(self._open or self._pending)
+
     def number(self) -> int:
         """Return a new number for a window."""
         return next(self._numbers)

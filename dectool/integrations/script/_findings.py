@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import mean
 from typing import Any, NamedTuple, cast
 
+from dectool.communicator._step_counts import FIX, describe_counts
 from dectool.integrations.script._lines import THROUGH
 from dectool.integrations.script._report import RankReport
 
@@ -44,6 +45,7 @@ class Observed(NamedTuple):
         shard: The number of its shard, if FSDP divides the model.
         has_widened: Whether it has computed half-precision products in float32.
         doubts: Its warnings that the strategy may not be what ran.
+        step_count: Its steps, with those of a loaded checkpoint, if ranks must have equal counts.
     """
 
     report: RankReport
@@ -59,6 +61,7 @@ class Observed(NamedTuple):
     shard: int | None = None
     has_widened: bool = False
     doubts: Sequence[str] = ()
+    step_count: int | None = None
 
 
 def findings(ranks: Sequence[Observed | None]) -> Iterator[str]:
@@ -68,6 +71,19 @@ def findings(ranks: Sequence[Observed | None]) -> Iterator[str]:
         yield from dict.fromkeys(doubt for observed in alive for doubt in observed.doubts)
         yield from _find_frequent_collectives(alive)
         yield from _find_saved_replicas(ranks)
+        yield from _find_unequal_steps(ranks)
+
+
+def _find_unequal_steps(ranks: Sequence[Observed | None]) -> Iterator[str]:
+    """Yield a warning if step counts differ, though by too little to make a rank wait."""
+    alive = {rank: observed for rank, observed in enumerate(ranks) if observed}
+    difference = describe_counts({rank: observed.step_count for rank, observed in alive.items()})
+    # Counts may also differ because only some ranks have loaded a checkpoint.
+    if difference and len({observed.report.steps for observed in alive.values()}) > 1:
+        yield (
+            f"{difference}; after a skipped step, the strategy combines models from different "
+            f"iterations, and a longer run can deadlock. {FIX}"
+        )
 
 
 def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, cast, final
 from dectool._runtime._init import torchrun_variables
 from dectool._runtime._nodes import Nodes
 from dectool.communicator import Communicator, _ambient, when_imported
+from dectool.communicator._step_counts import get_counter
 from dectool.compat import install
 from dectool.errors import BackendError, ContractError, DectoolError
 from dectool.integrations.script import _children, _clock, _file_calls, _mpi4py, _source, _state
@@ -29,6 +30,7 @@ from dectool.integrations.script._findings import Observed, Replicas
 from dectool.integrations.script._lines import explain, locate_warnings
 from dectool.integrations.script._report import CallSite, RankReport
 from dectool.integrations.script._state import Options, RankContext
+from dectool.integrations.script._step_counts import StepCounter
 
 if TYPE_CHECKING:
     from dectool.sim.processes._clock import RemoteClock
@@ -160,7 +162,9 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     """
     rank = RankContext(comm, options, options.nodes or Nodes.of(comm), directory)
     _state.rank = rank
-    _ambient.script = _ambient.ScriptRank(comm, rank.optimizers, options.strategy)
+    _ambient.script = _ambient.ScriptRank(
+        comm, rank.optimizers, options.strategy, steps=StepCounter(rank)
+    )
     # A process group of NCCL could neither lose a rank nor take one back.
     if not options.simulated and comm.backend != "elastic":
         rank.own_group = not options.cuda_is_cpu and _has_gpus(comm)
@@ -312,6 +316,9 @@ def _observe(rank: RankContext) -> Observed:
 
         distance = measure_consensus(comm, rank.plain_ddp)
         return observed._replace(report=observed.report._replace(consensus_distance=distance))
+    counter = cast(StepCounter, get_counter())
+    observed = observed._replace(step_count=counter.count())
     if comm.backend == "elastic":
         return _elastic.conclude(rank, observed)
+    counter.compare_at_end()
     return observed._replace(report=_training.with_consensus(observed.report, rank))

@@ -95,6 +95,7 @@ class StrategyStepper:
         r = Replica(comm, optimizer, model.names, flops, declared=declared, sync=sync)
         self.r = r
         self._follows_module = follows_module
+        self._running_step = 0
         self._averages = averages_gradients(strategy)
         self._after_backward = self._averages and r.sync == "backward"
         self._only_in_backward = follows_module and strategy.only_averages_gradients
@@ -330,11 +331,20 @@ class StrategyStepper:
             self.lifecycle.overlap.forget()
             self.r.compute()
             return
-        with self.r.timing.strategy(), self._synced_step():
-            self._step()
+        self._running_step = self.r.k + 1
+        try:
+            with self.r.timing.strategy(), self._synced_step():
+                self._step()
+        finally:
+            self._running_step = 0
         if self.first_batch.pending and not self.r.passes.joining:
             self.first_batch.compare(self.r.comm)
         self.r.timing.stepped()
+
+    @property
+    def steps_begun(self) -> int:
+        """Number of steps, including one in which the rank waits."""
+        return self._running_step or self.r.k
 
     def end_step(self) -> None:
         """Let ranks rejoin after a step, taken or skipped, once the optimizer is done with it."""

@@ -1,0 +1,199 @@
+"""Proves that ranks whose step counts differ are deadlocked, as the simulator would see at once.
+
+Invariant: a deadlock is reported only if all ranks wait and no message is in flight. The length of
+a wait decides when a proof is tried, and never its outcome.
+
+A rank is *idle* while nothing but a message of another rank can wake it. An *epoch* names one
+stretch of that. Only a rank that has been idle for :data:`PATIENCE` sends or answers notes:
+
+1. The lowest rank sends a token around a ring, which collects epochs and step counts. A rank that
+   computes holds the token up, so a slow rank costs the others at most one note each.
+2. If two laps collect the same epochs, and the counts differ, each rank sends a *marker* to all
+   others. When it has all of theirs and is still in its epoch, it sends the next. Markers do not
+   overtake messages, so the second says that nothing sent earlier has woken the rank. The third
+   says the same of what ranks did in shared memory as they polled for the first.
+3. A rank with all third markers has the proof, and tells the others.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+import zlib
+from collections import deque
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, final
+
+from dectool.communicator._step_counts import explain_deadlock
+
+PATIENCE = 1.0
+"""Time that a rank is idle before it takes part, and the pause between two laps [s]."""
+
+_MARKERS = 3
+
+Note = list[Any]
+"""The kind of a note and its fields, as JSON."""
+
+
+def is_programs_thread() -> bool:
+    """Return whether the script waits when this thread does: it is the main one, or autograd's."""
+    thread = threading.current_thread()
+    return thread is threading.main_thread() or isinstance(thread, threading._DummyThread)
+
+
+class Idle(NamedTuple):
+    """The state of an idle rank.
+
+    Attributes:
+        epoch: Changes whenever the rank or one of its background operations has run.
+        members: The ranks that can still send messages, ascending.
+        steps: Its step count.
+    """
+
+    epoch: Hashable
+    members: Sequence[int]
+    steps: int
+
+
+@dataclass
+class _Attempt:
+    """One exchange of markers.
+
+    Attributes:
+        epoch: The one in which this rank has sent its first marker.
+        sent: Number of markers that it has sent to each rank.
+        received: Number of markers, by sender and path.
+        steps: The step count of each sender.
+    """
+
+    epoch: int | None = None
+    sent: int = 0
+    received: dict[tuple[int, int], int] = field(default_factory=dict)
+    steps: dict[int, int | None] = field(default_factory=dict)
+
+
+@final
+class DeadlockProbe:
+    """One rank's part in the proof.
+
+    Args:
+        rank: This rank.
+        paths: For each way that messages take, a function that sends a note to a rank behind them.
+        clock: Returns the time [s].
+
+    Attributes:
+        verdict: The cause and the fix, once a deadlock is proven.
+    """
+
+    def __init__(
+        self,
+        rank: int,
+        paths: Sequence[Callable[[int, Note], None]],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._rank = rank
+        self._paths = paths
+        self._clock = clock
+        self.verdict: str | None = None
+        self._inbox: deque[tuple[int, int, Note]] = deque()
+        self._state: Idle | None = None
+        self._epoch = 0
+        self._idle_since = 0.0
+        self._tokens: list[Note] = []
+        self._ring: int | None = None  # the group in which this rank's token is under way
+        self._returned_at = -PATIENCE
+        self._last_lap: Note = []
+        self._tried_lap: Note = []
+        self._laps = 0
+        self._attempts: dict[tuple[int, int], _Attempt] = {}
+
+    def receive(self, source: int, note: Note, path: int = 0) -> None:
+        """Keep a note until :meth:`collect`; any thread may call it."""
+        self._inbox.append((source, path, note))
+
+    def collect(self) -> None:
+        """Read the notes that have arrived; the rank must then look for messages, and poll."""
+        while self._inbox:
+            source, path, (kind, *fields) = self._inbox.popleft()
+            if kind == "token":
+                self._tokens.append(fields)
+            elif kind == "marker":
+                group, lap, steps = fields
+                attempt = self._find_attempt(group, lap)
+                attempt.received[source, path] = attempt.received.get((source, path), 0) + 1
+                attempt.steps[source] = steps
+            else:
+                (self.verdict,) = fields
+
+    def _find_attempt(self, group: int, lap: int) -> _Attempt:
+        """Return an attempt, and forget the earlier ones of its group."""
+        self._attempts = {
+            key: attempt
+            for key, attempt in self._attempts.items()
+            if key[0] != group or key[1] >= lap
+        }
+        return self._attempts.setdefault((group, lap), _Attempt())
+
+    def poll(self, state: Idle | None) -> None:
+        """Advance the proof, given the state after :meth:`collect`; ``None`` if it is not idle."""
+        if state is None or len(state.members) < 2 or self.verdict is not None:
+            return
+        now = self._clock()
+        if state != self._state:
+            self._state = state
+            self._epoch += 1
+            self._idle_since = now
+        if now < self._idle_since + PATIENCE:
+            return
+        # After a loss, ranks may disagree on the members; only those that agree work together.
+        group = zlib.crc32(repr([*state.members]).encode())
+        self._pass_tokens(state, group, now)
+        for (its_group, lap), attempt in self._attempts.items():
+            if its_group == group:
+                self._exchange_markers(state, attempt, ["marker", group, lap, state.steps])
+
+    def _pass_tokens(self, state: Idle, group: int, now: float) -> None:
+        """Add this rank to the tokens that it holds; the lowest rank begins and ends each lap."""
+        members = state.members
+        place = members.index(self._rank)
+        successor = members[(place + 1) % len(members)]
+        row = [self._epoch, state.steps]
+        held = [rows for its_group, rows in self._tokens if its_group == group]
+        self._tokens = [token for token in self._tokens if token[0] != group]
+        if place:
+            for rows in held:
+                self._paths[0](successor, ["token", group, [*rows, row]])
+            return
+        for rows in held:
+            self._ring = None
+            self._returned_at = now
+            if self._tried_lap != rows == self._last_lap and len({steps for _, steps in rows}) > 1:
+                self._tried_lap = rows
+                self._laps += 1
+                self._find_attempt(group, self._laps)
+            self._last_lap = rows
+        if self._ring != group and now >= self._returned_at + PATIENCE:
+            self._ring = group
+            self._paths[0](successor, ["token", group, [row]])
+
+    def _exchange_markers(self, state: Idle, attempt: _Attempt, marker: Note) -> None:
+        """Send the next marker once all earlier ones are here, or conclude after the last."""
+        if attempt.epoch is None:
+            attempt.epoch = self._epoch
+        others = [rank for rank in state.members if rank != self._rank]
+        if attempt.epoch != self._epoch or any(
+            attempt.received.get((rank, path), 0) < attempt.sent
+            for rank in others
+            for path in range(len(self._paths))
+        ):
+            return
+        if attempt.sent < _MARKERS:
+            attempt.sent += 1
+            for send in self._paths:
+                for rank in others:
+                    send(rank, marker)
+            return
+        self.verdict = explain_deadlock({**attempt.steps, self._rank: state.steps})
+        for rank in others if self.verdict else ():
+            self._paths[0](rank, ["verdict", self.verdict])

@@ -1,0 +1,117 @@
+"""When a worker is idle, for the proof of a deadlock (`backends/_jobs/_probe.py`).
+
+Invariant: no worker is idle while a peer is silent or catches up, since a timeout or a rejoin could
+then end its wait. All methods are called with the lock of the mesh.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, final
+
+from dectool.backends._jobs._probe import PATIENCE, DeadlockProbe, Idle, Note, is_programs_thread
+from dectool.backends._jobs._report import deadlock, waiting
+from dectool.backends.elastic._peers import Peer, WorkerPhase, WorkerReceipt
+from dectool.communicator._step_counts import count_steps
+from dectool.errors import DeadlockError
+
+if TYPE_CHECKING:
+    from dectool.backends.elastic._mesh import Mesh
+
+OPERATION = "dectool operation"
+"""Name of the threads that run non-blocking operations."""
+
+
+@final
+class StallWatch:
+    """Connects the waits of a worker's threads to a probe.
+
+    Args:
+        mesh: The worker's links.
+    """
+
+    def __init__(self, mesh: Mesh) -> None:
+        self._mesh = mesh
+        self._probe = DeadlockProbe(mesh.me.rank, [self._send])
+        self._waits: dict[threading.Thread, Callable[[], Sequence[WorkerReceipt]]] = {}
+        self._wakeups = 0
+        self._awaited: Sequence[WorkerReceipt] = ()
+        self._has_raised = False
+        mesh.handlers["deadlock"] = self._on_note
+
+    def _send(self, rank: int, note: Note) -> None:
+        self._mesh.send(self._mesh.peers[rank], "deadlock", note)
+
+    def _on_note(self, peer: Peer, message: None, note: Note) -> None:
+        with self._mesh.lock:
+            self._probe.receive(peer.rank, note)
+            self._probe.collect()
+            self._mesh.wake_all()
+
+    def poll(self, missing: Callable[[], Sequence[WorkerReceipt]], waited: float) -> None:
+        """Note that this thread is about to sleep, and take part in the proof.
+
+        Args:
+            missing: Returns what it waits for; nothing if other events can end the wait.
+            waited: The duration of the wait [s].
+        """
+        self._waits[threading.current_thread()] = missing
+        if waited < PATIENCE / 2 or self._has_raised or not is_programs_thread():
+            return
+        if (state := self._observe()) is not None:
+            self._awaited = self.expand(missing())
+            self._probe.poll(state)
+
+    def end_wait(self) -> None:
+        """Note that this thread goes on."""
+        self._waits.pop(threading.current_thread(), None)
+        self._wakeups += 1
+
+    @property
+    def is_proven(self) -> bool:
+        """Whether :meth:`check` would raise."""
+        return self._probe.verdict is not None and not self._has_raised and is_programs_thread()
+
+    def check(self) -> None:
+        """Raise a ``DeadlockError`` once, in the program, if a deadlock is proven."""
+        if self.is_proven:
+            self._has_raised = True  # the worker still has to wait in order to leave
+            line = f"{waiting(self._mesh.me.rank, self._awaited, ())}\n{self._probe.verdict}"
+            error = DeadlockError(deadlock([line], self._mesh.settings.size))
+            vars(error)["line"] = line
+            raise error
+
+    def expand(self, missing: Sequence[WorkerReceipt]) -> Sequence[WorkerReceipt]:
+        """Return the messages behind a wait that is only for non-blocking operations."""
+        me = self._mesh.me.rank
+        if not missing or any(receipt.source != me for receipt in missing):
+            return missing
+        waits = [*self._waits.values()]
+        return [receipt for wait in waits for receipt in wait() if receipt.source != me] or missing
+
+    def _observe(self) -> Idle | None:
+        """Return the state of the worker, unless anything but a new message could wake it."""
+        mesh = self._mesh
+        steps = count_steps()
+        peers = [peer for peer in mesh.peers.values() if peer.lost is None]
+        # One that has finished sends nothing more, and no receipt waits for it.
+        peers = [peer for peer in peers if not peer.has_finished]
+        if steps is None or mesh.me not in peers:
+            return None
+        if any(peer.phase is not WorkerPhase.TRAINING or peer.is_suspect for peer in peers):
+            return None
+        if any(t.name == OPERATION and t not in self._waits for t in threading.enumerate()):
+            return None
+        members = sorted(peer.rank for peer in peers)
+        for wait in self._waits.values():
+            missing = wait()
+            if not missing or not all(self._is_message(receipt, members) for receipt in missing):
+                return None
+        return Idle((self._wakeups, mesh.version), members, steps)
+
+    def _is_message(self, receipt: WorkerReceipt, members: Sequence[int]) -> bool:
+        """Return whether only a member's program completes a receipt, not a handler or a stream."""
+        is_operation = receipt.source == self._mesh.me.rank
+        is_data = receipt.convert is None and bool(receipt.label.key)
+        return is_operation or (is_data and receipt.source in members)
