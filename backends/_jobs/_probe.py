@@ -20,7 +20,7 @@ from __future__ import annotations
 import threading
 import time
 import zlib
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, final
@@ -49,11 +49,13 @@ class Idle(NamedTuple):
         epoch: Changes whenever the rank or one of its background operations has run.
         members: The ranks that can still send messages, ascending.
         steps: Its step count.
+        starts: If ranks can restart, how often each member has.
     """
 
     epoch: Hashable
     members: Sequence[int]
     steps: int
+    starts: Sequence[int] = ()
 
 
 @dataclass
@@ -61,15 +63,17 @@ class _Attempt:
     """One exchange of markers.
 
     Attributes:
+        lap: Its number, from the lowest rank.
         epoch: The one in which this rank has sent its first marker.
         sent: Number of markers that it has sent to each rank.
         received: Number of markers, by sender and path.
         steps: The step count of each sender.
     """
 
+    lap: int
     epoch: int | None = None
     sent: int = 0
-    received: dict[tuple[int, int], int] = field(default_factory=dict)
+    received: Counter[tuple[int, int]] = field(default_factory=Counter)
     steps: dict[int, int | None] = field(default_factory=dict)
 
 
@@ -106,7 +110,7 @@ class DeadlockProbe:
         self._last_lap: Note = []
         self._tried_lap: Note = []
         self._laps = 0
-        self._attempts: dict[tuple[int, int], _Attempt] = {}
+        self._attempts: dict[int, _Attempt] = {}  # the latest of each group
 
     def receive(self, source: int, note: Note, path: int = 0) -> None:
         """Keep a note until :meth:`collect`; any thread may call it."""
@@ -120,20 +124,13 @@ class DeadlockProbe:
                 self._tokens.append(fields)
             elif kind == "marker":
                 group, lap, steps = fields
-                attempt = self._find_attempt(group, lap)
-                attempt.received[source, path] = attempt.received.get((source, path), 0) + 1
-                attempt.steps[source] = steps
+                if group not in self._attempts or self._attempts[group].lap < lap:
+                    self._attempts[group] = _Attempt(lap)
+                if (attempt := self._attempts[group]).lap == lap:  # else a later one has begun
+                    attempt.received[source, path] += 1
+                    attempt.steps[source] = steps
             else:
                 (self.verdict,) = fields
-
-    def _find_attempt(self, group: int, lap: int) -> _Attempt:
-        """Return an attempt, and forget the earlier ones of its group."""
-        self._attempts = {
-            key: attempt
-            for key, attempt in self._attempts.items()
-            if key[0] != group or key[1] >= lap
-        }
-        return self._attempts.setdefault((group, lap), _Attempt())
 
     def poll(self, state: Idle | None) -> None:
         """Advance the proof, given the state after :meth:`collect`; ``None`` if it is not idle."""
@@ -147,11 +144,10 @@ class DeadlockProbe:
         if now < self._idle_since + PATIENCE:
             return
         # After a loss, ranks may disagree on the members; only those that agree work together.
-        group = zlib.crc32(repr([*state.members]).encode())
+        group = zlib.crc32(repr([*state.members, *state.starts]).encode())
         self._pass_tokens(state, group, now)
-        for (its_group, lap), attempt in self._attempts.items():
-            if its_group == group:
-                self._exchange_markers(state, attempt, ["marker", group, lap, state.steps])
+        if attempt := self._attempts.get(group):
+            self._exchange_markers(state, attempt, ["marker", group, attempt.lap, state.steps])
 
     def _pass_tokens(self, state: Idle, group: int, now: float) -> None:
         """Add this rank to the tokens that it holds; the lowest rank begins and ends each lap."""
@@ -171,7 +167,7 @@ class DeadlockProbe:
             if self._tried_lap != rows == self._last_lap and len({steps for _, steps in rows}) > 1:
                 self._tried_lap = rows
                 self._laps += 1
-                self._find_attempt(group, self._laps)
+                self._attempts[group] = _Attempt(self._laps)
             self._last_lap = rows
         if self._ring != group and now >= self._returned_at + PATIENCE:
             self._ring = group
@@ -183,7 +179,7 @@ class DeadlockProbe:
             attempt.epoch = self._epoch
         others = [rank for rank in state.members if rank != self._rank]
         if attempt.epoch != self._epoch or any(
-            attempt.received.get((rank, path), 0) < attempt.sent
+            attempt.received[rank, path] < attempt.sent
             for rank in others
             for path in range(len(self._paths))
         ):

@@ -108,7 +108,8 @@ class StallWatch:
             missing = wait()
             if not missing or not all(self._is_message(receipt, members) for receipt in missing):
                 return None
-        return Idle((self._wakeups, mesh.version), members, steps)
+        starts = [mesh.peers[rank].start for rank in members]
+        return Idle((self._wakeups, mesh.version), members, steps, starts)
 
     def _is_message(self, receipt: WorkerReceipt, members: Sequence[int]) -> bool:
         """Return whether only a member's program completes a receipt, not a handler or a stream."""

@@ -78,6 +78,16 @@ def test_a_script_without_set_device(stub_env, tmp_path, backend):
         assert waits[6] == waits[1]  # local steps do not wait for the GPU
 
 
+def test_a_rank_in_nccl_learns_that_another_has_ended_before_its_round(stub_env):
+    options = ["-n", "2", "--backend", "mpi", "--strategy", "localsgd:every=4"]
+    command = [*DECTOOL, SCRIPTS / "skips_a_step.py", *options]
+    env = ENV | stub_env | {"GLOO_SOCKET_IFNAME": "lo"}
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=470)
+    assert done.returncode != 0
+    assert "rank 1 has ended the script before a round of LocalSGD" in done.stderr, done.stderr
+    assert "rank 1 has taken 11 optimizer steps and rank 0 has taken 12" in done.stderr
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["allreduce", "diloco:every=3"])
 def test_generated_fsdp2_programs(stub_env, tmp_path, strategy):

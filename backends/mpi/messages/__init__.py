@@ -3,6 +3,7 @@
 - ``_wire``, ``_incoming``, ``_streams``: the format, and the data that follow a header.
 - ``_mailbox``, ``_receipts``: sending, and matching what arrives to the receipts that expect it.
 - ``_engine``: waiting, background operations, and the end of a run.
+- ``_stalls``: when a rank can only be woken by a message, for the proof of a deadlock.
 - ``_progress_thread``, ``_send_flusher``: the threads that call MPI while the program computes.
 - ``_objects``, ``_records``: Python objects as messages, and the values for the run's observer.
 """
