@@ -317,7 +317,8 @@ def _observe(rank: RankContext) -> Observed:
         distance = measure_consensus(comm, rank.plain_ddp)
         return observed._replace(report=observed.report._replace(consensus_distance=distance))
     counter = cast(StepCounter, get_counter())
-    observed = observed._replace(step_count=counter.count())
+    if not comm.restarts:  # its dry steps do not count for a model that it has since replaced
+        observed = observed._replace(step_count=counter.count())
     if comm.backend == "elastic":
         return _elastic.conclude(rank, observed)
     counter.compare_at_end()
