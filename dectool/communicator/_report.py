@@ -19,7 +19,7 @@ _OWN = [
         "optim",
         "_utils",
         "testing/devices",
-        "integrations/script/distributed",
+        "integrations/script",
     )
 ]
 _MANAGERS = contextlib.__file__
