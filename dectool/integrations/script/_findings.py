@@ -11,6 +11,7 @@ from itertools import islice
 from statistics import mean
 from typing import Any, NamedTuple, cast
 
+from dectool.communicator._step_counts import FIX, describe_counts
 from dectool.integrations.script._lines import THROUGH
 from dectool.integrations.script._report import RankReport
 
@@ -103,6 +104,7 @@ class Observed(NamedTuple):
         doubts: Its warnings that the strategy may not be what ran.
         steps: The result of the check of its step counts.
         models: By rank, the digests of the models: its own, and in an elastic run everyone's.
+        step_count: Its steps, with those of a loaded checkpoint, if ranks must have equal counts.
     """
 
     report: RankReport
@@ -120,6 +122,7 @@ class Observed(NamedTuple):
     doubts: Sequence[str] = ()
     steps: StepFindings = StepFindings([], {})
     models: Mapping[int, Sequence[ModelDigests]] = {}
+    step_count: int | None = None
 
 
 def findings(ranks: Sequence[Observed | None], *, in_study: bool = False) -> Iterator[str]:
@@ -135,6 +138,7 @@ def findings(ranks: Sequence[Observed | None], *, in_study: bool = False) -> Ite
         yield from dict.fromkeys(doubt for observed in alive for doubt in observed.doubts)
         yield from _find_frequent_collectives(alive)
         yield from _find_saved_replicas(ranks)
+        yield from _find_unequal_steps(ranks)
     yield from _find_shifted_rounds(alive)
     models = {rank: own for observed in alive for rank, own in observed.models.items()}
     groups = _group_peers(models)
@@ -230,6 +234,18 @@ def _find_different_ends(groups: Sequence[_Peers], in_study: bool) -> Iterator[s
         yield (
             f"the run has ended with different models on its workers: {unexplained[0]}, and the "
             "strategy does not average it; load or change it on all ranks alike"
+        )
+
+
+def _find_unequal_steps(ranks: Sequence[Observed | None]) -> Iterator[str]:
+    """Yield a warning if step counts differ, though by too little to make a rank wait."""
+    alive = {rank: observed for rank, observed in enumerate(ranks) if observed}
+    difference = describe_counts({rank: observed.step_count for rank, observed in alive.items()})
+    # Counts may also differ because only some ranks have loaded a checkpoint.
+    if difference and len({observed.report.steps for observed in alive.values()}) > 1:
+        yield (
+            f"{difference}; after a skipped step, the strategy combines models from different "
+            f"iterations, and a longer run can deadlock. {FIX}"
         )
 
 

@@ -12,3 +12,5 @@
 
 ``_mixing.py`` describes the classes of mixing matrices, and ``_proof.py`` is the result.
 """
+
+__all__: list[str] = []

@@ -13,6 +13,8 @@ parameters between workers in every step; otherwise the run stops, or warns if i
 
 from dectool.integrations.script.updates import _collectives, _optimizers, _reduction, _traffic
 
+__all__ = ["install"]
+
 
 def install() -> None:
     """Patch PyTorch for a script that runs with a strategy."""
