@@ -178,6 +178,19 @@ DDP_CLASS = Patch(
     "Trains with the strategy, through dectool's wrapper.",
     "`--strategy`",
 )
+REPLICATE = Patch(
+    (
+        *_name_all(
+            "torch.distributed._composable.replicate._ReplicateState",
+            "record_init_args forward_pre_hook forward_post_hook",
+        ),
+        "torch.distributed._composable.replicate.DDP.register_comm_hook",
+        "torch.distributed._composable.replicate_with_fsdp.replicate",
+    ),
+    "Trains a module that `replicate` has made data parallel with the strategy.",
+    "`--strategy`",
+    may_be_absent=True,
+)
 TOKEN_COUNTS = Patch(
     ("transformers.trainer.Trainer.__init__",),
     "Turns off `average_tokens_across_devices`, which would synchronize all ranks in every step, "

@@ -273,6 +273,42 @@ def ignored_by_ddp(module: torch.nn.Module) -> set[str]:
     return {name.removeprefix(".") for name in names}
 
 
+@contextlib.contextmanager
+def ignoring_in_ddp(module: torch.nn.Module, names: list[str]) -> Iterator[None]:
+    """Make a wrapper that is created in the block leave exactly these tensors alone."""
+    key = "_ddp_params_and_buffers_to_ignore"
+    previous = vars(module).get(key)
+    vars(module)[key] = names
+    try:
+        yield
+    finally:
+        del vars(module)[key]
+        if previous is not None:
+            vars(module)[key] = previous
+
+
+def replace_replicate_state(source: Any, create: Callable[..., Any]) -> None:
+    """Make the hooks of ``replicate()`` call an object instead of PyTorch's wrapper.
+
+    Args:
+        source: The module ``torch.distributed._composable.replicate``.
+        create: Takes the module, the ignored modules and a dict of the other arguments. Its result
+            has the methods ``before_forward`` and ``after_forward``.
+    """
+
+    def record_init_args(state: Any, module: Any, ignored_modules: Any, **options: Any) -> None:
+        state.training = create(module, ignored_modules, options)
+
+    def forward_pre_hook(state: Any, module: Any, inputs: Any, keywords: Any) -> Any:
+        return state.training.before_forward(inputs, keywords, synchronized=not state._no_sync)
+
+    def forward_post_hook(state: Any, module: Any, inputs: Any, output: Any) -> None:
+        state.training.after_forward()
+
+    for method in (record_init_args, forward_pre_hook, forward_post_hook):
+        _script_patches.REPLICATE.set(source._ReplicateState, method.__name__, method)
+
+
 def read_reducer_times(wrapper: Any) -> list[int]:
     """Return when each gradient reached DDP's reducer in the last pass that it has averaged."""
     return list(wrapper.reducer.get_backward_stats())

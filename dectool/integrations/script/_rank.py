@@ -117,12 +117,13 @@ def _patch_torch(options: Options, own_group: bool) -> None:
     if options.cuda_is_cpu:
         gpu.install()
     if options.strategy is not None:
-        from dectool.integrations.script import _plain_ddp, _sharding
+        from dectool.integrations.script import _plain_ddp, _replicate, _sharding
 
         if options.keeps_ddp:
             _plain_ddp.install()
         else:
             _training.replace_ddp()
+            _replicate.install()
         _sharding.install()
     if options.simulated:
         _loaders.install()

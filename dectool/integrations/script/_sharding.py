@@ -21,7 +21,7 @@ from dectool._utils import _torch_compat
 from dectool._utils._script_patches import DEEPSPEED, FSDP, FSDP_DIVIDE_FACTOR
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError, UnsupportedOperation
-from dectool.integrations.script import _state
+from dectool.integrations.script import _replicate, _state
 from dectool.optim._ddp._sharded import ShardedTraining
 from dectool.optim._engine._workers import divide
 from dectool.topology import Schedule, Topology
@@ -133,8 +133,8 @@ class _Sharding:
         setter = next(name for name in names if hasattr(kind, name))
         set_factor = getattr(kind, setter)
 
-        @functools.wraps(shard)
-        def fully_shard(
+        def apply(
+            shard: Any,
             module: torch.nn.Module | list[torch.nn.Module],
             *,
             mesh: DeviceMesh | None = None,
@@ -158,6 +158,15 @@ class _Sharding:
                 if worker_mesh.size() == 1:
                     self._unsharded.add(sharded)
             return result
+
+        @functools.wraps(shard)
+        def fully_shard(*args: Any, **named: Any) -> object:
+            return apply(shard, *args, **named)
+
+        when_imported(
+            "torch.distributed._composable.replicate_with_fsdp",
+            lambda source: _replicate.divide_into_workers(source, apply),
+        )
 
         @FSDP_DIVIDE_FACTOR.replace(kind, setter)
         def set_gradient_divide_factor(module: Any, factor: float) -> None:

@@ -190,7 +190,7 @@ class _StepTracker:
             _check_framework(rank)
             # Local steps may be a warm-up or a search for the learning rate, before the wrapper.
             local = dist.is_initialized() and sum(rank.calls.values()) < _TRIAL_STEPS
-            if not (local and is_in_source(r"\b(DistributedDataParallel|DDP)\(")):
+            if not (local and is_in_source(r"\b(DistributedDataParallel|DDP|replicate)\(")):
                 check_strategy(rank, f"took {_TRIAL_STEPS} optimizer steps without")
 
 

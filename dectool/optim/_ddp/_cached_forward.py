@@ -140,10 +140,15 @@ class CachedForward:
     """Returns what a module has returned before, in the shapes that it would have now.
 
     The results of dry steps are not used, and a rank that computed them would never catch up.
+
+    Args:
+        module: The module.
+        compute: Computes its output; default: the module itself.
     """
 
-    def __init__(self, module: torch.nn.Module) -> None:
+    def __init__(self, module: torch.nn.Module, compute: Callable[..., Any] | None = None) -> None:
         self._module = module
+        self._compute = module if compute is None else compute
         self._examples: dict[str, list[_CachedOutput]] = {}
         self._zeros: dict[Tensor, tuple[Tensor, int]] = {}
 
@@ -204,7 +209,7 @@ class CachedForward:
             example = None if shapes is None else examples[-1]
         if example is not None:
             return self._replay_example(example, shapes, sources)
-        output = self._module(*inputs, **keywords)
+        output = self._compute(*inputs, **keywords)
         if sum(map(len, self._examples.values())) < _MAX_OUTPUTS:
             try:
                 self._examples[key] = [*examples, self._record_example(output, sizes)]

@@ -123,8 +123,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         self.require_backward_grad_sync = True
         self.require_forward_param_sync = True
         self._strategy = as_strategy(strategy)
-        self.process_group = options.pop("process_group", None)
-        self._comm: Communicator | None = _select_communicator(comm, self.process_group)
+        self.process_group = select_group(options)
+        self._comm: Communicator | None = select_communicator(comm, self.process_group)
         self.broadcast_buffers = broadcast_buffers is not False
         self._shares_buffers = (
             options.pop("forward_sync_buffers", None) is not False and self.broadcast_buffers
@@ -371,7 +371,21 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         )
 
 
-def _select_communicator(comm: Communicator | None, group: Any) -> Communicator:
+def select_group(options: dict[str, Any]) -> Any:
+    """Remove ``process_group`` and ``device_mesh`` from some arguments; return their group."""
+    group = options.pop("process_group", None)
+    mesh = options.pop("device_mesh", None)
+    if mesh is None:
+        return group
+    if group is not None or mesh.ndim != 1:
+        raise ArgumentError(
+            f"DistributedDataParallel got device_mesh={mesh} and process_group={group}; pass "
+            "either a mesh of one dimension or a group"
+        )
+    return mesh.get_group()
+
+
+def select_communicator(comm: Communicator | None, group: Any) -> Communicator:
     """Return the communicator of a process group, else ``comm``, else the script's."""
     if comm is None and _ambient.script is None:
         raise ArgumentError(

@@ -1,0 +1,30 @@
+"""A module that ``replicate`` makes data parallel takes a strategy, as the DDP class does."""
+
+import re
+
+import pytest
+
+from tests.integrations.launch import DECTOOL, SCRIPTS, call
+
+pytestmark = pytest.mark.slow
+
+
+def run(folder, *options):
+    folder.mkdir(exist_ok=True)
+    script = SCRIPTS / "replicated.py"
+    output = call(*DECTOOL, script, "-n", 2, "--cuda-is-cpu", *options, "--", folder, preload=True)
+    return sorted(re.findall(r"rank \d ends at (\S+), differs: (True|False)", output))
+
+
+def test_it_trains_and_resumes_as_the_class_does(tmp_path):
+    ends = run(tmp_path, "--strategy=diloco:every=3")
+    assert [differs for _, differs in ends] == ["True", "True"]  # a step after the second round
+
+
+@pytest.mark.rotating
+@pytest.mark.processes
+@pytest.mark.parametrize("options", [["--strategy=allreduce"], ["--strategy=ddp", "--backend=mpi"]])
+def test_an_average_of_the_gradients_equals_pytorchs(tmp_path, options):
+    expected = run(tmp_path / "plain")
+    assert [differs for _, differs in expected] == ["False", "False"]
+    assert run(tmp_path / "strategy", *options) == expected
