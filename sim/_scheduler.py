@@ -39,6 +39,9 @@ _MOST_POLLS = 10_000
 _LAST = simpy.events.EventPriority(2)
 """Priority of an event that follows all others of its time, also those scheduled later."""
 
+_AFTER_ALL = simpy.events.EventPriority(3)
+"""The priority of an event that follows even those."""
+
 
 class Scheduler:
     """Runs the programs of all ranks and their background tasks.
@@ -68,6 +71,8 @@ class Scheduler:
         self._closed = False
         self._latest: CallbackEvent | None = None
         self._latest_at = 0.0
+        self._aside: list[Any] = []
+        self._recalls = False
         self._hub, self._thread = greenlet.getcurrent(), get_ident()
 
     # -- running -----------------------------------------------------------------------------------
@@ -287,6 +292,32 @@ class Scheduler:
         delay = max(0.0, task.clock - self.env.now)
         self.env.schedule(CallbackEvent(self.env, [task.resume]), _LAST, delay)
         self._suspend(task)
+
+    def stand_aside(self, task: Task) -> None:
+        """Suspend the running greenlet of a task's rank, even past its clock, which stays.
+
+        It resumes after the events of the present instant; if it stands aside again, after those
+        of the next.
+        """
+        self._aside.append(greenlet.getcurrent())
+        if not self._recalls:
+            self._recall_after(0.0)
+        self._suspend(task)
+
+    def _recall_after(self, delay: float) -> None:
+        # One event for all, or each would take the other's for the next one, and time would stop.
+        self._recalls = True
+        self.env.schedule(CallbackEvent(self.env, [self._recall]), _AFTER_ALL, delay)
+
+    def _recall(self, event: object) -> None:
+        lines = self._aside
+        self._aside = []
+        for line in lines:
+            line.switch(event)
+        self._recalls = False
+        if self._aside:
+            delay = self.env.peek() - self.env.now
+            self._recall_after(delay if delay < float("inf") else 0.0)
 
     def elapse(self, task: Task, seconds: float, kind: str) -> None:
         """Advance a task's clock."""

@@ -94,6 +94,10 @@ class RemoteClock(CollectiveClock):
         if self.stopwatch.times_host and self._is_predicted() and self._peer.state.is_exact:
             self.now()
 
+    def note_waiting_thread(self) -> None:
+        """Let other ranks run if the program is blocked; a thread calls it while it needs them."""
+        self._peer.report_stall()
+
     def charge(self) -> float:
         """Pause the stopwatch, add its time to the clock with the next message, and return it."""
         if seconds := self.stopwatch.collect():

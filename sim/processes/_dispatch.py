@@ -2,7 +2,8 @@
 
 The invariant: the simulator executes the ranks' calls in an order that depends only on simulated
 time. Messages that arrive early wait in an inbox, so the number of cores and the speed of a process
-change neither results nor times.
+change neither results nor times. The exception is a *stalled* program, which waits for a thread of
+its own that needs other ranks: those go first, while its clock stands still.
 """
 
 from __future__ import annotations
@@ -48,8 +49,11 @@ class Dispatcher:
                 self._queue[peer] = None
             else:
                 self._start(peer)
-        while self._queue and len(self._running.get_map()) < self._cores:
+        while self._queue and self._count_computing() < self._cores:
             self._start(self._queue.popitem(last=False)[0])
+
+    def _count_computing(self) -> int:
+        return sum(not key.data.is_stalled for key in self._running.get_map().values())
 
     def _start(self, peer: SimulatorPeer) -> None:
         try:
@@ -73,6 +77,13 @@ class Dispatcher:
             if not key.data.read():
                 self._running.unregister(key.fileobj)
                 self.deliver(key.data)
+            elif key.data.is_stalled:  # its core is free
+                self.deliver(key.data)
+
+    def drain(self, peer: SimulatorPeer) -> None:
+        """Read the messages that a running process has already sent."""
+        while peer.is_running and peer.connection.poll():
+            self.receive(peer)
 
 
 @final
@@ -88,6 +99,8 @@ class SimulatorPeer(Endpoint):
         main: The conversation of the rank's program.
         describe_clock: Returns what each message tells the process about that program's clock.
         give_way: Suspends that program until all other events up to its clock have happened.
+        stand_aside: Suspends the rank's running task until the next events have happened.
+        is_stalled: Whether its latest message has said so.
         outbox: Messages not yet sent, each with whether the process needs a core for it.
         unread: Number of messages in the inboxes.
     """
@@ -99,6 +112,9 @@ class SimulatorPeer(Endpoint):
         self.main = self.unread = 0
         self.describe_clock: Callable[[], ClockState] = ClockState
         self.give_way: Callable[[], None] = lambda: None
+        self.stand_aside: Callable[[], None] = lambda: None
+        self.is_stalled = False
+        self._stall: Header | None = None
         self.outbox: deque[tuple[bytes, bool]] = deque()
         self.output = OutputRelay()
         self.is_running = self.is_closed = self._overlaps = False
@@ -117,8 +133,11 @@ class SimulatorPeer(Endpoint):
             self.is_running, self.is_closed = False, True
         else:
             header = Header(*create_unpickler(file, "parent or child").load())
-            self._inboxes[header.conversation].append((header, file))
-            self.unread += 1
+            self.is_stalled = header.is_stalled
+            self._stall = header if header.is_stalled else None
+            if header.told or not header.is_stalled:
+                self._inboxes[header.conversation].append((header, file))
+                self.unread += 1
             self.is_running = not header.waits
         return self.is_running
 
@@ -157,7 +176,15 @@ class SimulatorPeer(Endpoint):
         while conversation not in self._inboxes:
             if self.is_closed:
                 raise ConnectionClosed
-            self._dispatcher.receive(self)
+            if self._stall is None:
+                self._dispatcher.receive(self)
+                continue
+            if not self.unread:
+                self.output.copy(self._stall.output)
+            self.stand_aside()
+            # The thread may have got its message meanwhile, so only a later report counts.
+            self._dispatcher.drain(self)
+            self._stall = None
         message = (inbox := self._inboxes[conversation]).popleft()
         if not inbox:
             del self._inboxes[conversation]

@@ -12,6 +12,9 @@ import io
 import itertools
 import os
 import pickle
+import sys
+import threading
+import time
 import traceback
 from collections.abc import Callable
 from multiprocessing.connection import Connection
@@ -25,6 +28,12 @@ from dectool._utils._unpickling import create_unpickler, unpickle
 from dectool.errors import BackendError
 from dectool.sim.processes._output import Files, OutputFiles
 from dectool.sim.processes._stopwatch import Stopwatch
+
+_UNMOVED = 2.0
+"""Time at one instruction after which a program counts as blocked, as it may be in a lock [s]."""
+
+_SILENT = 30.0
+"""Time without a message after which a program counts as polling in a loop of its own [s]."""
 
 
 class ClockState(NamedTuple):
@@ -49,6 +58,7 @@ class Header(NamedTuple):
         waits: Whether a call or a result follows these, after which the process waits.
         overlaps: Whether other ranks may run while this one computes.
         released: Keys of the simulator's objects that the process has dropped.
+        is_stalled: Whether the program waits for a thread of its process that needs other ranks.
     """
 
     conversation: int
@@ -57,6 +67,7 @@ class Header(NamedTuple):
     overlaps: bool
     output: Files
     released: list[int]
+    is_stalled: bool = False
 
 
 @final
@@ -205,6 +216,12 @@ class RankPeer(Endpoint):
         self._told: list[tuple[int | None, Callable[..., Any], tuple[Any, ...]]] = []
         self._promises = itertools.count(-1, -1)  # the simulator's own keys are not negative
         self._pid = os.getpid()
+        self._thread = threading.get_ident()
+        self._writing = threading.RLock()
+        self._runs_since: float | None = None
+        self._place: object = None
+        self._moved_at = 0.0
+        self._seen_at = 0.0
 
     def serve(self) -> None:
         """Answer calls until the simulator closes the connection."""
@@ -220,17 +237,44 @@ class RankPeer(Endpoint):
     def tell(self, function: Callable[..., Any], *args: Any) -> None:
         """Add a call to the next message; the arguments must not change until then."""
         self._check_process()
-        self._told.append((None, function, args))
+        with self._writing:
+            self._told.append((None, function, args))
 
     def promise(self, function: Callable[..., Any], *args: Any) -> Proxy:
         """Tell a call, and return the object that it will return."""
         self._check_process()
-        self._told.append((key := next(self._promises), function, args))
+        with self._writing:
+            self._told.append((key := next(self._promises), function, args))
         return Proxy(self, key)
 
     def flush(self) -> None:
         """Send the calls that were told."""
         self._write(self._current, None)
+
+    def report_stall(self) -> None:
+        """Tell the simulator if the program is blocked; call it from a thread that needs a peer.
+
+        The simulator would wait for the program, which waits for that thread. Each report lets it
+        go on with other ranks for one instant of simulated time.
+        """
+        with self._writing:
+            frame = sys._current_frames().get(self._thread)
+            if frame is None or (since := self._runs_since) is None:
+                return
+            now = time.monotonic()
+            unseen = now - self._seen_at
+            self._seen_at = now
+            if (place := (since, id(frame), frame.f_lasti)) != self._place:
+                self._place = place
+                self._moved_at = now
+                if now - since < _SILENT:
+                    return
+            elif frame.f_globals is vars(threading) or now - self._moved_at > _UNMOVED:
+                self.stopwatch.exclude(unseen)
+            else:
+                return
+            # Other ranks may need what the program has told, such as its last send.
+            self._transmit(self._current, None, is_stalled=True)
 
     def _check_process(self) -> None:
         if os.getpid() != self._pid:
@@ -244,13 +288,21 @@ class RankPeer(Endpoint):
 
     def _write(self, conversation: int, last: tuple[str, Any] | None) -> None:
         self._check_process()
-        self.stopwatch.pause()
+        with self._writing:
+            self.stopwatch.pause()
+            self._transmit(conversation, last)
+            self._runs_since = time.monotonic() if last is None else None
+
+    def _transmit(
+        self, conversation: int, last: tuple[str, Any] | None, *, is_stalled: bool = False
+    ) -> None:
         body, count = io.BytesIO(), len(self._told)
         for record in self._told if last is None else [*self._told, last]:
             self._dump(record, body)
         self._told.clear()  # only now, so that they survive a last record that cannot be pickled
-        output, released = self.output.measure(), self._take_released()
-        header = conversation, count, last is not None, self.overlaps, output, released
+        output = self.output.measure()
+        released = [] if is_stalled else self._take_released()
+        header = conversation, count, last is not None, self.overlaps, output, released, is_stalled
         try:
             self.connection.send_bytes(pickle.dumps(header) + body.getbuffer())
         except OSError:
@@ -267,6 +319,7 @@ class RankPeer(Endpoint):
             self.state = ClockState(*state)
         for key in create_unpickler(file, "parent or child").load():
             del self._objects[key]
+        self._runs_since = time.monotonic()
         self.stopwatch.resume()
         return conversation, kind, content
 

@@ -257,6 +257,7 @@ class _RankProxy:
             return describe_clock(ops)
 
         peer.describe_clock, peer.give_way = describe, partial(ops.engine.give_way, ops.task)
+        peer.stand_aside = partial(ops.engine.stand_aside, ops.task)
         conversation = peer.main = peer.conversation()
 
         def __deadlock_whereabouts__() -> Any:  # noqa: N807 (read by the deadlock report)

@@ -97,6 +97,11 @@ class Stopwatch:
             self.measured = measured
             self.resume()
 
+    def exclude(self, seconds: float) -> None:
+        """Leave out a real time [s] for which the program was blocked; any thread may call it."""
+        if self.times_host and (since := self._since) is not None:
+            self._since = min(since + seconds, self.read())
+
     def peek(self) -> float:
         """Return the time owed until now [s]; any thread may call it."""
         owed, since = self.owed, self._since

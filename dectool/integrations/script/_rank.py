@@ -264,6 +264,7 @@ def _run(options: Options) -> None:
         from dectool.integrations.script import _spawn, distributed
 
         distributed.finish_collectives()
+        distributed.finish_helpers()
         _spawn.dismiss()
 
 

@@ -19,19 +19,21 @@ from torch import Tensor
 from dectool._utils._tensors import find_tensors
 from dectool._utils._torch_compat import at_end_of_backward, in_backward_node
 from dectool.communicator import Communicator, Request, _surviving
-from dectool.communicator.operations._survivors import Fallible
-from dectool.errors import ArgumentError, UnsupportedOperation
+from dectool.errors import ArgumentError
 from dectool.integrations.script import _clock, _state
 from dectool.integrations.script._lines import calling_line
-from dectool.integrations.script.distributed._messages import AnySource, PostedReceives
+from dectool.integrations.script.distributed._messages import AnySource, open_mailboxes
 from dectool.integrations.script.distributed._reductions import BITWISE, parse_reduction
 from dectool.integrations.script.distributed._replay import CollectiveRecord
+from dectool.integrations.script.distributed._threads import is_helper
 from dectool.integrations.script.distributed._work import (
     AsyncOperation,
     ScriptWork,
+    check_all_ranks_stay,
     count_time,
     finish_collectives,
     in_flight,
+    run_in_helper,
 )
 
 NAME = "dectool"
@@ -39,17 +41,6 @@ NAME = "dectool"
 _T = TypeVar("_T")
 _Tensors = Sequence[Tensor]
 _Lists = Sequence[_Tensors]
-
-
-def _check_all_ranks_stay(comm: Communicator) -> None:
-    """Raise if ranks may be lost, which PyTorch's own gradient all-reduce cannot survive."""
-    ops = comm._operations
-    if isinstance(ops, Fallible) and ops.survives and ops.can_shrink:
-        raise UnsupportedOperation(
-            "PyTorch's DistributedDataParallel divides gradients by the world size and cannot take "
-            "a rank back, so it does not survive these faults; pass --strategy allreduce, or "
-            "--missing error"
-        )
 
 
 def _operation(
@@ -64,6 +55,8 @@ def _operation(
     def call(group: ScriptProcessGroup, *args: object, **named: object) -> ScriptWork:
         rank = _state.current()
         name = method.__name__
+        if is_helper():
+            return run_in_helper(name, lambda: method(group, *args, **named), group, collective)
         tensors = find_tensors(args)
         # PyTorch passes the options last, or by keyword; without them, the caller waits itself.
         waits = collective and not getattr(named.get("opts", args[-1:] and args[-1]), "asyncOp", 1)
@@ -71,7 +64,7 @@ def _operation(
         finish_collectives(lambda work: work.writes(tensors))
         if overlaps and name == "allreduce":
             name = _state.GRADIENTS
-            _check_all_ranks_stay(group.comm)
+            check_all_ranks_stay(group.comm)
             if rank.sent_in_pass is not None:
                 rank.sent_in_pass(sum(x.numel() * x.element_size() for x in tensors))
         elif _clock.active is not None:
@@ -105,23 +98,19 @@ class ScriptProcessGroup(dist.ProcessGroup):
     Args:
         about: PyTorch's description of the group.
         opts: Ignored.
-
-    Attributes:
-        comm: The group's communicator.
     """
 
     def __init__(self, about: Any, opts: object = None) -> None:
         super().__init__(about.group_rank, about.group_size)  # type: ignore[call-arg]
-        world = _state.current().comm
-        ops = world._operations
         self._name = str(about.group_id)
         self._store = about.store
-        members = about.global_ranks_in_group or range(about.group_size)
-        # Names start over when the script initializes torch.distributed again.
-        number = ops.count(f"torch {self._name}")
-        self.comm = world._group(ops.subgroup(members, (*ops.context, "torch", self._name, number)))
-        self._receives = PostedReceives(self.comm)
+        self._mailboxes = open_mailboxes(about)
         self._coalesced_from: list[ScriptWork] = []
+
+    @property
+    def comm(self) -> Communicator:
+        """The group's communicator for the calling thread."""
+        return self._mailboxes[is_helper()].comm
 
     @property
     def group_name(self) -> Any:
@@ -386,12 +375,9 @@ class ScriptProcessGroup(dist.ProcessGroup):
 
         if self.comm._operations.survives:
             return AsyncOperation(outputs, [self._start(work, *others.values())], finish)
-        request = self._direct.iexchange(others, [source for source in senders if source != me])
+        direct = self._mailboxes[is_helper()].direct
+        request = direct.iexchange(others, [source for source in senders if source != me])
         return AsyncOperation(outputs, [request], finish)
-
-    @functools.cached_property
-    def _direct(self) -> Communicator:
-        return self.comm._dup("direct")
 
     @_operation
     def gather(self, outputs: _Lists, inputs: _Tensors, opts: dist.GatherOptions) -> AsyncOperation:
@@ -475,18 +461,19 @@ class ScriptProcessGroup(dist.ProcessGroup):
     @_message
     def recv(self, tensors: _Tensors, source: int, tag: int = 0) -> AsyncOperation:
         """Start to receive a tensor, so that two ranks can both receive before they send."""
-        return AsyncOperation(tensors, [self._receives.claim(source, tag)])
+        return AsyncOperation(tensors, [self._mailboxes[is_helper()].claim(source, tag)])
 
     @_message
     def recv_anysource(self, tensors: _Tensors, tag: int = 0) -> AsyncOperation:
         """Start to receive a tensor from the rank whose message arrives first."""
-        return AsyncOperation(tensors, [AnySource(self._receives, tag)])
+        return AsyncOperation(tensors, [AnySource(self._mailboxes[is_helper()], tag)])
 
     def _start_coalescing(self, device: torch.device) -> None:
         self._coalesced_from = list(in_flight)
 
     def _end_coalescing(self, device: torch.device) -> ScriptWork:
-        works = [work for work in in_flight if work not in self._coalesced_from]
+        started = [] if is_helper() else in_flight  # a helper's collectives are complete
+        works = [work for work in started if work not in self._coalesced_from]
         self._coalesced_from = []
         return ScriptWork(AsyncOperation([], works, lambda results: []), None, self)
 

@@ -6,31 +6,54 @@ has no receive from any source, so one is posted for each; those left over serve
 
 from __future__ import annotations
 
+import functools
 from collections import defaultdict, deque
-from typing import final
+from typing import Any, final
 
 from torch import Tensor
 
 from dectool._runtime._init import TIMEOUT
 from dectool.communicator import Communicator, Request
 from dectool.errors import DeadlockError
-from dectool.integrations.script import _clock
+from dectool.integrations.script import _clock, _state
+from dectool.integrations.script.distributed import _threads
 
 _Receive = Request[Tensor]
 
 
 @final
-class PostedReceives:
-    """The receives of a group that are posted, and that no call of the script has claimed."""
+class Mailbox:
+    """A group's communicator, and its posted receives that no call of the script has claimed."""
 
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm
         self.posted: defaultdict[tuple[int, int], deque[_Receive]] = defaultdict(deque)
 
+    @functools.cached_property
+    def direct(self) -> Communicator:
+        """A duplicate for the collectives that consist of direct messages."""
+        return self.comm._dup("direct")
+
     def claim(self, source: int, tag: int) -> _Receive:
-        """Return the oldest of them, or a new one."""
+        """Return the oldest posted receive, or a new one."""
         posted = self.posted[source, tag]
         return posted.popleft() if posted else self.comm.irecv(source, tag)
+
+
+def open_mailboxes(about: Any) -> tuple[Mailbox, Mailbox]:
+    """Return the mailboxes of the main thread and of all others, given PyTorch's description."""
+    world = _state.current().comm
+    ops = world._operations
+    name = str(about.group_id)
+    members = about.global_ranks_in_group or range(about.group_size)
+    # Names start over when the script initializes torch.distributed again.
+    number = ops.count(f"torch {name}")
+    main = world._group(ops.subgroup(members, (*ops.context, "torch", name, number)))
+    # Disjoint groups may have one name.
+    key = f"{name}/{number}/{members[0]}"
+    timeout = about.timeout.total_seconds()
+    helpers = _threads.create_communicator(about.group_rank, members, key, timeout)
+    return Mailbox(main), Mailbox(helpers)
 
 
 @final
@@ -43,7 +66,7 @@ class AnySource:
 
     _request: _Receive
 
-    def __init__(self, receives: PostedReceives, tag: int) -> None:
+    def __init__(self, receives: Mailbox, tag: int) -> None:
         self._receives = receives
         self._tag = tag
         self.source: int | None = None

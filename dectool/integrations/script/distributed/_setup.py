@@ -22,7 +22,7 @@ from dectool.backends.devices import has_device
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _plain_ddp, _state
 from dectool.integrations.script._lines import package
-from dectool.integrations.script.distributed import _objects, _store
+from dectool.integrations.script.distributed import _objects, _store, _threads
 from dectool.integrations.script.distributed._group import NAME, ScriptProcessGroup
 from dectool.integrations.script.distributed._work import finish_collectives
 
@@ -76,6 +76,7 @@ def install(options: _state.Options) -> None:
         _check_ranks(arguments)
         comm = _state.current().comm
         generation += 1
+        _threads.note_initialization()
         # A script that initializes again must not find the keys of its earlier group.
         store = _store.ScriptStore(f"world {generation}", arguments.get("timeout"))
         if options.keeps_ddp:

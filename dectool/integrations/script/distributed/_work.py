@@ -17,7 +17,15 @@ from torch import Tensor
 from torch.futures import Future
 
 from dectool._utils._torch_compat import in_backward_node
+from dectool.communicator import Communicator
+from dectool.communicator.operations._survivors import Fallible
+from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _clock, _state
+from dectool.integrations.script.distributed._threads import (
+    admit_helper,
+    describe_caller,
+    is_helper,
+)
 
 if TYPE_CHECKING:
     from dectool.integrations.script.distributed._messages import AnySource
@@ -63,9 +71,34 @@ def count_time(site: tuple[str, str]) -> Iterator[None]:
 
 
 def finish_collectives(chosen: Callable[[ScriptWork], bool] = lambda work: True) -> None:
-    """Wait for the collectives in flight, or for some of them."""
+    """Wait for the main thread's collectives in flight, or some; nothing in another thread."""
+    if not in_flight or is_helper():
+        return
     while (work := next(filter(chosen, in_flight), None)) is not None:
         work.wait()
+
+
+def check_all_ranks_stay(comm: Communicator) -> None:
+    """Raise if ranks may be lost, which PyTorch's own gradient all-reduce cannot survive."""
+    ops = comm._operations
+    if isinstance(ops, Fallible) and ops.survives and ops.can_shrink:
+        raise UnsupportedOperation(
+            "PyTorch's DistributedDataParallel divides gradients by the world size and cannot take "
+            "a rank back, so it does not survive these faults; pass --strategy allreduce, or "
+            "--missing error"
+        )
+
+
+def run_in_helper(
+    name: str, start: Callable[[], AsyncOperation], group: dist.ProcessGroup, collective: bool
+) -> ScriptWork:
+    """Start an operation of another thread than the main one; a collective also ends here."""
+    admit_helper(name)
+    with torch.no_grad():
+        work = ScriptWork(start(), None, group)
+    if collective:
+        work.wait()
+    return work
 
 
 def _span(x: Tensor) -> range:
@@ -82,7 +115,7 @@ class ScriptWork(dist.Work):
 
     Args:
         started: The operation.
-        site: Its name and the line that has called it; ``None`` if it only waits for others.
+        site: Its name and the line that has called it; ``None`` if it is not timed.
         group: Its process group.
     """
 
@@ -95,6 +128,15 @@ class ScriptWork(dist.Work):
         self._site = site
         self._future: _Future | None = None
         self._done = False
+        self._is_helpers = is_helper()
+
+    def _check_thread(self) -> None:
+        if is_helper() != self._is_helpers:
+            starter = "another" if self._is_helpers else "the main"
+            raise UnsupportedOperation(
+                f"{describe_caller()} waits for an operation that {starter} thread has started; "
+                "wait for it in the thread that starts it"
+            )
 
     def writes(self, tensors: Sequence[Tensor]) -> bool:
         """Return whether the outputs overlap one of some tensors."""
@@ -109,12 +151,14 @@ class ScriptWork(dist.Work):
         """Block until the outputs are written."""
         if self._done:
             return True
+        self._check_thread()
         self._done = True
-        in_flight[:] = [work for work in in_flight if work is not self]
         outputs, requests, finish = self._started
-        # A backward pass lets its own time elapse, in step with the gradients that it sends.
-        if _clock.active is not None and not (self._site and _state.GRADIENTS in self._site):
-            _clock.active.settle()
+        if not self._is_helpers:
+            in_flight[:] = [work for work in in_flight if work is not self]
+            # A backward pass lets its own time elapse, in step with the gradients that it sends.
+            if _clock.active is not None and not (self._site and _state.GRADIENTS in self._site):
+                _clock.active.settle()
         with count_time(self._site) if self._site else nullcontext(), torch.no_grad():
             values = finish([request.wait() for request in requests])
             for output, value in zip(outputs, values, strict=True):
@@ -132,9 +176,10 @@ class ScriptWork(dist.Work):
 
     def is_completed(self) -> bool:
         """Return whether the outputs are written, without blocking."""
-        return self._done or (
-            all(request.test() for request in self._started.requests) and self.wait()
-        )
+        if self._done:
+            return True
+        self._check_thread()
+        return all(request.test() for request in self._started.requests) and self.wait()
 
     test = is_completed
 

@@ -1,0 +1,225 @@
+"""Serves the calls of ``torch.distributed`` that a script makes in its other threads.
+
+A rank's communicator belongs to one thread, and so does its simulated clock. So each group has a
+second communicator for all other threads, whose messages pass through the job's store. They take
+no simulated time, are not counted, and never match a call of the main thread.
+"""
+
+from __future__ import annotations
+
+import pickle
+import sys
+import threading
+import time
+import warnings
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar, Self, cast, final
+
+from dectool._utils._unpickling import unpickle
+from dectool.communicator import ByMessages, Channel, Clock, Communicator, Message, Pending
+from dectool.errors import DeadlockError, UnsupportedOperation
+from dectool.integrations.script import _clock, _state
+from dectool.integrations.script._lines import calling_line
+from dectool.integrations.script.distributed import _store
+
+_POLLS = 1e-3, 0.02
+"""Shortest and longest time between two looks at the store [s]."""
+
+_PATIENCE = 30.0
+"""Real time after which a thread warns that it is still waiting [s]."""
+
+_RULE = (
+    "a call in another thread matches only calls in other threads, so every rank of the group must "
+    "make it outside its main thread"
+)
+
+_initializers: set[threading.Thread] = set()
+_callers: set[threading.Thread] = set()
+"""The helpers that have communicated, and may still be running."""
+
+
+def note_initialization() -> None:
+    """Let the thread that creates the world use the rank's communicator, as the main one does."""
+    _initializers.add(threading.current_thread())
+
+
+def is_helper() -> bool:
+    """Return whether the calling thread is one that the script has started beside its training."""
+    thread = threading.current_thread()
+    if thread is threading.main_thread() or thread in _initializers:
+        return False
+    # On a GPU, a backward pass runs in a thread of autograd, while the main thread waits for it.
+    return type(thread).__name__ != "_DummyThread" or _clock.active is not None
+
+
+def describe_caller() -> str:
+    """Return the rank, the thread and the script's line, for a message."""
+    name = threading.current_thread().name
+    return f"thread {name!r} of rank {_state.current().comm.rank} ({calling_line()})"
+
+
+def finish_helpers() -> None:
+    """Wait for the work that Python would wait for at exit, such as that of ``async_save``."""
+    idle_looks = 0
+    # A pool's thread looks idle for a moment between two tasks.
+    while _initializers and idle_looks < 2:
+        threads = [t for t in threading.enumerate() if not (t.daemon or t in _initializers)]
+        if threads in ([], [threading.main_thread()]):
+            return
+        idle_looks = 0 if any(map(_may_communicate, threads)) else idle_looks + 1
+        with _clock.pause_timing():
+            threading.Event().wait(_POLLS[1])
+
+
+def _may_communicate(thread: threading.Thread) -> bool:
+    """Return whether a thread runs a task of a pool, or is no pool's and has communicated."""
+    frame = sys._current_frames().get(thread.ident or 0)
+    depth = 0
+    while frame is not None:
+        if frame.f_code.co_name == "_worker" and "concurrent" in frame.f_code.co_filename:
+            return depth > 0
+        frame = frame.f_back
+        depth += 1
+    return thread in _callers
+
+
+@final
+class _Receipt(Pending):
+    """The message under a key of the store, or the result of background work."""
+
+    __slots__ = ("content", "key", "source")
+
+    def __init__(self, key: str, source: int, content: list[Any]) -> None:
+        self.key = key
+        self.source = source
+        self.content = content
+
+
+@final
+class _NoClock(Clock):
+    """The clock of messages that take no time."""
+
+    def now(self) -> float:
+        return 0.0
+
+    def elapse(self, seconds: float) -> None:
+        pass
+
+    def compute(self, flops: float | None) -> None:
+        pass
+
+    @property
+    def bytes_sent(self) -> int:
+        return 0
+
+    def observe(self, step: int, value: Any) -> None:
+        pass
+
+
+@final
+class _StoreOperations(ByMessages):
+    """Operations whose messages are values of the job's store; the receiver deletes them.
+
+    Args:
+        rank: This rank in the group.
+        members: The ranks of the group in the world.
+        name: Tells the group from all others of the job.
+        timeout: Real time after which a wait raises [s].
+    """
+
+    backend: ClassVar[str] = "store"
+
+    def __init__(self, rank: int, members: Sequence[int], name: str, timeout: float) -> None:
+        super().__init__(rank, len(members), _NoClock(0, rank), local_size=1)
+        self._world_ranks = members
+        self._prefix = f"threads/{name}"
+        self._timeout = timeout
+        self._numbers = Counter[tuple[str, str]]()
+
+    def _next_key(self, role: str, source: int, dest: int, channel: Channel) -> str:
+        route = f"{self._prefix}/{source}/{dest}/{'/'.join(map(str, channel))}"
+        self._numbers[role, route] += 1
+        return f"{route}/{self._numbers[role, route]}"
+
+    def post(self, message: Message, dest: int, channel: Channel) -> None:
+        key = self._next_key("sent", self.me, self.world(dest), channel)
+        _store.shared().set(key, pickle.dumps(message))
+
+    def expect(self, source: int, channel: Channel) -> Pending:
+        key = self._next_key("expected", self.world(source), self.me, channel)
+        return _Receipt(key, self._world_ranks[self.world(source)], [])
+
+    def background(self, work: Callable[[Self], Any]) -> Pending:
+        """Run an operation at once, since the calling thread is in the background already."""
+        return _Receipt("", self.me, [work(self.twin()[0])])
+
+    def _find_missing(self, pending: Sequence[Pending]) -> int | None:
+        """Take the messages that have arrived; return the sender of one that has not."""
+        store = _store.shared()
+        for receipt in cast("Sequence[_Receipt]", pending):
+            if not receipt.content:
+                if not store.check([receipt.key]):
+                    return receipt.source
+                receipt.content.append(unpickle(store.get(receipt.key), "communicator"))
+                store.delete_key(receipt.key)
+        return None
+
+    def ready(self, pending: Sequence[Pending]) -> bool:
+        if (source := self._find_missing(pending)) is None:
+            return True
+        rank = _state.current()
+        if _clock.active is not None:
+            _clock.active.clock.note_waiting_thread()
+        elif source in rank.comm.gone:
+            raise UnsupportedOperation(
+                f"{describe_caller()} waits for rank {source}, which is lost; only calls in the "
+                "main thread go on among the survivors, so make this one there"
+            )
+        return False
+
+    def wait(self, pending: Sequence[Pending]) -> list[Any]:
+        start = time.monotonic()
+        has_warned = False
+        while not self.ready(pending):
+            waited = time.monotonic() - start
+            is_due = waited > self._timeout or (waited > _PATIENCE and not has_warned)
+            if is_due and (source := self._find_missing(pending)) is not None:
+                text = f"{describe_caller()} has waited {waited:.1f} s for rank {source}; {_RULE}"
+                if waited > self._timeout:
+                    raise DeadlockError(text)
+                has_warned = True
+                warnings.warn(text, RuntimeWarning, stacklevel=1)
+            # Each look lets a stalled simulation take one step, so there they stay frequent.
+            longest = _POLLS[1] if _clock.active is None else 2 * _POLLS[0]
+            time.sleep(min(max(_POLLS[0], waited / 10), longest))
+        return [cast(_Receipt, receipt).content[0] for receipt in pending]
+
+
+def create_communicator(
+    rank: int, members: Sequence[int], name: str, timeout: float
+) -> Communicator:
+    """Return a group's communicator for helpers, with the arguments of its operations."""
+    return Communicator(_StoreOperations(rank, members, name, timeout))
+
+
+def admit_helper(operation: str) -> None:
+    """Note that the calling thread communicates.
+
+    Raises:
+        UnsupportedOperation: Ranks may miss calls, after which they would number them differently.
+    """
+    rank = _state.current()
+    if rank.options.simulated and rank.comm._operations.survives:
+        reason = "in a simulation that loses ranks or messages"
+    elif not rank.options.simulated and (rank.comm.restarts or rank.comm.rejoining):
+        reason = "on a rank that has restarted or joined late"
+    else:
+        if (thread := threading.current_thread()) not in _callers:
+            _callers.difference_update([ended for ended in [*_callers] if not ended.is_alive()])
+            _callers.add(thread)
+        return
+    raise UnsupportedOperation(
+        f"{describe_caller()} called {operation}, but {reason} only the main thread can "
+        "communicate; make the call there, as dcp.save does in place of dcp.async_save"
+    )
