@@ -32,6 +32,10 @@ def choose_strategy(strategy: optim.Strategy | Algorithm | None) -> optim.Strate
     return as_strategy(flag or strategy or optim.AllReduce())
 
 
+SUPPORTED = {"transformers": ">=5.27,<5.28", "lightning": ">=2.4,<2.7"}
+"""The versions for which the subclasses are written; the extras allow more, for other scripts."""
+
+
 def check_version(base: type, methods: Sequence[str], package: str) -> None:
     """Raise unless a framework's class has the methods that an integration overrides.
 
@@ -43,8 +47,9 @@ def check_version(base: type, methods: Sequence[str], package: str) -> None:
     if missing := [name for name in methods if not hasattr(base, name)]:
         raise MissingDependencyError(
             f"dectool.integrations.{package} overrides {base.__name__}.{missing[0]}, which "
-            f"{package} {metadata.version(package)} does not have; install the supported version "
-            f"from the dectool checkout with: pip install '.[{package}]'"
+            f"{package} {metadata.version(package)} does not have; install a supported version "
+            f"with: pip install '{package}{SUPPORTED[package]}', or keep the framework's own class "
+            "and pass --strategy to dectool run"
         )
 
 

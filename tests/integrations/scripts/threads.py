@@ -53,7 +53,7 @@ if uses_threads:
     threading.Thread(target=lambda: results.put(reduce_metrics(6))).start()
     assert results.get() == 6
     if rank == 0:
-        print("alone:", pool.submit(dist.barrier, impatient).exception())
+        print("alone:", pool.submit(lambda: dist.barrier(impatient)).exception())
 
 work = dist.all_reduce(torch.ones(1), async_op=True)
 if uses_threads and rank == 0:
