@@ -388,6 +388,11 @@ def has_forward_pre_hooks(module: torch.nn.Module, besides: type) -> bool:
 # -- torch.distributed and GradScaler ------------------------------------------------------------
 
 
+def is_tracing() -> bool:
+    """Return whether this thread is compiling a graph, in Dynamo or in its backend."""
+    return _torch._guards.TracingContext.try_get() is not None
+
+
 def in_backward_node() -> bool:
     """Return whether a node of a backward pass is running, and not one of its final callbacks."""
     return _torch._C._current_autograd_node() is not None

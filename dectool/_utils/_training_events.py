@@ -73,6 +73,8 @@ def _patch_autograd_engine() -> None:
 
 
 def _notify_backward(roots: Sequence[torch.Tensor | GradientEdge], accumulates: bool) -> ExitStack:
+    if _torch_compat.is_tracing():  # torch.compile differentiates a graph, on fake tensors
+        return ExitStack()
     backward = BackwardPass(roots, accumulates)
     with ExitStack() as stack:
         for subscriber in _backward_subscribers[::-1]:

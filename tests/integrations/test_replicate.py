@@ -9,15 +9,17 @@ from tests.integrations.launch import DECTOOL, SCRIPTS, call
 pytestmark = pytest.mark.slow
 
 
-def run(folder, *options):
+def run(folder, *options, args=()):
     folder.mkdir(exist_ok=True)
     script = SCRIPTS / "replicated.py"
-    output = call(*DECTOOL, script, "-n", 2, "--cuda-is-cpu", *options, "--", folder, preload=True)
+    command = *DECTOOL, script, "-n", 2, "--cuda-is-cpu", *options
+    output = call(*command, "--", folder, *args, preload=True)
     return sorted(re.findall(r"rank \d ends at (\S+), differs: (True|False)", output))
 
 
-def test_it_trains_and_resumes_as_the_class_does(tmp_path):
-    ends = run(tmp_path, "--strategy=diloco:every=3")
+@pytest.mark.parametrize("args", [[], pytest.param(["--compile"], marks=pytest.mark.rotating)])
+def test_it_trains_and_resumes_as_the_class_does(tmp_path, args):
+    ends = run(tmp_path, "--strategy=diloco:every=3", args=args)
     assert [differs for _, differs in ends] == ["True", "True"]  # a step after the second round
 
 

@@ -193,6 +193,7 @@ def current() -> RankContext:
         raise UnsupportedOperation(
             "the script starts its workers with multiprocessing.Process, but dectool has already "
             "started the ranks; use torch.multiprocessing.spawn, or call the worker directly with "
-            "the variables RANK and WORLD_SIZE"
+            "the variables RANK and WORLD_SIZE. If dcp.async_save has started this process, omit "
+            "its async_checkpointer_type, so that it uses a thread"
         )
     return rank

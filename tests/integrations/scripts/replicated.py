@@ -1,4 +1,7 @@
-"""Checks that both ``replicate`` functions train as the DDP class does; argument: a directory."""
+"""Checks that both ``replicate`` functions train as the DDP class does.
+
+Arguments: a directory, and ``--compile`` to compile a model although the GPU is virtual.
+"""
 
 import contextlib
 import copy
@@ -61,7 +64,10 @@ assert torch.equal(train(model, optimizer), expected)
 assert differs_between_ranks(model[1].running_mean)
 
 model, optimizer = create()
-assert torch.equal(train(torch.compile(replicate(model), backend="eager"), optimizer), expected)
+compiled = torch.compile(replicate(model), backend="aot_eager")
+with torch.compiler.set_stance("default" if "--compile" in sys.argv else "force_eager"):
+    torch.testing.assert_close(train(compiled, optimizer), expected)
+    compiled(torch.randn(6, 3))  # compiles again, right after a step
 
 model, optimizer = create()
 replicate(model, ignored_modules=[model[2]])
