@@ -328,7 +328,7 @@ def _study(
     from dectool._experiments.studies._function import TrainingFunction
     from dectool._experiments.studies._strategies import entries
     from dectool._experiments.studies._training import Study
-    from dectool.integrations.script._launch import _size, checked_options
+    from dectool.integrations.script._launch import checked_options, count_ranks
     from dectool.integrations.script._study import Metrics as Printed, ScriptRunner
     from dectool.optim._parsing import parse_candidate
 
@@ -354,7 +354,7 @@ def _study(
                 )
     graph, network = (next(iter(places[kind].values())) for kind in ("topologies", "networks"))
     network = checked_model("network", network, "NetworkModel")
-    n = settings["n"] = _size(
+    n = settings["n"] = count_ranks(
         settings.get("n"), {**settings, "topology": graph, "network": network}
     )
     nodes = Nodes.requested(n, settings["ranks_per_node"], network, settings.get("hosts")).count

@@ -128,7 +128,7 @@ FILES = Patch(
     ),
     "Sends the changes of dry steps to a scratch directory, and saves models atomically; also in "
     "modules that have imported these by name.",
-    _RESTARTS,
+    f"{_RESTARTS}; `dectool run --check`",
     may_be_absent=True,
 )
 FRAMEWORK_LOOPS = Patch(
@@ -261,8 +261,8 @@ PIPELINE_STAGES = Patch(
 
 LOSS_SCALE = Patch(
     ("torch.amp.GradScaler.scale", "torch.amp.GradScaler.update"),
-    "Logs the unscaled loss, also for a step that an overflow skips.",
-    "recording the loss curve, as `dectool compare` does",
+    "Reads the unscaled loss, also for a step that an overflow skips.",
+    "recording the loss curve, as `dectool compare` does; a strategy with an outer step",
 )
 SEEDS = Patch(
     ("torch.manual_seed", "torch.random.manual_seed", "numpy.random.seed", "random.seed"),

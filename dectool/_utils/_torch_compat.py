@@ -724,6 +724,16 @@ def divide_mesh(mesh: Any, rows: int) -> Any:
     return (mesh._flatten() if mesh.ndim > 1 else mesh)._unflatten(0, shape, names)
 
 
+def take_shard(whole: torch.Tensor, like: Any) -> torch.Tensor:
+    """Return the part of a tensor that this rank would hold if it were sharded like a DTensor."""
+    mesh = like.device_mesh
+    for k, placement in enumerate(like.placements):
+        if hasattr(placement, "_split_tensor"):  # also the strided shards of FSDP2 over TP
+            shards, _ = placement._split_tensor(whole, mesh.size(k), with_padding=False)
+            whole = shards[mesh.get_local_rank(k)]
+    return whole
+
+
 def create_default_mesh() -> Any:
     """Return the mesh that ``fully_shard`` takes if it is given none."""
     return sys.modules["torch.distributed.fsdp._fully_shard._fully_shard"]._init_default_mesh()

@@ -20,7 +20,7 @@ import dectool
 from dectool._runtime._run import DETECTION
 from dectool._utils._spec import plain
 from dectool._utils._text import nearest
-from dectool.cli import _elastic, _options as options, _script, _specs as specs
+from dectool.cli import _check, _elastic, _options as options, _script, _specs as specs
 from dectool.cli._faults import check_detection, parse_faults
 from dectool.cli._options import make_option
 from dectool.cli._output import check_distinct_files, check_target, console, format_number
@@ -119,6 +119,14 @@ def run(
     slots: _elastic.Slots = None,
     timeout: options.Timeout = None,
     stall_timeout: options.StallTimeout = None,
+    check: Annotated[
+        bool,
+        typer.Option(
+            "--check",
+            help="Only check that the strategy trains the script correctly, in a few simulated "
+            "steps that write none of its files.",
+        ),
+    ] = False,
 ) -> None:
     """Run FILE on N ranks (4 unless set by -n, topology or hosts).
 
@@ -127,6 +135,8 @@ def run(
     """
     chosen = _elastic.parse_backend(backend, join, slots)
     backend = chosen if isinstance(chosen, str) else chosen.backend
+    if check:
+        _check.refuse_outputs(trace=trace, curve=curve, fault=fault)
     check_detection(detection, fault)
     check_target("--trace", trace)
     check_distinct_files(("FILE", file), ("--trace", trace), ("--curve", curve))
@@ -138,7 +148,7 @@ def run(
         "topology": graph,
         "network": network_model,
         "compute": specs.apply_gpu_option(
-            gpu, specs.parse_compute(compute), network_model, backend
+            gpu, specs.parse_compute(compute), network_model, "sim" if check else backend
         ),
         "faults": parse_faults(fault),
         "detection": detection,
@@ -160,6 +170,20 @@ def run(
     is_script = function == "program" and bool(module or compat or _source.is_script(tree))
     uses_dectool = bool(strategy) or not is_script or _source.imports(tree, "dectool")
     settings["missing"] = missing or ("self" if backend == "elastic" and uses_dectool else "error")
+    script = Options(str(file), args, module, strategy or None, cuda_is_cpu, compat)
+    script = script._replace(
+        curve=curve is not None,
+        ranks_per_worker=ranks_per_worker,
+        worker_topology=parse_worker_topology(worker_topology),
+    )
+    if check:
+        if not is_script:
+            raise ArgumentError(
+                f"--check applies to scripts, but {file} has a function that takes the "
+                "communicator; omit --check"
+            )
+        _check.check(script, settings, backend, as_json=as_json)
+        return
     ending: AbstractContextManager[None] = nullcontext()
     if not isinstance(chosen, str):
         workers = ranks_per_worker, worker_topology
@@ -169,12 +193,6 @@ def run(
     # With --json, standard output must hold only JSON, so the ranks print to standard error.
     with ending, redirect_stdout(sys.stderr) if as_json else nullcontext(), _elastic.print_log():
         if is_script:
-            script = Options(str(file), args, module, strategy or None, cuda_is_cpu, compat)
-            script = script._replace(
-                curve=curve is not None,
-                ranks_per_worker=ranks_per_worker,
-                worker_topology=parse_worker_topology(worker_topology),
-            )
             report = launch(script, None, chosen, settings, last=_script.owns_process)
             result = report.result
         elif compat:

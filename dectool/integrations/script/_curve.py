@@ -13,19 +13,16 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, final
+from typing import final
 
 import numpy as np
 import torch
 
 from dectool._experiments.studies._logs import RankLog
-from dectool._utils._script_patches import LOSS_SCALE, SEEDS
-from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
-from dectool.integrations.script import _clock, _state
+from dectool._utils._script_patches import SEEDS
+from dectool.integrations.script import _clock, _losses, _state
 from dectool.optim._params._timing import Spent, costs_of
 
-_PENDING = 256
-"""Steps after which losses are read from a GPU, which waits for it."""
 _SEED_STRIDE = 1_000_003
 """Distance between the seeds of two runs, far above that between the seeds of two ranks."""
 
@@ -47,31 +44,19 @@ class CurveRecorder:
         self._marks: list[Spent] = []
         self._losses: list[torch.Tensor | float | None] = []
         self._loss: torch.Tensor | None = None
-        self._scale: torch.Tensor | None = None
         self._stepped: set[int] = set()
         self._offsets: list[int] = []
         self._file: int | None = None
         self._output = b""
 
-    def record_scale(
-        self, scale: Callable[..., torch.Tensor], scaler: torch.amp.GradScaler, loss: object
-    ) -> None:
-        """Note the factor that a ``GradScaler`` applies to the next pass."""
-        if isinstance(loss, torch.Tensor):
-            with _clock.pause_timing():
-                self._scale = scale(scaler, torch.ones((), device=loss.device))
-
-    def record_losses(self, roots: list[torch.Tensor]) -> None:
+    def record_losses(self, losses: list[torch.Tensor]) -> None:
         """Add the losses from which a backward pass starts."""
         self._complete_mark()
         if not self._marks:
             self._marks.append(self._spent())
         with _clock.pause_timing():
-            for root in roots:
-                loss = root.detach().reshape(()).float()
-                loss = loss if self._scale is None else loss / self._scale
-                self._loss = loss.clone() if self._loss is None else self._loss + loss
-        self._scale = None
+            for loss in losses:
+                self._loss = loss if self._loss is None else self._loss + loss
 
     def end_step(self, optimizer: torch.optim.Optimizer | None) -> None:
         """End a step; without an optimizer, one that a ``GradScaler`` may have skipped."""
@@ -90,8 +75,8 @@ class CurveRecorder:
                 self._note_output()
             self._stepped |= set() if optimizer is None else {id(optimizer)}
             self._losses.append(loss)
-            if len(self._losses) % _PENDING == 0:
-                self._losses[-_PENDING:] = map(_to_float, self._losses[-_PENDING:])
+            if len(self._losses) % _losses.PENDING == 0:
+                self._losses[-_losses.PENDING :] = map(_to_float, self._losses[-_losses.PENDING :])
         self._marks.append(self._spent())
 
     def _spent(self) -> Spent:
@@ -161,34 +146,7 @@ active: CurveRecorder | None = None
 
 def install(*, shifts_seeds: bool) -> None:
     """Report passes and steps to the recorder; shift the seeds that the script sets by a run's."""
-
-    def before_backward(backward: BackwardPass) -> None:
-        if active is not None and backward.accumulates:
-            roots = (root for root in backward.roots if isinstance(root, torch.Tensor))
-            active.record_losses([root for root in roots if root.numel() == 1 and not root.is_meta])
-
-    def after_step(optimizer: torch.optim.Optimizer | None) -> None:
-        if active is not None:
-            active.end_step(optimizer)
-
-    scaler = torch.amp.GradScaler
-    scale = scaler.scale
-    update = scaler.update
-
-    @LOSS_SCALE.replace(scaler, "scale")
-    def scaled(self: torch.amp.GradScaler, outputs: torch.Tensor) -> torch.Tensor:
-        if active is not None:
-            active.record_scale(scale, self, outputs)
-        return scale(self, outputs)
-
-    @LOSS_SCALE.replace(scaler, "update")
-    def updated(self: torch.amp.GradScaler, *args: Any, **named: Any) -> None:
-        # GradScaler skips the optimizer after an overflow, but the script still calls this.
-        after_step(None)
-        return update(self, *args, **named)
-
-    subscribe_to_backward(before_backward)
-    subscribe_to_steps(after=after_step)
+    _losses.install()
     seeders = (torch, "manual_seed"), (torch.random, "manual_seed"), (np.random, "seed")
     for module, name in (*seeders, (random, "seed")) if shifts_seeds else ():
         SEEDS.set(module, name, _shift_seeds(getattr(module, name)))

@@ -1,4 +1,4 @@
-"""Keeps the files of a run from a script that catches up after a restart.
+"""Keeps the files of a run from a script that catches up after a restart, or is being checked.
 
 ========  ==================================================  ====================================
 phase     lasts                                               the script's changes
@@ -9,6 +9,8 @@ dry       until the rank has rejoined                         all go to the over
 rejoined  until the next training pass, since the script      all are real, but for what is added
           has yet to log the last dry step                    to open files and logs
 real      from then on                                        all are real
+check     for the whole of ``dectool run --check``            all go to an overlay that the run's
+                                                              processes share
 ========  ==================================================  ====================================
 
 Open files change sides by ``dup2``, which no file object notices. ``_file_calls`` routes the calls.
@@ -36,10 +38,12 @@ from dectool.integrations.script._torn import is_torn
 
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _CACHE_VARIABLES = (
-    *("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE"),
+    *("HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE"),
     *("TORCH_HOME", "TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR", "TRITON_CACHE_DIR"),
     "PYTHONPYCACHEPREFIX",
 )
+_LIBRARIES = ("huggingface", "torch", "torch_extensions")
+"""The directories in ~/.cache whose files native code reads."""
 _WRAPPERS = ("_dry_files", "_file_calls", "_overlay", "_patching", "_writers")
 """The modules through which a script's own calls pass."""
 _FOR_SCRIPTS = ("compat", "integrations.lightning", "integrations.transformers")
@@ -55,6 +59,7 @@ class Phase(enum.Enum):
     DRY = enum.auto()
     REJOINED = enum.auto()
     REAL = enum.auto()
+    CHECK = enum.auto()
 
 
 @dataclass
@@ -78,10 +83,12 @@ class _Handle:
     file: weakref.ref[IO[Any]] | None = None
 
 
-def _find_caches() -> tuple[str, ...]:
-    """Return the beginnings of the paths that hold no results."""
-    folders = [os.path.expanduser(f"~/{name}") for name in (".cache", ".triton", ".nv")]
+def _find_caches(*, only_libraries: bool = False) -> tuple[str, ...]:
+    """Return the beginnings of the paths that hold no results; some scripts save in ~/.cache."""
+    folders = [os.path.expanduser(f"~/{name}") for name in (".triton", ".nv")]
     folders += filter(None, map(os.environ.get, _CACHE_VARIABLES))
+    for root in filter(None, (os.path.expanduser("~/.cache"), os.environ.get("XDG_CACHE_HOME"))):
+        folders += [os.path.join(root, name) for name in _LIBRARIES] if only_libraries else [root]
     work = os.path.join(os.getcwd(), "")
     prefixes = [os.path.join(os.path.realpath(folder), "") for folder in folders]
     temporary = os.path.realpath(tempfile.gettempdir())
@@ -113,6 +120,7 @@ class DryFiles:
     Args:
         is_rejoining: Returns whether the rank is dry. Only the creating thread calls it.
         directory: Where to create scratch files.
+        private: For a check, the directory in which changes are real.
 
     Attributes:
         phase: The current phase.
@@ -120,7 +128,9 @@ class DryFiles:
         temporary: The paths that ``tempfile`` has created in the system's directory.
     """
 
-    def __init__(self, is_rejoining: Callable[[], bool], directory: str) -> None:
+    def __init__(
+        self, is_rejoining: Callable[[], bool], directory: str, private: str | None = None
+    ) -> None:
         self._is_rejoining = is_rejoining
         self._directory = directory
         self._program = os.getpid(), threading.get_ident()
@@ -132,7 +142,22 @@ class DryFiles:
         self._created: set[str] = set()
         self._vanished: set[str] = set()
         self._has_begun = False
+        if private is not None:
+            os.makedirs(scratch := os.path.join(directory, "overlay"), exist_ok=True)
+            self.view = Overlay(scratch, journal=f"{scratch}.hidden")
+            self.phase = Phase.CHECK
+            self._caches = (*_find_caches(only_libraries=True), os.path.join(private, ""))
+            self._has_begun = True
         self.update()
+
+    @property
+    def sees_conflicts(self) -> bool:
+        """Whether a path that exists is in the way of a new one, as in a script's first run."""
+        return self.phase in (Phase.SETUP, Phase.CHECK)
+
+    def _is_own_file(self) -> bool:
+        """Return whether the caller gets the real file; a check diverts dectool's saves too."""
+        return self.phase is not Phase.CHECK and _is_own_call()
 
     def _make_directory(self) -> str:
         os.makedirs(self._directory, 0o700, exist_ok=True)  # hosts purge their temporary files
@@ -249,7 +274,7 @@ class DryFiles:
         appends = bool(flags & os.O_APPEND)
         # Several processes share such a descriptor to say what they do, as they share their output.
         is_trace = appends and not buffered and not self._has_begun
-        if is_trace or _is_own_call():
+        if is_trace or self._is_own_file():
             self._handles.pop(descriptor := os.open(file, flags, mode), None)
             return descriptor
         where: PathArg | None = file
@@ -258,7 +283,7 @@ class DryFiles:
             assert self.view is not None
             exists = self.view.exists(path)
             is_exclusive = bool(flags & os.O_EXCL)
-            if exists and is_exclusive and self.phase is Phase.SETUP:
+            if exists and is_exclusive and self.sees_conflicts:
                 where = self.view.locate(path)  # which fails: the script looks for a free name
             else:
                 keep = not (is_exclusive or flags & os.O_TRUNC)
@@ -293,9 +318,9 @@ class DryFiles:
 
     def _is_exempt(self, path: str) -> bool:
         """Return whether a path is always real: a cache, a lock or a temporary file."""
-        if f"{path}/".startswith(self._caches) or "/__pycache__" in path or path.endswith(".lock"):
+        if f"{path}/".startswith(self._caches) or is_below(path, self.temporary):
             return True
-        return is_below(path, self.temporary)
+        return self.phase is not Phase.CHECK and ("/__pycache__" in path or path.endswith(".lock"))
 
     def find(self, file: PathArg, *, follow: bool = True) -> PathArg:
         """Return where a path is read."""
@@ -315,7 +340,7 @@ class DryFiles:
 
     def _resolve_in_view(self, view: Overlay, file: PathArg, *, follow: bool = True) -> str | None:
         """Return the path in the view, or ``None`` if the caller gets the real file."""
-        if not os.fspath(file) or _is_own_call():
+        if not os.fspath(file) or self._is_own_file():
             return None
         if self.phase is Phase.DRY:
             self.update()
@@ -349,7 +374,7 @@ class DryFiles:
 
     def claim(self, file: PathArg, *, follow: bool = False, creates: bool = True) -> str | None:
         """Return the path in the view that a change goes to, or ``None`` if the change is real."""
-        if not os.fspath(file) or _is_own_call():
+        if not os.fspath(file) or self._is_own_file():
             return None
         self.update()
         if (view := self.view) is None:

@@ -1,4 +1,4 @@
-"""Routes a script's calls on files through :class:`DryFiles`, in a run whose ranks can restart.
+"""Routes a script's calls on files through :class:`DryFiles`, in a check or if ranks can restart.
 
 Each call is routed once: while a route runs, its thread sees the original functions.
 ``pathlib``, ``shutil``, ``glob``, ``pickle`` and NumPy are built on the functions that are replaced
@@ -184,7 +184,7 @@ def _mkdir(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: 
     _note_temporary(files, file)
     if (path := files.claim(file)) is None or files.view is None:
         return call(file, *args, **named)
-    if files.phase is Phase.SETUP and files.view.exists(path):  # it may look for a free name
+    if files.sees_conflicts and files.view.exists(path):  # it may look for a free name
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), file)
     files.view.mkdir(path)
     return None
@@ -234,7 +234,7 @@ def _link(
     """Create a hard or symbolic link; in the view, a copy stands in for a hard one."""
     if (path := files.claim(dst)) is None or (view := files.view) is None:
         return call(files.find(src) if call.__name__ == "link" else src, dst, *args, **named)
-    if files.phase is Phase.SETUP and view.exists(path):
+    if files.sees_conflicts and view.exists(path):
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), dst)
     if call.__name__ == "link":  # a write to a second name would reach the real file
         view.copy(view.resolve(src), view.place(path))
@@ -261,6 +261,8 @@ def _set_attribute(
 
 
 def _chdir(files: DryFiles, call: _Call, path: PathArg) -> object:
+    if files.phase is Phase.CHECK:  # the view maps a scratch directory back to its path
+        return call(files.find(path))
     # The working directory must be a real one, even if only the view has it.
     if os.path.isdir(files.find(path)):
         os.makedirs(path, exist_ok=True)
@@ -409,9 +411,23 @@ def routed(files: DryFiles) -> Iterator[None]:
         active = None if files.view is None else files
 
 
+def divert_all(options: _state.Options) -> None:
+    """Send all changes of a process of a check to the run's overlay, until the process ends."""
+    global active
+    assert options.isolation is not None
+    assert options.trial is not None
+    files = DryFiles(lambda: True, options.isolation.directory, private=options.trial.directory)
+    _install()
+    active = files
+
+
 @contextmanager
 def protect_files(rank: _state.RankContext) -> Iterator[None]:
     """Run a script within the block, whose dry steps then leave no trace in files."""
+    if rank.options.trial is not None:
+        divert_all(rank.options)
+        yield
+        return
     comm = rank.comm
     ops = rank.comm._operations
     # A real rank may become dry later, when it resumes from the run's checkpoint.

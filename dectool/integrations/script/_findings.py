@@ -16,6 +16,7 @@ from dectool.integrations.script._lines import THROUGH
 from dectool.integrations.script._report import RankReport
 
 _MOST_LINES = 3
+_FREQUENT = "the script's own collectives make all ranks wait in most steps"
 
 
 class Replicas(NamedTuple):
@@ -105,6 +106,7 @@ class Observed(NamedTuple):
         steps: The result of the check of its step counts.
         models: By rank, the digests of the models: its own, and in an elastic run everyone's.
         step_count: Its steps, with those of a loaded checkpoint, if ranks must have equal counts.
+        trial: In a run of a check, its record.
     """
 
     report: RankReport
@@ -123,6 +125,7 @@ class Observed(NamedTuple):
     steps: StepFindings = StepFindings([], {})
     models: Mapping[int, Sequence[ModelDigests]] = {}
     step_count: int | None = None
+    trial: Any = None
 
 
 def findings(ranks: Sequence[Observed | None], *, in_study: bool = False) -> Iterator[str]:
@@ -249,6 +252,11 @@ def _find_unequal_steps(ranks: Sequence[Observed | None]) -> Iterator[str]:
         )
 
 
+def is_about_speed(warning: str) -> bool:
+    """Return whether one of :func:`findings` leaves the run's result right."""
+    return warning.startswith(_FREQUENT)
+
+
 def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
     """Yield a warning if the script's own collectives make the ranks wait in most steps."""
     first = ranks[0].report
@@ -274,7 +282,7 @@ def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
         if any(THROUGH in cost for cost in costs[:_MOST_LINES]):
             fix += ", by the framework's options or by overriding the function that is named"
         yield (
-            "the script's own collectives make all ranks wait in most steps, which "
+            f"{_FREQUENT}, which "
             f"the strategy is meant to avoid: {'; '.join(costs[:_MOST_LINES])}; {fix}"
         )
 

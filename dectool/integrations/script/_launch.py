@@ -158,7 +158,7 @@ def _launch_here(
     file = _source.locate(options.target, module=options.module)
     simulated = backend in SIMULATED
     settings = {"timeout": TIMEOUT, "stall_timeout": TIMEOUT / 6, **settings}
-    size = _size(n, settings)
+    size = count_ranks(n, settings)
     shards = options.ranks_per_worker
     if shards is not None and size % check_int("ranks_per_worker", shards, 1):
         raise ArgumentError(f"ranks_per_worker={shards} must divide the {size} ranks")
@@ -175,7 +175,7 @@ def _launch_here(
     options = options._replace(
         keeps_ddp=backend == "mpi" and _can_keep_ddp(options.strategy, tree),
         target=options.target if options.module else os.path.abspath(options.target),
-        strategy=_build_strategy(options.strategy, size, nodes),
+        strategy=build_strategy(options.strategy, size, nodes),
         compat=_source.library(tree, options.compat),
         simulated=simulated,
         cuda_is_cpu=options.cuda_is_cpu or bool(gpus),
@@ -235,7 +235,7 @@ def list_gpus(compute: object, size: int) -> tuple[GPU, ...]:
     return tuple(filter(None, map(compute.gpu, range(size))))
 
 
-def _size(n: int | None, settings: dict[str, Any]) -> int:
+def count_ranks(n: int | None, settings: dict[str, Any]) -> int:
     """Return the number of ranks; without ``n`` or a topology, that of the hosts or nodes."""
     topology = settings.get("topology")
     network = settings.get("network")
@@ -263,9 +263,10 @@ def _can_keep_ddp(strategy: object, tree: ast.Module) -> bool:
     return is_plain_ddp(strategy)
 
 
-def _build_strategy(
+def build_strategy(
     strategy: Strategy | Algorithm | str | None, size: int, nodes: Nodes
 ) -> Strategy | None:
+    """Return a strategy from any of its forms, and warn if it has no effect on these nodes."""
     if strategy is None:
         return None
     from dectool import optim

@@ -47,22 +47,37 @@ class Overlay:
 
     Args:
         scratch: An empty directory.
+        journal: A file that lists the hidden paths, if several processes share the view.
 
     Attributes:
         hidden: The real paths that are not visible.
     """
 
-    def __init__(self, scratch: str) -> None:
+    def __init__(self, scratch: str, journal: str | None = None) -> None:
         self.scratch = os.path.realpath(scratch)
         self.hidden: set[str] = set()
         self._created_directories: set[str] = set()
+        self._journal = journal
+        self._journal_size = 0
+
+    def _read_journal(self) -> None:
+        """Hide what other processes have deleted."""
+        if self._journal is None or not os.path.exists(self._journal):
+            return
+        if os.path.getsize(self._journal) > self._journal_size:
+            with open(self._journal, "rb") as file:
+                data = file.read()
+            self._journal_size = len(data)
+            self.hidden.update(map(os.fsdecode, data.split(b"\0")[:-1]))
 
     def resolve(self, file: PathArg, *, follow: bool = True) -> str:
         """Return the absolute path without links; ``follow`` applies to its last part."""
         original = os.fsdecode(file)
-        parts = (original if os.path.isabs(original) else f"{os.getcwd()}/{original}").split("/")[
-            ::-1
-        ]
+        self._read_journal()
+        absolute = original if os.path.isabs(original) else f"{os.getcwd()}/{original}"
+        if absolute.startswith(f"{self.scratch}/"):  # the working directory exists only there
+            absolute = absolute.removeprefix(self.scratch)
+        parts = absolute.split("/")[::-1]
         path = "/"
         links = 0
         while parts:
@@ -131,7 +146,9 @@ class Overlay:
 
     def mkdir(self, path: str) -> None:
         """Create a directory, unless this view has created it already."""
-        if path in self._created_directories or os.path.isfile(self.locate(path)):
+        # In a shared view, another process may have deleted it since.
+        is_repeated = path in self._created_directories and self.exists(path)
+        if is_repeated or os.path.isfile(self.locate(path)):
             raise _error(errno.EEXIST, path)
         os.makedirs(self.place(path), exist_ok=True)
         self._created_directories.add(path)
@@ -151,6 +168,9 @@ class Overlay:
         }
         if os.path.lexists(path):
             self.hidden.add(path)
+            if self._journal is not None:
+                with open(self._journal, "ab", buffering=0) as file:
+                    file.write(os.fsencode(path) + b"\0")
 
     def copy(self, path: str, target: str) -> None:
         """Copy what is visible at a path to a place outside of the view."""

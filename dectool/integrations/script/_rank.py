@@ -104,6 +104,8 @@ def _prepare_child(options: Options, own_group: bool, with_torch: bool, now: flo
         from dectool.integrations.script import _workspace
 
         _workspace.active = _workspace.FileWatch(isolation.directory, isolation.roots)
+    if options.trial is not None:
+        _file_calls.divert_all(options)
     _children.install(functools.partial(_describe_child, options, own_group))
 
 
@@ -185,6 +187,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     sys.argv = [options.target, *options.args]
     sys.path.insert(0, _find_root(options))
     meter = None
+    record = None
     if options.simulated:
         clock = cast("RemoteClock", comm._clock)
         clock.run_ahead(cast(str, directory))
@@ -200,13 +203,24 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     else:
         prepare(options, own_group=rank.own_group)
     _children.install(functools.partial(_describe_child, options, rank.own_group))
+    if options.strategy is not None:  # which has imported PyTorch
+        from dectool.integrations.script import _rising_loss
+
+        _rising_loss.start(rank)
     try:
         with ExitStack() as stack:
             if options.curve:
                 _start_recording(rank, stack)
             stack.enter_context(locate_warnings())
             stack.enter_context(_file_calls.protect_files(rank))
-            _run(options)
+            if options.trial is not None:
+                from dectool.integrations.script.check._trial import recording
+
+                with recording(rank) as record:
+                    _run(options)
+                _finish_script()  # one that was stopped has not come to it
+            else:
+                _run(options)
     except Exception as error:
         explain(error, options)
         _explain_difference(error, rank)
@@ -215,7 +229,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
         with suppress(Exception):
             _clock.stop()
     observed = _observe(rank)._replace(has_widened=meter is not None and meter.has_widened)
-    return _with_log(observed) if options.curve else observed
+    return _with_log(observed)._replace(trial=record) if options.curve else observed
 
 
 def _explain_difference(error: Exception, rank: RankContext) -> None:
@@ -234,9 +248,10 @@ def _explain_difference(error: Exception, rank: RankContext) -> None:
 
 def _start_recording(rank: RankContext, stack: ExitStack) -> None:
     """Log the rank's training; in a study, also its output and its files."""
-    from dectool.integrations.script import _curve, _workspace
+    from dectool.integrations.script import _curve, _losses, _workspace
 
     _curve.active = _curve.CurveRecorder(rank)
+    _losses.readers.append(_curve.active)
     if (isolation := rank.options.isolation) is not None:
         log = Path(isolation.directory, f"rank-{rank.comm.rank}.log")
         if not log.parent.is_dir():
@@ -273,6 +288,11 @@ def _run(options: Options) -> None:
             raise failure.with_traceback((handled or error).__traceback__) from handled
     except _state.Dismissed:  # a worker of spawn, whose parent has finished
         return
+    _finish_script()
+
+
+def _finish_script() -> None:
+    """Complete the collectives in flight, and let the workers of ``spawn`` end."""
     if _patched:
         from dectool.integrations.script import _spawn, distributed
 

@@ -48,6 +48,25 @@ class RunIsolation(NamedTuple):
     seed: int
 
 
+class Trial(NamedTuple):
+    """A run of ``dectool run --check``, which stops early and changes none of the user's files.
+
+    Attributes:
+        steps: Steps after which the script is stopped.
+        period: It is stopped only after a multiple of this many steps.
+        compares: Whether the steps are recorded; those with a learning rate of zero do not count.
+        weights: The directory through which a run without a strategy passes its initial sharded
+            weights to one with a strategy.
+        directory: The check's directory, in which changes are real.
+    """
+
+    steps: int
+    period: int = 1
+    compares: bool = False
+    weights: str | None = None
+    directory: str = ""
+
+
 class Options(NamedTuple):
     """How to run a script.
 
@@ -69,6 +88,7 @@ class Options(NamedTuple):
         ranks_per_worker: The ranks over which FSDP shards one replica; default: see the manual.
         worker_topology: The topology of these workers, or a function of their number.
         keeps_ddp: Whether PyTorch's own DDP stands in for the strategy; see `_plain_ddp.py`.
+        trial: Set for a run of a check, which also has ``isolation``.
     """
 
     target: str
@@ -88,6 +108,7 @@ class Options(NamedTuple):
     worker_topology: Topology | Schedule | Callable[[int], Topology | Schedule] | None = None
     gpus: tuple[GPU, ...] = ()
     keeps_ddp: bool = False
+    trial: Trial | None = None
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
         """Omit unused later fields, since the keys of a study's stored runs are made from this."""

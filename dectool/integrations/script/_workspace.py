@@ -1,4 +1,4 @@
-"""A private working directory for each run of a study, with the user's files in it.
+"""A private working directory for each run of a study or a check, with the user's files in it.
 
 Directories are recreated and files are linked, so a script finds its relative paths, and what it
 writes stays in the run. A link is replaced by a copy when the script writes to it.
@@ -23,21 +23,26 @@ from dectool.sim._code import is_user_module
 _ENTRIES = 1000
 _BUDGET = 10_000
 """Entries above which a directory is linked as a whole, and the most that are recreated in all."""
+_SMALL = 4 << 20
+"""Size up to which a file may be copied [byte]."""
 _INPUTS = 2000
 """Most files that are noted as read."""
 _WRITES = os.O_WRONLY | os.O_RDWR
 
 
 @contextmanager
-def mirror_directory(origin: Path, tree: Path) -> Iterator[Path]:
-    """Yield a mirror of a directory in ``tree``; afterwards, only new files are left there."""
+def mirror_directory(origin: Path, tree: Path, copied: int = 0) -> Iterator[Path]:
+    """Yield a mirror of a directory in ``tree``; afterwards, no links to the original are left.
+
+    Small files are copied instead of linked, up to ``copied`` bytes in all.
+    """
     work = tree / (origin.name or "root")
     work.mkdir(parents=True)
     try:
         for entry in _list_entries(origin.parent) or ():  # for paths such as ../data
             if entry.name != work.name:
                 (tree / entry.name).symlink_to(entry.path)
-        _mirror(origin, work)
+        _mirror(origin, work, copied)
         yield work
     finally:
         for folder, folders, files in os.walk(tree, topdown=False):
@@ -60,7 +65,7 @@ def _list_entries(folder: Path, most: float = _ENTRIES) -> list[os.DirEntry[str]
     return None
 
 
-def _mirror(origin: Path, work: Path) -> None:
+def _mirror(origin: Path, work: Path, copied: int) -> None:
     """Recreate the directories of ``origin`` in ``work``, breadth first, and link the rest."""
     pending = deque([(work, _list_entries(origin, float("inf")) or [])])
     budget = _BUDGET
@@ -73,12 +78,24 @@ def _mirror(origin: Path, work: Path) -> None:
                 continue
             # Hidden trees are repositories and caches; a flat one, such as .hydra, is output.
             is_hidden = entry.name.startswith(".") and any(child.is_dir() for child in inner or ())
-            if inner is None or is_hidden or "pyvenv.cfg" in names:
+            if copied > 0 and (size := _copy_if_small(entry, target)) is not None:
+                copied -= size
+            elif inner is None or is_hidden or "pyvenv.cfg" in names:
                 (target / entry.name).symlink_to(entry.path)
             else:
                 (target / entry.name).mkdir()
                 pending.append((target / entry.name, inner))
                 budget -= len(inner) + 1
+
+
+def _copy_if_small(entry: os.DirEntry[str], target: Path) -> int | None:
+    """Copy a small file into a directory and return its size; ``None`` for any other entry."""
+    with suppress(OSError):
+        if entry.is_file(follow_symlinks=False) and (size := entry.stat().st_size) <= _SMALL:
+            shutil.copy2(entry.path, target / entry.name)
+            return size
+    (target / entry.name).unlink(missing_ok=True)
+    return None
 
 
 @final

@@ -1,0 +1,80 @@
+"""Reads a script's training loss: the scalars from which its backward passes start.
+
+Invariant: reading changes neither the results nor the simulated time of a script, and does not wait
+for a GPU.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, Protocol
+
+import torch
+
+from dectool._utils._script_patches import LOSS_SCALE
+from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
+from dectool.integrations.script import _clock
+
+PENDING = 256
+"""Steps after which a reader copies losses from a GPU, which waits for it."""
+
+
+class LossReader(Protocol):
+    """Follows the losses and the steps of a rank."""
+
+    def record_losses(self, losses: list[torch.Tensor]) -> None:
+        """Take the unscaled losses of a backward pass, as float32 scalars on their device."""
+
+    def end_step(self, optimizer: torch.optim.Optimizer | None) -> None:
+        """End a step; without an optimizer, one that a ``GradScaler`` may have skipped."""
+
+
+readers: list[LossReader] = []
+
+
+def _end_step(optimizer: torch.optim.Optimizer | None) -> None:
+    for reader in readers:
+        reader.end_step(optimizer)
+
+
+@functools.cache
+def install() -> None:
+    """Report passes and steps to the readers."""
+    factor: torch.Tensor | None = None  # which a GradScaler applies to the next pass
+
+    def before_backward(backward: BackwardPass) -> None:
+        nonlocal factor
+        if not (readers and backward.accumulates):
+            return
+        with _clock.pause_timing():
+            # Copies, since a script may go on to reduce its loss in place.
+            losses = [
+                root.detach().reshape(()).to(torch.float32, copy=True)
+                for root in backward.roots
+                if isinstance(root, torch.Tensor) and root.numel() == 1 and not root.is_meta
+            ]
+            losses = losses if factor is None else [loss / factor for loss in losses]
+        factor = None
+        for reader in readers:
+            reader.record_losses(losses)
+
+    scaler = torch.amp.GradScaler
+    scale = scaler.scale
+    update = scaler.update
+
+    @LOSS_SCALE.replace(scaler, "scale")
+    def scaled(self: torch.amp.GradScaler, outputs: torch.Tensor) -> torch.Tensor:
+        nonlocal factor
+        if readers and isinstance(outputs, torch.Tensor):
+            with _clock.pause_timing():
+                factor = scale(self, torch.ones((), device=outputs.device))
+        return scale(self, outputs)
+
+    @LOSS_SCALE.replace(scaler, "update")
+    def updated(self: torch.amp.GradScaler, *args: Any, **named: Any) -> None:
+        # GradScaler skips the optimizer after an overflow, but the script still calls this.
+        _end_step(None)
+        return update(self, *args, **named)
+
+    subscribe_to_backward(before_backward)
+    subscribe_to_steps(after=_end_step)

@@ -1,0 +1,258 @@
+"""Records the steps of one rank in a run of a check, and stops the script after enough of them.
+
+The script stops where its next iteration begins. So it has logged and saved after its last step, no
+pass is half done, and all ranks stop at the same place without a message.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple, cast, final
+
+import torch
+
+from dectool._utils import _torch_compat
+from dectool._utils._training_events import StepArguments, subscribe_to_steps
+from dectool.integrations.script import _clock, _state
+from dectool.integrations.script.check._shards import Shards, Sketch, is_fsdp1
+from dectool.optim._params._parameters import parameters_of
+
+MOST_IDLE_STEPS = 100
+"""Steps with a learning rate of zero after which a run gives up."""
+_MOST_RATIO = 8
+"""How many times the needed steps one optimizer may take while another has not taken them."""
+_HALVES = (torch.float16, torch.bfloat16)
+
+
+class Step(NamedTuple):
+    """Sketches of one optimizer's parameters in one step.
+
+    Attributes:
+        number: The number of the step, from 1.
+        weights: The parameters before the step.
+        gradients: Their gradients.
+        updates: Their changes.
+    """
+
+    number: int
+    weights: list[Sketch]
+    gradients: list[Sketch]
+    updates: list[Sketch]
+
+
+@dataclass
+class OptimizerRecord:
+    """What one optimizer has done.
+
+    Attributes:
+        kind: The name of its class.
+        names: Those of its parameters.
+        count: Number of its steps.
+        idle: Number of those in which all learning rates were zero.
+        steps: The steps that were recorded.
+    """
+
+    kind: str
+    names: list[str] = field(default_factory=list)
+    count: int = 0
+    idle: int = 0
+    steps: list[Step] = field(default_factory=list)
+
+
+@dataclass
+class TrialRecord:
+    """What one rank has seen.
+
+    Attributes:
+        wrappers: The kinds of data parallelism of the script's models.
+        optimizers: The optimizers, in the order of their first steps.
+        workers: Number of workers between which the strategy has run; 0 if unknown.
+        has_half_precision: Whether anything was computed in 16 bits.
+        has_adopted_weights: Whether the reference's initial weights have replaced other ones.
+    """
+
+    wrappers: list[str] = field(default_factory=list)
+    optimizers: list[OptimizerRecord] = field(default_factory=list)
+    workers: int = 0
+    has_half_precision: bool = False
+    has_adopted_weights: bool = False
+
+
+class _Stop(BaseException):
+    """Ends the script; ``except Exception`` does not catch it."""
+
+
+def _name_wrapper(module: torch.nn.Module) -> str | None:
+    """Return the kind of data parallelism that a module has, if any."""
+    kinds = {kind.__name__ for kind in type(module).__mro__}
+    if "FSDPModule" in kinds:
+        return "FSDP2"
+    if is_fsdp1(module):
+        return "FSDP1"
+    if "DistributedDataParallel" in kinds:
+        return "DDP"
+    return "replicate()" if "DDP" in kinds else None
+
+
+@final
+class _Recorder:
+    """Follows the forward passes and the steps of a rank."""
+
+    def __init__(self, rank: _state.RankContext, trial: _state.Trial) -> None:
+        self._rank = rank
+        self._trial = trial
+        self._program = os.getpid(), threading.get_ident()
+        self._shards = Shards(rank.comm.rank)
+        self._modules = weakref.WeakSet[torch.nn.Module]()
+        self._names: dict[int, str] = {}
+        self._records = weakref.WeakKeyDictionary[torch.optim.Optimizer, OptimizerRecord]()
+        self._before: tuple[list[Sketch], list[Sketch]] | None = None
+        self._is_done = False
+        self.record = TrialRecord()
+        self.has_stopped = False
+
+    def _stop_if_done(self) -> None:
+        if self._is_done and self._has_taken_rounds():
+            self.has_stopped = True
+            raise _Stop
+
+    def _has_taken_rounds(self) -> bool:
+        """Return whether the strategy is at the end of the last round that is needed."""
+        trial = self._trial
+        if trial.compares:
+            return True
+        # Unlike an optimizer, a strategy also counts the steps that only some ranks skip.
+        counts = [optimizer._replica.timing.steps for optimizer in self._rank.optimizers]
+        counts = [*filter(None, counts)] or [record.count for record in self.record.optimizers]
+        return max(counts) >= _MOST_RATIO * trial.steps or all(
+            count >= trial.steps and count % trial.period == 0 for count in counts
+        )
+
+    def before_forward(self, module: torch.nn.Module, inputs: tuple[Any, ...]) -> None:
+        """Note a model, or stop the script at a training pass; a global hook of all modules."""
+        if (os.getpid(), threading.get_ident()) != self._program:
+            return
+        if module.training and torch.is_grad_enabled() and _torch_compat.graph_task_id() == -1:
+            self._stop_if_done()
+        if module not in self._modules:
+            with _clock.pause_timing(), torch.no_grad():
+                self._add_model(module)
+        if self._trial.compares and not self.record.has_half_precision:
+            tensors = (x for x in (*inputs, *module.parameters(False)) if torch.is_tensor(x))
+            is_half = any(x.dtype in _HALVES for x in tensors)
+            self.record.has_half_precision = is_half or torch.is_autocast_enabled("cpu")
+
+    def _add_model(self, root: torch.nn.Module) -> None:
+        """Note a module and those inside of it."""
+        self._modules.update(root.modules())
+        wrappers = [*self.record.wrappers, *filter(None, map(_name_wrapper, root.modules()))]
+        self.record.wrappers = [*dict.fromkeys(wrappers)]
+        # A frozen model keeps its own weights, so that it shows if they have not reached a worker.
+        sharded = [p for p in self._shards.add(root) if p.requires_grad]
+        sharded = [p for p in sharded if id(p) not in self._names]
+        for name, parameter in root.named_parameters():
+            self._names.setdefault(id(parameter), name.replace("_fsdp_wrapped_module.", ""))
+        if sharded and self._trial.weights is not None:
+            folder = Path(self._trial.weights)
+            writes = self._rank.options.strategy is None
+            self.record.has_adopted_weights |= self._shards.share(sharded, folder, writes=writes)
+
+    def _is_scripts_step(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether a step is neither part of another, nor one that only creates the state."""
+        return (
+            len([*_torch_compat.optimizer_step_frames()]) <= 1
+            and not type(optimizer).__module__.startswith("dectool.")
+            and not _torch_compat.is_initializing_state()
+        )
+
+    def _sketch(self, optimizer: torch.optim.Optimizer, *, gradients: bool) -> list[Sketch]:
+        with _clock.pause_timing(), torch.no_grad():
+            parameters = parameters_of(optimizer)
+            return [self._shards.sketch(p, p.grad if gradients else p) for p in parameters]
+
+    def before_step(
+        self, optimizer: torch.optim.Optimizer, arguments: StepArguments
+    ) -> StepArguments | None:
+        """Begin to record a step; stop a script whose iteration begins here, or calls no module."""
+        if not self._is_scripts_step(optimizer):
+            return None
+        args, named = arguments
+        closure = next(filter(callable, (*args[1:2], named.get("closure"))), None)
+        if closure is not None or not self._modules:
+            self._stop_if_done()
+        if optimizer not in self._records:
+            self._records[optimizer] = OptimizerRecord(type(optimizer).__name__)
+            self.record.optimizers.append(self._records[optimizer])
+        record = self._records[optimizer]
+        is_idle = all(group.get("lr") == 0 for group in optimizer.param_groups)
+        record.idle += is_idle
+        self._before = None
+        if is_idle or not self._trial.compares or len(record.steps) >= self._trial.steps:
+            return None
+        if closure is None:
+            self._note_inputs(optimizer)
+            return None
+
+        def evaluate(*inputs: object, **options: object) -> object:
+            loss = closure(*inputs, **options)
+            if self._before is None:  # L-BFGS evaluates it again, at other weights
+                self._note_inputs(optimizer)
+            return loss
+
+        if "closure" in named:
+            return args, {**named, "closure": evaluate}
+        return (args[0], evaluate, *args[2:]), named
+
+    def _note_inputs(self, optimizer: torch.optim.Optimizer) -> None:
+        """Note the weights and the gradients with which an optimizer is about to step."""
+        parameters = enumerate(parameters_of(optimizer))
+        names = [self._names.get(id(p), f"parameter {k}") for k, p in parameters]
+        self._records[optimizer].names = names
+        weights = self._sketch(optimizer, gradients=False)
+        self._before = weights, self._sketch(optimizer, gradients=True)
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Record a step, and decide whether it was the last."""
+        if not self._is_scripts_step(optimizer) or optimizer not in self._records:
+            return
+        record = self._records[optimizer]
+        record.count += 1
+        if self._before is not None:
+            weights, gradients = self._before
+            self._before = None
+            pairs = zip(self._sketch(optimizer, gradients=False), weights, strict=True)
+            updates = [new._replace(bins=new.bins - old.bins) for new, old in pairs]
+            record.steps.append(Step(record.count, weights, gradients, updates))
+        records = self.record.optimizers
+        taken = [len(other.steps) for other in records]
+        most = max(other.count - min(other.idle, MOST_IDLE_STEPS) for other in records)
+        self._is_done = (
+            not self._trial.compares
+            or min(taken) >= self._trial.steps
+            or most >= _MOST_RATIO * self._trial.steps
+        )
+
+
+@contextmanager
+def recording(rank: _state.RankContext) -> Iterator[TrialRecord]:
+    """Yield the record of the script that runs within the block, which ends when it is stopped."""
+    recorder = _Recorder(rank, cast(_state.Trial, rank.options.trial))
+    subscribe_to_steps(before=recorder.before_step, after=recorder.after_step)
+    hook = torch.compiler.disable(recorder.before_forward)  # type: ignore[no-untyped-call]
+    handle = torch.nn.modules.module.register_module_forward_pre_hook(hook)
+    try:
+        yield recorder.record
+    except BaseException:
+        # A framework may answer the stop with an error or an exit status of its own.
+        if not recorder.has_stopped:
+            raise
+    finally:
+        handle.remove()
+    if rank.optimizers:
+        recorder.record.workers = rank.optimizers[-1]._replica.comm.size
