@@ -236,6 +236,12 @@ WORKER_STATE = Patch(
     "one copy of a shard.",
     "`--strategy` with FSDP",
 )
+CHECKPOINT_GROUP = Patch(
+    ("torch.distributed.checkpoint.utils._DistWrapper.__init__",),
+    "Saves and loads among the ranks that the script gave FSDP, if it passes the model's own "
+    "process group. Each worker would otherwise write the same files.",
+    "`--strategy` with FSDP",
+)
 FSDP = Patch(
     _name_all("torch.distributed.fsdp", "fully_shard FullyShardedDataParallel.__init__"),
     "Shards a model over the ranks of one worker, so that the strategy can run between workers.",
@@ -308,6 +314,21 @@ DEFAULT_DEVICE = Patch(
 FSDP_OFFLOAD = Patch(
     ("torch.distributed.fsdp._flat_param.FlatParamHandle.to_cpu",),
     "Turns off FSDP1's `offload_to_cpu`, which would free a tensor that is on the CPU already.",
+    _GPU,
+)
+FSDP_SYNC_CHECK = Patch(
+    ("torch.distributed.fsdp._init_utils._check_module_states_for_sync_module_states",),
+    "Lets FSDP1's `sync_module_states` broadcast tensors that are on the CPU.",
+    _GPU,
+)
+SHARD_RANDOMNESS = Patch(
+    (
+        *_name_all(
+            "torch.distributed.tensor._random", "OffsetBasedRNGTracker is_rng_supported_mesh"
+        ),
+        "torch.distributed.tensor._dispatch.is_rng_supported_mesh",
+    ),
+    "Gives each shard of a `DTensor` its own random numbers, as PyTorch does only on a GPU.",
     _GPU,
 )
 GPU_QUERIES = Patch(

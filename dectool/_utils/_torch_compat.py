@@ -783,6 +783,31 @@ def keep_flat_parameters_in_place() -> None:
     _script_patches.FSDP_OFFLOAD.set(handle, "to_cpu", lambda self: contextlib.nullcontext())
 
 
+def allow_sync_on_cpu() -> None:
+    """Turn off the check by which FSDP1 refuses ``sync_module_states`` for tensors on the CPU."""
+    module = sys.modules["torch.distributed.fsdp._init_utils"]
+    name = "_check_module_states_for_sync_module_states"
+    _script_patches.FSDP_SYNC_CHECK.set(module, name, lambda module_states: None)
+
+
+def replace_rng_tracker(kind: type) -> None:
+    """Make the random operators of ``DTensor`` use a class of tracker, on any mesh."""
+    patch = _script_patches.SHARD_RANDOMNESS
+    random = sys.modules["torch.distributed.tensor._random"]
+    patch.set(random, "OffsetBasedRNGTracker", kind)
+    for module in (random, sys.modules["torch.distributed.tensor._dispatch"]):
+        patch.set(module, "is_rng_supported_mesh", lambda device_mesh: True)
+
+
+def map_checkpoint_groups(utils: Any, convert: Callable[[Any], Any]) -> None:
+    """Convert the process group of each save and load, in DCP's module ``utils``."""
+    construct = utils._DistWrapper.__init__
+
+    @_script_patches.CHECKPOINT_GROUP.replace(utils._DistWrapper, "__init__")
+    def create(wrapper: Any, group: Any, *args: Any, **named: Any) -> None:
+        construct(wrapper, convert(group), *args, **named)
+
+
 def is_planner_of_everything(planner: Any) -> bool:
     """Return whether a load planner of DCP reads all keys that a checkpoint has."""
     return any(kind.__name__ == "_EmptyStateDictLoadPlanner" for kind in type(planner).__mro__)

@@ -92,6 +92,8 @@ BeforeStep = Callable[[Optimizer, StepArguments], StepArguments | None]
 
 _before_step: list[BeforeStep] = []
 _after_step: list[Callable[[Optimizer], None]] = []
+_intercept_before: list[Callable[[Optimizer], bool]] = []
+_intercept_after: list[Callable[[Optimizer], bool]] = []
 _hooks: list[RemovableHandle] = []
 
 
@@ -121,13 +123,32 @@ def subscribe_to_steps(
     )
 
 
+def intercept_steps(
+    *, before: Callable[[Optimizer], bool], after: Callable[[Optimizer], bool]
+) -> None:
+    """Call functions around each step inside a backward pass, before any subscriber.
+
+    If they return true, the step was postponed, and subscribers hear only of its repetition.
+    """
+    _intercept_before.append(before)
+    _intercept_after.append(after)
+
+
+def _is_intercepted(optimizer: Optimizer, functions: list[Callable[[Optimizer], bool]]) -> bool:
+    return _torch_compat.graph_task_id() != -1 and any(call(optimizer) for call in functions)
+
+
 def _notify_before_step(optimizer: Optimizer, args: Any, kwargs: Any) -> StepArguments:
     arguments = args, kwargs
+    if _is_intercepted(optimizer, _intercept_before):
+        return arguments
     for subscriber in _before_step:
         arguments = subscriber(optimizer, arguments) or arguments
     return arguments
 
 
 def _notify_after_step(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    if _is_intercepted(optimizer, _intercept_after):
+        return
     for subscriber in _after_step:
         subscriber(optimizer)

@@ -43,6 +43,10 @@ class _Sharding:
         self._peers: list[int] = []
         self._meshes: dict[DeviceMesh, DeviceMesh] = {}
         self._groups: list[ProcessGroup] = []
+        self._created_groups: dict[bool, ProcessGroup] = {}
+        # By the group of a worker, that over which the script has asked to shard, if it is larger.
+        self._undivided: dict[ProcessGroup, ProcessGroup | None] = {}
+        self._is_wrapping = False
         self._unsharded = weakref.WeakSet[torch.nn.Module]()
 
     @property
@@ -99,12 +103,14 @@ class _Sharding:
             across, within = grid.mesh_dim_names or ()
             self._set_peers(grid[across].mesh.tolist())
             worker_mesh = grid[within]
+            if worker_mesh.size() < mesh.size(mesh.ndim - 1):
+                self._undivided[worker_mesh.get_group()] = mesh.get_group(mesh.ndim - 1)
             self._meshes[mesh] = worker_mesh
             self._meshes[worker_mesh] = worker_mesh  # it is not divided again
         return self._meshes[mesh]
 
     def select_group(
-        self, group: ProcessGroup | tuple[ProcessGroup, ProcessGroup] | None
+        self, group: ProcessGroup | tuple[ProcessGroup, ProcessGroup] | None, *, is_hybrid: bool
     ) -> ProcessGroup:
         """Return this worker's part of FSDP1's ``process_group``; collective for the first."""
         if group is not None and group in self._groups:  # FSDP1 wraps the inner modules
@@ -118,11 +124,20 @@ class _Sharding:
             raise UnsupportedOperation(
                 "with --strategy, FullyShardedDataParallel needs all ranks; omit process_group"
             )
-        if not self._groups:
+        # A script takes the group of a hybrid strategy for a node, and any other for the world.
+        if is_hybrid not in self._created_groups:
             ranks_per_worker = size // self._count_workers([*range(size)])
-            self._groups.append(dist.new_subgroups(ranks_per_worker)[0])  # type: ignore[no-untyped-call]
+            own = dist.new_subgroups(ranks_per_worker)[0]  # type: ignore[no-untyped-call]
+            self._created_groups[is_hybrid] = own
+            self._groups.append(own)
+            if not is_hybrid and ranks_per_worker < size:
+                self._undivided[own] = group
             self._set_peers([*range(dist.get_rank() % ranks_per_worker, size, ranks_per_worker)])
-        return self._groups[0]
+        return self._created_groups[is_hybrid]
+
+    def patch_checkpoints(self, utils: ModuleType) -> None:
+        """Make DCP take a worker's group for the one that the script believes it to be."""
+        _torch_compat.map_checkpoint_groups(utils, lambda group: self._undivided.get(group, group))
 
     def patch_fsdp2(self, fsdp: ModuleType) -> None:
         """Replace ``fully_shard`` wherever PyTorch has it."""
@@ -155,7 +170,7 @@ class _Sharding:
             result = shard(module, mesh=worker_mesh, **named)
             for sharded in module if isinstance(module, list) else [module]:
                 _replicas.watch_sharded(sharded, self.training.workers.peers)
-                self.training.watch(sharded)
+                self.training.watch(sharded, divided=worker_mesh.get_group() in self._undivided)
                 if worker_mesh.size() == 1:
                     self._unsharded.add(sharded)
             return result
@@ -189,17 +204,28 @@ class _Sharding:
         signature = inspect.signature(inspect.unwrap(construct))
 
         @FSDP.replace(fsdp.FullyShardedDataParallel, "__init__")
-        def create(wrapper: torch.nn.Module, /, *args: object, **named: object) -> None:
+        def create(wrapper: Any, /, *args: object, **named: object) -> None:
             arguments = signature.bind(wrapper, *args, **named).arguments
+            name = getattr(arguments.get("sharding_strategy"), "name", "")
             if arguments.get("device_mesh") is not None:
                 arguments["device_mesh"] = self.select_mesh(arguments["device_mesh"])
             else:
-                arguments["process_group"] = self.select_group(arguments.get("process_group"))
-            if (name := getattr(arguments.get("sharding_strategy"), "name", "")) in _WITHIN:
+                group = arguments.get("process_group")
+                arguments["process_group"] = self.select_group(group, is_hybrid=name in _WITHIN)
+            if name in _WITHIN:
                 arguments["sharding_strategy"] = fsdp.ShardingStrategy[_WITHIN[name]]
-            construct(arguments.pop("self"), **arguments)
+            is_inner = self._is_wrapping  # by the auto_wrap_policy of another
+            self._is_wrapping = True
+            try:
+                construct(arguments.pop("self"), **arguments)
+            finally:
+                self._is_wrapping = is_inner
+            # Without shards, a forward pass is not collective.
+            divided = wrapper.process_group in self._undivided and name != "NO_SHARD"
             _replicas.watch_sharded(wrapper, self.training.workers.peers)
-            self.training.watch(wrapper)
+            self.training.watch(wrapper, divided=divided)
+            if arguments.get("sync_module_states") and not is_inner:
+                self.training.share(wrapper)  # FSDP has broadcast within each worker
 
 
 def find_worker_topology(rank: _state.RankContext, count: int) -> Topology | Schedule | None:
@@ -232,6 +258,7 @@ def install() -> None:
     sharding = _Sharding()
     when_imported("torch.distributed.fsdp", sharding.patch_fsdp1)
     when_imported("torch.distributed.fsdp", sharding.patch_fsdp2)
+    when_imported("torch.distributed.checkpoint.utils", sharding.patch_checkpoints)
     when_imported(
         "torch.distributed.pipelining.stage",
         lambda stages: _torch_compat.when_pipeline_stage_is_created(stages, _refuse_pipeline),

@@ -18,12 +18,14 @@ import torch
 
 from dectool._utils._greenlets import create_greenlet
 from dectool.communicator import Communicator
+from dectool.optim._ddp._backward_steps import BackwardSteps
 from dectool.optim._ddp._forwards import ForwardPasses
 from dectool.optim._engine._fsdp import ShardOptimizer
 from dectool.optim._engine._model import ModelTensors
 from dectool.optim._engine._module_optimizer import ModuleOptimizer
 from dectool.optim._engine._step import StrategyStepper
 from dectool.optim._engine._workers import WorkerGroups
+from dectool.optim._params._passes import AFTER_END
 from dectool.optim._strategy import Strategy, averages_gradients
 
 
@@ -43,6 +45,7 @@ class DDPEngine:
         ignored: Names of the module's parameters and buffers that stay local.
         shares_buffers: Whether rank 0's buffers are broadcast.
         forwards: The wrapper's forward passes.
+        backward_steps: The steps that optimizers take inside a backward pass.
         after_pass: Called at the end of each armed pass.
         workers: The workers, if FSDP shards the module; then ``comm`` has their peers.
 
@@ -62,12 +65,14 @@ class DDPEngine:
         ignored: Collection[str],
         shares_buffers: bool,
         forwards: ForwardPasses,
+        backward_steps: BackwardSteps,
         after_pass: Callable[[], None],
         workers: WorkerGroups | None = None,
     ) -> None:
         self.local = ModuleOptimizer(parameters)
         self._strategy = strategy
         self._forwards = forwards
+        self._backward_steps = backward_steps
         self._after_pass = after_pass
         self._averages = averages_gradients(strategy)
         buffers = "first" if shares_buffers else "own"
@@ -131,11 +136,12 @@ class DDPEngine:
 
     def on_gradient_ready(self, parameter: torch.Tensor, backward: object) -> None:
         """Pass the event on, unless the pass is local."""
-        if self._armed and self._averages:
+        if self._armed and self._averages and not self._backward_steps.has_occurred:
             self.stepper.sync.send(parameter, backward)
 
     def on_pass_end(self) -> None:
         """Complete the average of the gradients, and disarm."""
+        self._backward_steps.restore_gradients()
         if not self._armed:
             self.bypassed = True
             return
@@ -148,6 +154,10 @@ class DDPEngine:
         finally:
             self._armed = False
             self._passes.in_no_sync = True
+
+    def call_after_pass(self, callback: Callable[[], None]) -> None:
+        """Call a function once the running pass has ended for all engines."""
+        self._passes.call_at_end(torch.compiler.disable(callback), AFTER_END)  # type: ignore[no-untyped-call]
 
     def report_pass(self) -> None:
         """Handle a whole backward pass that has ended, if no hook of a parameter has seen it."""

@@ -12,11 +12,13 @@ import weakref
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, final
 
+import numpy as np
 import torch
 
-from dectool._utils._torch_compat import ignored_by_ddp, list_tensors
+from dectool._utils._torch_compat import graph_task_id, ignored_by_ddp, list_tensors
 from dectool.communicator import Communicator, _ambient
 from dectool.errors import UnsupportedOperation
+from dectool.optim._ddp._backward_steps import BackwardSteps
 from dectool.optim._ddp._cached_forward import CachedForward
 from dectool.optim._ddp._engine import DDPEngine
 from dectool.optim._ddp._forwards import ForwardPasses
@@ -26,7 +28,12 @@ from dectool.optim._engine._checks import describe_tensor
 from dectool.optim._engine._fsdp import is_sharded, local
 from dectool.optim._engine._rejoin import get_recovery
 from dectool.optim._engine._workers import WorkerGroups
-from dectool.optim._params._collectives import broadcast_model, check_agreement, run_among_survivors
+from dectool.optim._params._collectives import (
+    allreduce_survivors,
+    broadcast_model,
+    check_agreement,
+    run_among_survivors,
+)
 from dectool.optim._params._hooks import bind_weakly
 from dectool.optim._params._parameters import parameters_of, same
 from dectool.optim._pipeline._deferred import finish_averages
@@ -79,6 +86,7 @@ class WrappedModule:
         handles: One for each optimizer that trains the module now.
         forward_passes: The wrapper's forward passes, from the first after a step on.
         active_step: The optimizer's step that is in progress, if any.
+        backward_steps: The steps that optimizers have taken inside the running backward pass.
     """
 
     _count = 0
@@ -104,6 +112,7 @@ class WrappedModule:
         self.engines: list[DDPEngine] = []
         self.handles: list[OptimizerHandle] = []
         self.active_step: StepCall | None = None
+        self.backward_steps = BackwardSteps()
         self.updates = UpdateWatch(strategy)
         self.forward_passes = ForwardPasses(is_synchronized)
         self.cached_forward = CachedForward(module)
@@ -115,6 +124,8 @@ class WrappedModule:
         self._backward_count = 0
         self._awaits_backward = False
         self._warned = False
+        # Only the workers of a sharded model count dropped gradients as a step.
+        self._may_be_trial = workers is not None and not strategy.only_averages_gradients
         self._all_parameters: list[torch.nn.Parameter] = []
         self.parameters: list[torch.nn.Parameter] = []
         self.members: set[torch.Tensor] = set()
@@ -190,6 +201,7 @@ class WrappedModule:
                 ignored=self._ignored,
                 shares_buffers=self._shares_buffers,
                 forwards=self.forward_passes,
+                backward_steps=self.backward_steps,
                 after_pass=bind_weakly(self._after_pass),
                 workers=self.workers,
             )
@@ -225,6 +237,8 @@ class WrappedModule:
 
     def before_forward(self, *, synchronized: bool) -> None:
         """Prepare for the backward pass of a forward pass that records gradients."""
+        if graph_task_id() == -1:
+            self.backward_steps.forget()
         # Master weights or a hand-written update: no hook has reported that step.
         if self.updates.has_missed_step():
             with torch.no_grad():
@@ -263,6 +277,33 @@ class WrappedModule:
             )
 
     # -- optimizers ------------------------------------------------------------------------------
+
+    def agree_on_first_step(self, *, steps: bool) -> bool:
+        """Return whether training has begun on any worker; collective until it has.
+
+        Until then, gradients that all workers drop were those of a trial pass. A worker that drops
+        them cannot tell by itself whether it skips a step that the others take.
+
+        Args:
+            steps: Whether this worker takes a step.
+        """
+        if self._may_be_trial:
+            self._may_be_trial = not allreduce_survivors(self.comm, np.int8(steps), "max")
+        return not self._may_be_trial
+
+    def postpone_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Move the step that an optimizer begins inside a backward pass to the end of the pass."""
+        if not self.backward_steps.has_occurred:
+            for engine in self.engines:
+                engine.stepper.sync.discard()  # buckets would read gradients that the hooks drop
+        self.backward_steps.begin_call(optimizer)
+        # FSDP1's passes end by ``report_pass``.
+        if self.workers is None or any(map(is_sharded, parameters_of(optimizer))):
+            self.engines[0].call_after_pass(self.take_postponed_steps)
+
+    def take_postponed_steps(self) -> None:
+        """Take the steps of the pass that has ended, after its gradients were averaged."""
+        self.backward_steps.take(synchronized=bool(self.forward_passes.is_synchronized()))
 
     def is_wrapper_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether an optimizer's step belongs to the wrapper's training.

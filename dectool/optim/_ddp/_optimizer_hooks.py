@@ -16,12 +16,13 @@ import itertools
 import traceback
 import warnings
 from collections.abc import Callable, Collection, Iterator
+from types import FrameType
 from typing import final
 
 import torch
 
 from dectool._utils import _torch_compat
-from dectool._utils._training_events import StepArguments, subscribe_to_steps
+from dectool._utils._training_events import StepArguments, intercept_steps, subscribe_to_steps
 from dectool.errors import UnsupportedOperation
 from dectool.optim._ddp import _module, _saved_state
 from dectool.optim._ddp._engine import DDPEngine
@@ -41,6 +42,7 @@ FORWARDING = {"accelerate", "dectool", "lightning", "pytorch_lightning"}
 def install() -> None:
     """Install the hooks for the rest of the process."""
     subscribe_to_steps(before=_before_step, after=_after_step)
+    intercept_steps(before=_postpone_step, after=_end_postponed_call)
     _torch_compat.wrap_unscaling(_unscale)
     _torch_compat.report_skipped_steps(skip_step)
 
@@ -104,6 +106,7 @@ def _find_engines(
     engines: list[DDPEngine] = []
     taken: set[torch.Tensor] = set()
     for module in modules:
+        module.agree_on_first_step(steps=True)
         handle = (
             register_optimizer(module, optimizer, taken)
             if module.is_wrapper_step(optimizer)
@@ -120,10 +123,15 @@ def _find_engines(
 class StepCall:
     """One call of an optimizer's ``step``, with the engines that act around it."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer, modules: list[WrappedModule]) -> None:
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        modules: list[WrappedModule],
+        frame: FrameType | None,
+    ) -> None:
         self.optimizer = optimizer
         self._modules = modules
-        self.frame = next(_torch_compat.optimizer_step_frames(), None)
+        self.frame = frame
         self._engines: list[DDPEngine] | None = None
         self._is_first = modules[0].find_handle(optimizer) is None
         for module in modules:
@@ -144,17 +152,6 @@ class StepCall:
             for engine in engines:
                 self._engines.append(engine)
                 engine.begin_step(self.frame and self.frame.f_back, overflow=overflow)
-
-    def wrap_closure(self, closure: Callable[..., object]) -> Callable[..., object]:
-        """Return a closure that begins the step after its first evaluation."""
-
-        @functools.wraps(closure, updated=())
-        def evaluate(*args: object, **kwargs: object) -> object:
-            loss = closure(*args, **kwargs)
-            self.begin()
-            return loss
-
-        return torch.compiler.disable(evaluate, recursive=False)  # type: ignore[no-any-return, no-untyped-call]
 
     def end(self) -> None:
         """Run the rest of the strategies' steps."""
@@ -203,10 +200,10 @@ def abandon_failed_step(module: WrappedModule) -> None:
         step.abandon()
 
 
-def _before_step(
-    optimizer: torch.optim.Optimizer, arguments: StepArguments
-) -> StepArguments | None:
-    """Begin the strategies' steps; return new arguments if a closure must come first."""
+def _create_step(
+    optimizer: torch.optim.Optimizer, frame: FrameType | None = None
+) -> StepCall | None:
+    """Return the call of ``step`` in a frame, by default the innermost, if strategies act on it."""
     # A strategy that calls the optimizer itself is already inside its own step.
     if not _module.wrapped_modules or id(optimizer) in stepping:
         return None
@@ -227,15 +224,54 @@ def _before_step(
     # torch.distributed.checkpoint steps with a learning rate of zero to create the state.
     if _torch_compat.is_initializing_state():
         return None
-    # With a closure, there are no gradients until the optimizer has evaluated it.
-    step = StepCall(optimizer, modules)
+    return StepCall(optimizer, modules, frame or next(_torch_compat.optimizer_step_frames(), None))
+
+
+def _call_after_closure(arguments: StepArguments, call: Callable[[], None]) -> StepArguments | None:
+    """Return arguments whose closure is followed by a call; ``None`` if there is no closure."""
     args, kwargs = arguments
-    if len(args) > 1 and callable(args[1]):
-        return (args[0], step.wrap_closure(args[1]), *args[2:]), kwargs
-    if callable(kwargs.get("closure")):
-        return args, {**kwargs, "closure": step.wrap_closure(kwargs["closure"])}
-    step.begin()
-    return None
+    is_positional = len(args) > 1 and callable(args[1])
+    closure = args[1] if is_positional else kwargs.get("closure")
+    if not callable(closure):
+        return None
+
+    @functools.wraps(closure, updated=())
+    def evaluate(*args: object, **kwargs: object) -> object:
+        loss = closure(*args, **kwargs)
+        call()
+        return loss
+
+    wrapped = torch.compiler.disable(evaluate, recursive=False)  # type: ignore[no-untyped-call]
+    if is_positional:
+        return (args[0], wrapped, *args[2:]), kwargs
+    return args, {**kwargs, "closure": wrapped}
+
+
+def _before_step(
+    optimizer: torch.optim.Optimizer, arguments: StepArguments
+) -> StepArguments | None:
+    """Begin the strategies' steps; return new arguments if a closure must come first."""
+    if (step := _create_step(optimizer)) is None:
+        return None
+    # With a closure, there are no gradients until the optimizer has evaluated it.
+    if (changed := _call_after_closure(arguments, step.begin)) is None:
+        step.begin()
+    return changed
+
+
+def await_first_forward(
+    optimizer: torch.optim.Optimizer, arguments: StepArguments
+) -> StepArguments | None:
+    """Begin the strategies' steps after a closure whose forward pass may wrap the module."""
+    if find_modules(parameters_of(optimizer)):
+        return None
+    frame = next(_torch_compat.optimizer_step_frames(), None)
+
+    def begin() -> None:
+        if (step := _create_step(optimizer, frame)) is not None:
+            step.begin()
+
+    return _call_after_closure(arguments, begin)
 
 
 def _after_step(optimizer: torch.optim.Optimizer) -> None:
@@ -247,6 +283,27 @@ def _after_step(optimizer: torch.optim.Optimizer) -> None:
             if step.frame is next(_torch_compat.optimizer_step_frames(), None):
                 step.end()
             return
+
+
+# -- steps inside a backward pass ----------------------------------------------------------------
+
+
+def _postpone_step(optimizer: torch.optim.Optimizer) -> bool:
+    """Move a step to the end of the running backward pass; return whether it is a module's."""
+    modules = find_modules(parameters_of(optimizer))
+    if not modules or not modules[0].engines or find_innermost(optimizer) != [optimizer]:
+        return False
+    if not modules[0].backward_steps.is_in_call:  # else this is super().step()
+        modules[0].postpone_step(optimizer)
+    return True
+
+
+def _end_postponed_call(optimizer: torch.optim.Optimizer) -> bool:
+    modules = find_modules(parameters_of(optimizer))
+    if not modules or not modules[0].backward_steps.is_in_call:
+        return False
+    modules[0].backward_steps.end_call(optimizer)
+    return True
 
 
 # -- mixed precision -----------------------------------------------------------------------------

@@ -10,6 +10,7 @@ the outermost sharded module, which the first forward pass shows.
 from __future__ import annotations
 
 import functools
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, final
@@ -19,15 +20,22 @@ from torch.utils.hooks import RemovableHandle
 
 from dectool._utils import _torch_compat
 from dectool._utils._script_patches import ZERO_GRAD
-from dectool._utils._training_events import BackwardPass, subscribe_to_backward
-from dectool.communicator import _ambient
+from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
+from dectool.communicator import Communicator, _ambient
 from dectool.optim._ddp import _optimizer_hooks, _saved_state, _worker_state
 from dectool.optim._ddp._module import WrappedModule, find_modules
 from dectool.optim._engine import _dcp, _plain_optimizers as plain
-from dectool.optim._engine._fsdp import check_strategy
+from dectool.optim._engine._checks import describe_tensor
+from dectool.optim._engine._fsdp import check_strategy, local
 from dectool.optim._engine._rejoin import get_recovery
 from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._engine._wrapping import find_innermost
+from dectool.optim._params._collectives import (
+    broadcast_model,
+    check_agreement,
+    find_differing,
+    run_among_survivors,
+)
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._strategy import Strategy
 
@@ -47,7 +55,10 @@ def _watch_zero_grad() -> None:
             module.awaits_step(optimizer) and module.active_step is None for module in modules
         )
         has_gradients = is_due and any(p.grad is not None for p in parameters)
-        if has_gradients and not _torch_compat.is_initializing_state():
+        if not has_gradients or _torch_compat.is_initializing_state():
+            return
+        votes = [module.agree_on_first_step(steps=False) for module in modules]
+        if any(votes):
             _optimizer_hooks.skip_step(optimizer)
 
     @ZERO_GRAD.replace(torch.optim.Optimizer, "zero_grad")
@@ -73,6 +84,35 @@ def _watch_zero_grad() -> None:
         drop_of_module(module, *args, **named)
 
 
+def _list_shards(module: Any) -> set[torch.Tensor]:
+    """Return the parameters that FSDP manages in a module, which then holds only their shards."""
+    # FSDP2 lists the sharded parameters only while a module is resharded.
+    for inner in module.modules() if hasattr(module, "reshard") else ():
+        if hasattr(inner, "unshard"):
+            inner.reshard()
+    return _torch_compat.list_fsdp_parameters(module)
+
+
+def _is_resumed(shards: set[torch.Tensor]) -> bool:
+    """Return whether the workers have loaded their own state, so that they differ as they should."""
+    return any(not shards.isdisjoint(parameters_of(optimizer)) for optimizer in plain.loaded)
+
+
+def _copy_from_worker_0(module: torch.nn.Module, peers: Communicator) -> None:
+    """Broadcast those of a module's shards and buffers that differ between workers; collective."""
+    shards = _list_shards(module)
+    named = [(name, p) for name, p in module.named_parameters() if p in shards]
+    tensors = {name: local(x) for name, x in (*named, *module.named_buffers())}
+
+    def exchange(group: Communicator) -> None:
+        check_agreement(group, [describe_tensor(*item) for item in tensors.items()])
+        broadcast_model(group, find_differing(group, [*tensors.values()]))
+
+    # The script may evaluate in inference mode, whose tensors cannot be trained later.
+    with torch.inference_mode(False), torch.no_grad():
+        run_among_survivors(peers, exchange)
+
+
 @final
 class ShardedTraining:
     """The sharded modules of a process; creating it waits for a peer if the rank has restarted.
@@ -88,22 +128,44 @@ class ShardedTraining:
         self.workers = workers
         self._hooks: dict[int, RemovableHandle] = {}
         self._unreported: dict[_Root, None] = {}
+        self._divided = weakref.WeakSet[torch.nn.Module]()
+        self._shared = weakref.WeakSet[torch.nn.Module]()
+        self._has_stepped = False
         _optimizer_hooks.install()
+        subscribe_to_steps(before=_optimizer_hooks.await_first_forward, after=self._note_step)
         _dcp.load_saved_entries()
-        _worker_state.install(workers)
+        _worker_state.install(workers, may_differ=not strategy.only_averages_gradients)
         subscribe_to_backward(self._follow_pass)
         if not strategy.only_averages_gradients:
             _watch_zero_grad()
         get_recovery(workers.peers, strategy, workers)
 
-    def watch(self, module: torch.nn.Module) -> None:
-        """Follow a module that FSDP has sharded over the mesh of this rank's worker."""
+    def watch(self, module: torch.nn.Module, *, divided: bool) -> None:
+        """Follow a module that FSDP has sharded over the mesh of this rank's worker.
+
+        Args:
+            module: The module.
+            divided: Whether the script has asked to shard it over several workers. Then it expects
+                one model, and all of them run each forward pass.
+        """
+        if divided:
+            self._divided.add(module)
         hook = torch.compiler.disable(self._before_forward)  # type: ignore[no-untyped-call]
         self._hooks[id(module)] = module.register_forward_pre_hook(hook, prepend=True)
+
+    def share(self, module: torch.nn.Module) -> None:
+        """Give all workers the shards and buffers of worker 0; collective."""
+        _copy_from_worker_0(module, self.workers.peers)
+        self._shared.add(module)
+
+    def _note_step(self, optimizer: torch.optim.Optimizer) -> None:
+        if not self._has_stepped:
+            self._has_stepped = not _torch_compat.is_initializing_state()
 
     def _before_forward(self, module: torch.nn.Module, inputs: object) -> None:
         """Do the work of the wrapper's ``forward``, as a pre-hook of a sharded module."""
         root: _Root | None = vars(module).get(_ATTRIBUTE)
+        is_first = root is None
         if root is None:
             # Only the root keeps its hook; the nested sharded modules are part of it.
             for inner in module.modules():
@@ -114,8 +176,17 @@ class ShardedTraining:
         if _torch_compat.graph_task_id() != -1:  # activation checkpointing recomputes the pass
             return
         _ambient.begin_pass(trains=torch.is_grad_enabled())
-        if torch.is_grad_enabled() and root.before_forward() and not root.reports_gradients:
-            self._unreported[root] = None
+        if torch.is_grad_enabled() and root.before_forward(was_shared=module in self._shared):
+            if not root.reports_gradients:
+                self._unreported[root] = None
+        # A frozen model, or an evaluation before training. Later models may derive from a worker's.
+        elif (
+            is_first
+            and module in self._divided
+            and not self._has_stepped
+            and not _is_resumed(_list_shards(module))
+        ):
+            self.share(module)
 
     @contextmanager
     def _follow_pass(self, backward: BackwardPass) -> Iterator[None]:
@@ -150,15 +221,19 @@ class _Root:
     def _is_synchronized(self) -> bool:
         return all(self._reduction_flags())
 
-    def before_forward(self) -> bool:
-        """Do what the wrapper does before a forward pass; return whether anything trains."""
+    def before_forward(self, *, was_shared: bool) -> bool:
+        """Do what the wrapper does before a forward pass; return whether anything trains.
+
+        Args:
+            was_shared: Whether the workers have got worker 0's weights before.
+        """
         if not any(p.requires_grad for p in self._module.parameters()):
             return False
         # load_state_dict(assign=True) replaces the shards, which then need new engines.
         wrapped = self._wrapped
         shards = _torch_compat.list_fsdp2_shards(self._module)
         if wrapped is None or any(p not in wrapped.names for p in shards):
-            wrapped = self._start()
+            wrapped = self._start(was_shared=was_shared)
             self._wrapped = wrapped
         _optimizer_hooks.abandon_failed_step(wrapped)
         _worker_state.restore_records(wrapped.members, self._workers)
@@ -166,28 +241,23 @@ class _Root:
         wrapped.before_forward(synchronized=True)
         return True
 
-    def _start(self) -> WrappedModule:
+    def _start(self, *, was_shared: bool) -> WrappedModule:
         """Wrap the module's sharded parameters; collective."""
         module: Any = self._module
-        # FSDP2 lists the sharded parameters only while a module is resharded.
-        for inner in module.modules() if self._is_fsdp2 else ():
-            if hasattr(inner, "unshard"):
-                inner.reshard()
-        sharded = _torch_compat.list_fsdp_parameters(module)
+        sharded = _list_shards(module)
         # As in FSDP, the parameters that it ignores stay local.
         module._ddp_params_and_buffers_to_ignore = [
             name for name, p in module.named_parameters() if p not in sharded
         ]
         _worker_state.restore_records(sharded, self._workers)
-        # Workers that have loaded their own state differ, as they should.
-        is_resumed = any(
-            not sharded.isdisjoint(parameters_of(optimizer)) for optimizer in plain.loaded
-        )
+        is_resumed = _is_resumed(sharded)
+        if was_shared and not is_resumed:  # the model need not travel twice
+            _copy_from_worker_0(module, self._workers.peers)
         return WrappedModule(
             module,
             self._strategy,
             self._workers.peers,
-            broadcast=not is_resumed,
+            broadcast=not (is_resumed or was_shared),
             shares_buffers=False,
             is_synchronized=self._is_synchronized,
             workers=self._workers,
@@ -196,5 +266,9 @@ class _Root:
     def report_pass(self) -> None:
         """End a backward pass for the engines that have not seen it."""
         assert self._wrapped is not None
-        for engine in () if self.reports_gradients else self._wrapped.engines:
+        if self.reports_gradients:
+            return
+        self._wrapped.backward_steps.restore_gradients()
+        for engine in self._wrapped.engines:
             engine.report_pass()
+        self._wrapped.take_postponed_steps()

@@ -172,8 +172,13 @@ def _select_records(planner: Any, workers: WorkerGroups) -> list[str]:
     return keys
 
 
-def install(workers: WorkerGroups) -> None:
-    """Make DCP's default planners store and load the records, for the rest of the process."""
+def install(workers: WorkerGroups, *, may_differ: bool) -> None:
+    """Make DCP's default planners store and load the records, for the rest of the process.
+
+    Args:
+        workers: The workers.
+        may_differ: Whether their models may differ between two steps.
+    """
 
     def patch(planners: ModuleType) -> None:
         saving = planners.DefaultSavePlanner
@@ -185,11 +190,14 @@ def install(workers: WorkerGroups) -> None:
         @WORKER_STATE.replace(saving, "set_up_planner")
         def set_up_planner(planner: DefaultSavePlanner, *args: object, **named: object) -> None:
             set_up(planner, *args, **named)
+            # DCP would take each shard from any worker, and FSDP1's have no shapes to go by.
+            planner.dedup_save_to_lowest_rank |= may_differ
             for group, record in _pop_records(planner).items():
                 key = _format_key(group, workers, workers.peers.rank, workers.peers.size)
                 # As a tensor, since DCP would pickle bytes, at one and a half times their size.
                 planner.state_dict[key] = torch.frombuffer(bytearray(record), dtype=torch.uint8)
-                planner.mappings[key] = "dectool", key
+                # Converters nest a value by its path, and look it up by the joined path.
+                planner.mappings[key] = tuple(key.split(".", 1))
 
         @WORKER_STATE.replace(loading, "create_local_plan")
         def create_local_plan(planner: Any) -> Any:

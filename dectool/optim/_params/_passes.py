@@ -118,6 +118,9 @@ _FLUSH = 0
 _END = 1
 """These phases: what hooks have left unsent must be launched before any other optimizer's calls."""
 
+AFTER_END = 2
+"""The phase in which all optimizers have their averaged gradients."""
+
 _running: dict[int, BackwardPass] = {}
 """By thread, its call of the autograd engine."""
 

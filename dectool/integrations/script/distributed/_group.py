@@ -259,7 +259,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
         """Start an all-gather, in which the first survivor's row stands in for a lost rank's."""
         comm = self.comm
         if not comm._operations.survives:
-            return comm.iallgather(x)
+            # FSDP1 frees its input by resizing it, which NumPy's view would make impossible.
+            return comm.iallgather(x.clone() if x.is_cpu else x)
 
         def gather(members: Communicator, ranks: Sequence[int], x: Tensor) -> Any:
             if len(ranks) == comm.size:  # an index would make the host wait for the GPU

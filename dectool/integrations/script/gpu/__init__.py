@@ -4,12 +4,12 @@ A script and its frameworks see one GPU per local rank, and what they put on it 
 PyTorch itself and dectool see none, and tensors report the CPU, so both choose their CPU code.
 """
 
-from dectool.integrations.script.gpu import _features, _runtime, _tensors
+from dectool.integrations.script.gpu import _features, _random, _runtime, _tensors
 
 __all__: list[str] = []
 
 
 def install() -> None:
     """Change PyTorch for the rest of this process."""
-    for module in (_runtime, _tensors, _features):
+    for module in (_runtime, _tensors, _features, _random):
         module.install()

@@ -1,0 +1,91 @@
+"""Random operators on ``DTensor``, which PyTorch divides among the shards only on a GPU.
+
+Invariant: different shards of a tensor get different numbers, and replicas of a shard the same.
+
+PyTorch offsets CUDA's counter-based generator by the position of a shard. The CPU's generator has
+no offset, so each operator draws one number from it, and runs with a seed made of that number and
+the position.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, final
+
+import torch
+import torch.distributed as dist
+
+from dectool._utils._torch_compat import replace_rng_tracker
+from dectool.communicator import when_imported
+
+_REMEMBERED = 2**16
+"""Number of operators that can be repeated, if the ranks' generators differ."""
+
+
+def _draw(generator: torch.Generator) -> int:
+    return int(torch.randint(2**62, (), generator=generator, device="cpu"))
+
+
+@final
+class _ShardSeeds:
+    """Stands in for PyTorch's ``OffsetBasedRNGTracker``; creating it is collective, as there.
+
+    That class copies the state of rank 0's GPU to all ranks. Here the same generator also serves
+    the host, where ranks may draw their data. So if the states differ, they stay, and the ranks
+    share another generator until they are seeded again.
+    """
+
+    distribute_region_enabled = True
+
+    def __init__(self, device_mesh: object, run_state_sync: bool = True) -> None:
+        self._common: torch.Generator | None = None
+        self._seed = torch.initial_seed()
+        self._substitutes: dict[int, int] = {}
+        if run_state_sync:
+            generator = torch.Generator().set_state(torch.get_rng_state())
+            own = torch.tensor([_draw(generator)], device="cpu")
+            numbers = [torch.empty_like(own) for _ in range(dist.get_world_size())]
+            dist.all_gather(numbers, own)
+            if len({*map(int, numbers)}) > 1:
+                self._common = generator.manual_seed(int(numbers[0]))
+
+    def _draw_common(self, generator: torch.Generator | None) -> int:
+        """Return the number of the next operator, which all ranks have if a GPU's would agree."""
+        number = _draw(generator or torch.default_generator)
+        if generator is not None or self._common is None or self._seed != torch.initial_seed():
+            return number
+        # Activation checkpointing restores the rank's generator, and expects the same numbers.
+        if number not in self._substitutes:
+            self._substitutes[number] = _draw(self._common)
+            if len(self._substitutes) > _REMEMBERED:
+                del self._substitutes[next(iter(self._substitutes))]
+        return self._substitutes[number]
+
+    @contextmanager
+    def _distribute_region(
+        self, spec: Any, generator: torch.Generator | None = None
+    ) -> Iterator[None]:
+        """Seed the CPU's generator for the local shard within the block."""
+        position = [
+            int(index)
+            for index, placement in zip(spec.mesh.get_coordinate(), spec.placements, strict=True)
+            if not (placement.is_replicate() or placement.is_partial())
+        ]
+        digest = hashlib.sha256(repr((self._draw_common(generator), position)).encode()).digest()
+        state = torch.get_rng_state()
+        torch.default_generator.manual_seed(int.from_bytes(digest[:7]))
+        try:
+            yield
+        finally:
+            torch.set_rng_state(state)
+
+    def _manual_seed(self, seed: int) -> None:
+        """Serve ``manual_seed`` of ``DTensor`` in the versions whose tracker has its own state."""
+        torch.manual_seed(seed)
+
+
+def install() -> None:
+    """Give the shards of a ``DTensor`` their own random numbers."""
+    when_imported("torch.distributed.tensor", lambda module: replace_rng_tracker(_ShardSeeds))

@@ -1,0 +1,122 @@
+"""Moves the steps that optimizers take inside a backward pass to the end of that pass.
+
+Invariant: such a step runs once, with the gradients and options that it had in the pass, and the
+script's hook finds afterwards what it would have found without a strategy, except the new weights.
+
+A strategy cannot act inside the pass: the gradients are not averaged yet, simulated ranks cannot
+wait inside the autograd engine, and FSDP still needs the parameters that it has gathered. A hook
+cannot cancel a step either, so that call runs without gradients, which optimizers skip.
+"""
+
+from __future__ import annotations
+
+from types import FrameType
+from typing import Any, final
+
+import torch
+
+from dectool._utils import _torch_compat
+from dectool.errors import UnsupportedOperation
+from dectool.optim._params._parameters import parameters_of
+
+_Options = list[dict[str, Any]]
+
+
+def _set_options(optimizer: torch.optim.Optimizer, options: _Options) -> None:
+    for group, values in zip(optimizer.param_groups, options, strict=True):
+        group.clear()
+        group.update(values)
+
+
+@final
+class BackwardSteps:
+    """The postponed steps of the optimizers of one module.
+
+    Attributes:
+        has_occurred: Whether any step was ever postponed.
+    """
+
+    def __init__(self) -> None:
+        self.has_occurred = False
+        self._options: dict[torch.optim.Optimizer, _Options] = {}
+        self._stepped: dict[torch.optim.Optimizer, set[torch.Tensor]] = {}
+        self._gradients: dict[torch.Tensor, torch.Tensor] = {}
+        self._left_by_script: dict[torch.Tensor, torch.Tensor | None] = {}
+        self._hidden: dict[torch.Tensor, torch.Tensor] = {}
+        self._call: tuple[FrameType | None, _Options] | None = None
+
+    @property
+    def is_in_call(self) -> bool:
+        """Whether a call of ``step`` is running without its gradients."""
+        return self._call is not None
+
+    def begin_call(self, optimizer: torch.optim.Optimizer) -> None:
+        """Take the gradients from an optimizer that is about to step.
+
+        Raises:
+            UnsupportedOperation: It has stepped a parameter before in this pass.
+        """
+        hidden = {p: p.grad for p in parameters_of(optimizer) if p.grad is not None}
+        stepped = self._stepped.setdefault(optimizer, set())
+        if not stepped.isdisjoint(hidden):
+            raise UnsupportedOperation(
+                f"{type(optimizer).__name__} steps a parameter twice inside one backward pass, but "
+                "a strategy communicates once, after the pass; call step() after backward()"
+            )
+        stepped.update(hidden)
+        options = [dict(group) for group in optimizer.param_groups]
+        self.has_occurred = True
+        self._hidden = hidden
+        self._call = next(_torch_compat.optimizer_step_frames(), None), options
+        self._options.setdefault(optimizer, options)
+        for parameter, gradient in hidden.items():
+            self._gradients.setdefault(parameter, gradient)
+            parameter.grad = None
+
+    def end_call(self, optimizer: torch.optim.Optimizer) -> None:
+        """Undo a step without gradients, unless only a nested ``super().step()`` has ended."""
+        assert self._call is not None
+        frame, options = self._call
+        if frame is next(_torch_compat.optimizer_step_frames(), None):
+            _set_options(optimizer, options)  # some optimizers count their steps there
+            for parameter, gradient in self._hidden.items():
+                parameter.grad = gradient.clone()  # the script may zero it in place
+            self._hidden = {}
+            self._call = None
+
+    def restore_gradients(self) -> None:
+        """Give the parameters the gradients of their steps, once the pass has ended."""
+        for parameter, gradient in self._gradients.items():
+            self._left_by_script[parameter] = parameter.grad
+            parameter.grad = gradient
+        self._gradients = {}
+
+    def take(self, *, synchronized: bool) -> None:
+        """Take the steps; after a pass that does not communicate, only keep the gradients."""
+        self.restore_gradients()
+        steps = self._options
+        left = self._left_by_script
+        self.forget()
+        if not synchronized:
+            return
+        for optimizer, options in steps.items():
+            # A scheduler may have stepped in the hook, after the optimizer.
+            changes = [
+                {name: value for name, value in group.items() if value is not before.get(name)}
+                for group, before in zip(optimizer.param_groups, options, strict=True)
+            ]
+            _set_options(optimizer, options)
+            optimizer.step()
+            for group, changed in zip(optimizer.param_groups, changes, strict=True):
+                group.update(changed)
+        for parameter, gradient in left.items():
+            parameter.grad = gradient
+
+    def forget(self) -> None:
+        """Drop the steps, as after a pass that has raised an exception."""
+        self._options = {}
+        self._stepped = {}
+        self._gradients = {}
+        self._left_by_script = {}
+        self._hidden = {}
+        self._call = None
