@@ -237,9 +237,14 @@ WORKER_STATE = Patch(
     "`--strategy` with FSDP",
 )
 CHECKPOINT_GROUP = Patch(
-    ("torch.distributed.checkpoint.utils._DistWrapper.__init__",),
+    (
+        "torch.distributed.checkpoint.utils._DistWrapper.__init__",
+        "torch.distributed.fsdp.FullyShardedDataParallel._optim_state_dict_impl",
+        "torch.distributed.fsdp.FullyShardedDataParallel._optim_state_dict_to_load_impl",
+    ),
     "Saves and loads among the ranks that the script gave FSDP, if it passes the model's own "
-    "process group. Each worker would otherwise write the same files.",
+    "process group. Otherwise each worker would write the same files, and only worker 0 would "
+    "have the rank that broadcasts an optimizer's state.",
     "`--strategy` with FSDP",
 )
 FSDP = Patch(
@@ -319,6 +324,11 @@ FSDP_OFFLOAD = Patch(
 FSDP_SYNC_CHECK = Patch(
     ("torch.distributed.fsdp._init_utils._check_module_states_for_sync_module_states",),
     "Lets FSDP1's `sync_module_states` broadcast tensors that are on the CPU.",
+    _GPU,
+)
+EMPTY_SHARDS = Patch(
+    ("torch.distributed._shard.sharded_tensor.api.ShardedTensor.device",),
+    "Reports the CPU for a tensor of FSDP1's sharded state dicts of which the rank has no shard.",
     _GPU,
 )
 SHARD_RANDOMNESS = Patch(

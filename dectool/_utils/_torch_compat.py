@@ -320,6 +320,12 @@ def read_reducer_times(wrapper: Any) -> list[int]:
     return list(wrapper.reducer.get_backward_stats())
 
 
+def in_ddp_optimizer_hook() -> bool:
+    """Return whether the caller serves DDP's hook that waits, in C++, for a bucket to step it."""
+    hooks = "torch.distributed.algorithms.ddp_comm_hooks.optimizer_overlap_hooks"
+    return any(_find_frames(hooks, "apply_optim_in_backward_hook", 6))
+
+
 def is_compiled(module: Any) -> bool:
     """Return whether a module is a result of ``torch.compile``."""
     return isinstance(module, torch.nn.Module) and "_orig_mod" in module._modules
@@ -790,6 +796,17 @@ def allow_sync_on_cpu() -> None:
     _script_patches.FSDP_SYNC_CHECK.set(module, name, lambda module_states: None)
 
 
+def keep_empty_shards_on_cpu() -> None:
+    """Make a ``ShardedTensor`` without a local shard report the CPU, not the current GPU."""
+
+    def get_device(tensor: Any) -> torch.device:
+        shards = tensor.local_shards()
+        return shards[0].tensor.device if shards else torch.device("cpu")
+
+    kind = sys.modules["torch.distributed._shard.sharded_tensor.api"].ShardedTensor
+    _script_patches.EMPTY_SHARDS.set(kind, "device", property(get_device))
+
+
 def replace_rng_tracker(kind: type) -> None:
     """Make the random operators of ``DTensor`` use a class of tracker, on any mesh."""
     patch = _script_patches.SHARD_RANDOMNESS
@@ -806,6 +823,21 @@ def map_checkpoint_groups(utils: Any, convert: Callable[[Any], Any]) -> None:
     @_script_patches.CHECKPOINT_GROUP.replace(utils._DistWrapper, "__init__")
     def create(wrapper: Any, group: Any, *args: Any, **named: Any) -> None:
         construct(wrapper, convert(group), *args, **named)
+
+
+def map_optimizer_state_groups(kind: Any, convert: Callable[[Any], Any]) -> None:
+    """Convert the process group in which FSDP1's class gathers or scatters an optimizer's state."""
+
+    def converting(function: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(function)
+        def call(*args: Any, group: Any = None, **named: Any) -> Any:
+            return function(*args, group=convert(group), **named)
+
+        return call
+
+    for name in ("_optim_state_dict_impl", "_optim_state_dict_to_load_impl"):
+        replacement = staticmethod(converting(getattr(kind, name)))
+        _script_patches.CHECKPOINT_GROUP.set(kind, name, replacement)
 
 
 def is_planner_of_everything(planner: Any) -> bool:

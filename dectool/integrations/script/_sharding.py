@@ -135,9 +135,9 @@ class _Sharding:
             self._set_peers([*range(dist.get_rank() % ranks_per_worker, size, ranks_per_worker)])
         return self._created_groups[is_hybrid]
 
-    def patch_checkpoints(self, utils: ModuleType) -> None:
-        """Make DCP take a worker's group for the one that the script believes it to be."""
-        _torch_compat.map_checkpoint_groups(utils, lambda group: self._undivided.get(group, group))
+    def find_undivided(self, group: ProcessGroup) -> ProcessGroup | None:
+        """Return the group that the script takes a worker's group for; any other as it is."""
+        return self._undivided.get(group, group)
 
     def patch_fsdp2(self, fsdp: ModuleType) -> None:
         """Replace ``fully_shard`` wherever PyTorch has it."""
@@ -202,6 +202,7 @@ class _Sharding:
         """Replace the constructor of ``FullyShardedDataParallel``."""
         construct = fsdp.FullyShardedDataParallel.__init__
         signature = inspect.signature(inspect.unwrap(construct))
+        _torch_compat.map_optimizer_state_groups(fsdp.FullyShardedDataParallel, self.find_undivided)
 
         @FSDP.replace(fsdp.FullyShardedDataParallel, "__init__")
         def create(wrapper: Any, /, *args: object, **named: object) -> None:
@@ -258,7 +259,10 @@ def install() -> None:
     sharding = _Sharding()
     when_imported("torch.distributed.fsdp", sharding.patch_fsdp1)
     when_imported("torch.distributed.fsdp", sharding.patch_fsdp2)
-    when_imported("torch.distributed.checkpoint.utils", sharding.patch_checkpoints)
+    when_imported(
+        "torch.distributed.checkpoint.utils",
+        lambda utils: _torch_compat.map_checkpoint_groups(utils, sharding.find_undivided),
+    )
     when_imported(
         "torch.distributed.pipelining.stage",
         lambda stages: _torch_compat.when_pipeline_stage_is_created(stages, _refuse_pipeline),

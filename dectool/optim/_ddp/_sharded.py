@@ -94,7 +94,7 @@ def _list_shards(module: Any) -> set[torch.Tensor]:
 
 
 def _is_resumed(shards: set[torch.Tensor]) -> bool:
-    """Return whether the workers have loaded their own state, so that they differ as they should."""
+    """Return whether the workers have loaded their own state, and so may differ."""
     return any(not shards.isdisjoint(parameters_of(optimizer)) for optimizer in plain.loaded)
 
 

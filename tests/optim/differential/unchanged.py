@@ -2,7 +2,7 @@
 
 ``python -m tests.optim.differential.unchanged FIRST COUNT [STRATEGY]`` runs the programs of
 ``unchanged_script.py`` with and without the strategy, and prints those that differ. The strategy
-may also be ``local_sgd:every=1``, which equals ``allreduce`` if the update is linear in the gradient.
+may also be ``local_sgd:every=1``, which equals ``allreduce`` if updates are linear in the gradient.
 
 To add a wrapper, give it an entry in ``OPTIONS``, and a function in the script's ``WRAPPERS``.
 """
@@ -42,7 +42,9 @@ OPTIONS = {
         "units": ["root", "policy", "manual"],
         "prefetch": [None, "BACKWARD_PRE", "BACKWARD_POST"],
         "save": [None, None, "sharded", "full", "own group"],
-        **dict.fromkeys(["use_orig_params", "forward_prefetch", "limit_all_gathers"], (False, True)),
+        **dict.fromkeys(
+            ["use_orig_params", "forward_prefetch", "limit_all_gathers"], (False, True)
+        ),
     },
     "FSDP2": SHARDED
     | {
@@ -75,7 +77,11 @@ def draw(seed):
         program["keep gathered"] = False
     if program.get("ignored"):  # these stay local, so checkpoints and norms are not defined
         program |= {"save": None, "clip": False, "init": "equal"}
+    program["even"] = False
+    if program.get("reshard") == 2:
+        program |= {"even": True, "columns": False}
     if wrapper == "FSDP1":
+        program["even"] = bool(program["save"])  # DCP cannot load an optimizer with empty shards
         program["use_orig_params"] |= program["partly frozen"]
         if "HYBRID" in program["sharding"] and program["group"] is None:
             program["units"] = "policy"
@@ -92,30 +98,40 @@ def is_linear(program):
 
 
 def run(seeds, folder, *options):
-    """Return by seed the result of each rank: a list of numbers, or a traceback."""
+    """Return by seed the answers of all ranks, or the output of the run that has failed on it."""
     folder.mkdir()
     command = [*DECTOOL, SCRIPT, "-n", 4, "--ranks-per-node", 2, "--cuda-is-cpu", *options]
-    command += ["--compute", "constant:10ms", "--", folder, ",".join(map(str, seeds))]
-    call(*command, preload=True)
-    files = [(folder / f"{rank}.jsonl").read_text().splitlines() for rank in range(4)]
-    results = [dict(map(json.loads, lines)) for lines in files]
-    return {seed: [result[seed] for result in results] for seed in seeds}
-
-
-def find_error(results):
-    return next((result for result in results if isinstance(result, str)), None)
+    command += ["--compute", "constant:10ms", "--", folder]
+    results = {}
+    while waiting := [seed for seed in seeds if seed not in results]:
+        error = None
+        try:
+            call(*command, ",".join(map(str, waiting)), preload=True)
+        except AssertionError as failure:
+            error = str(failure)
+        files = [folder / f"{rank}.jsonl" for rank in range(4)]
+        assert all(file.exists() for file in files), error
+        lines = [map(json.loads, file.read_text().splitlines()) for file in files]
+        answers = [*zip(*lines, strict=False)]
+        results |= zip(waiting, [*answers, error], strict=False)
+        assert error is None or len(answers) < len(waiting), error
+    return results
 
 
 def compare(seeds, strategy, folder):
-    """Return by seed "equal", "unsupported" if PyTorch raises an error, or what differs."""
+    """Return by seed "equal", what differs, or the error with or without the strategy."""
     expected = run(seeds, folder / "plain")
-    verdicts = {seed: "unsupported" for seed in seeds if find_error(expected[seed])}
+    verdicts = {
+        seed: f"fails without a strategy: {result}"
+        for seed, result in expected.items()
+        if isinstance(result, str)
+    }
     supported = [seed for seed in seeds if seed not in verdicts]
-    for seed, results in run(supported, folder / "strategy", "--strategy", strategy).items():
-        if error := find_error(results):
-            verdicts[seed] = error
+    for seed, result in run(supported, folder / "strategy", "--strategy", strategy).items():
+        if isinstance(result, str):
+            verdicts[seed] = f"fails: {result}"
             continue
-        difference = np.abs(np.subtract(results, expected[seed])).max()
+        difference = np.abs(np.subtract(result, expected[seed])).max()
         tolerance = 1e-5 if draw(seed).get("mixed precision") else 1e-12
         verdicts[seed] = "equal" if difference < tolerance else f"differs by {difference:.1e}"
     return verdicts
@@ -132,8 +148,9 @@ def main(first, count, strategy="allreduce"):
             if verdict != "equal":
                 print(f"{seed}: {verdict}\n{draw(seed)}\n", flush=True)
         verdicts |= batch
-    equal, unsupported = map([*verdicts.values()].count, ("equal", "unsupported"))
-    print(f"{equal} of {len(seeds)} equal; PyTorch itself fails on {unsupported}")
+    equal = [*verdicts.values()].count("equal")
+    unsupported = sum(verdict.startswith("fails without") for verdict in verdicts.values())
+    print(f"{equal} of {len(seeds)} equal; {unsupported} fail without a strategy")
     return equal + unsupported < len(seeds)
 
 

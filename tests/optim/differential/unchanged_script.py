@@ -1,14 +1,13 @@
 """Generated training programs that know nothing of dectool, for four ranks on two nodes.
 
 The arguments are FOLDER and SEEDS, which are joined by commas. Each rank writes a line to
-``FOLDER/RANK.jsonl`` for each program: what its models answer, or the error that ended it.
+``FOLDER/RANK.jsonl`` for each program: what its model answers.
 ``unchanged.py`` draws the programs, and compares the files of two runs.
 """
 
 import functools
 import json
 import sys
-import traceback
 import warnings
 from contextlib import nullcontext
 from pathlib import Path
@@ -41,24 +40,24 @@ PROBE = torch.linspace(-1, 1, 6, dtype=torch.float64).view(2, 3)
 
 
 class Block(nn.Module):
-    def __init__(self):
+    def __init__(self, width):
         super().__init__()
-        self.up = nn.Linear(4, 5)
-        self.down = nn.Linear(5, 4)
+        self.up = nn.Linear(4, width)
+        self.down = nn.Linear(width, 4)
 
     def forward(self, x):
         return x + self.down(self.up(x).tanh())
 
 
 class Net(nn.Module):
-    """Its shards are uneven, and some are empty."""
+    """Unless ``is_even``, its shards are uneven, and some are empty."""
 
-    def __init__(self, recompute):
+    def __init__(self, recompute, *, is_even):
         super().__init__()
         self.recompute = recompute
         self.first = nn.Linear(3, 4)
-        self.blocks = nn.ModuleList([Block(), Block()])
-        self.last = nn.Linear(4, 1)
+        self.blocks = nn.ModuleList([Block(8 if is_even else 5) for _ in range(2)])
+        self.last = nn.Linear(4, 4 if is_even else 1)
         self.register_buffer("offset", torch.rand(1))
 
     def forward(self, x):
@@ -74,7 +73,7 @@ class Net(nn.Module):
 def create(program, seed, *, is_frozen):
     """Return a model with the values of a seed, on rank 0 only if the wrapper broadcasts them."""
     torch.manual_seed(seed + (RANK if program["init"] != "equal" else 0))
-    net = Net(program["recompute"]).double().cuda()
+    net = Net(program["recompute"], is_even=program["even"]).double().cuda()
     net.blocks[0].up.requires_grad_(not program["partly frozen"])
     return net.requires_grad_(False) if is_frozen else net
 
@@ -214,23 +213,18 @@ class Training:
     def hand_over(self, other, path):
         """Save, and load into another training."""
         how = self.program["save"]
+        options = states.StateDictOptions(
+            full_state_dict=how == "full",
+            cpu_offload=how == "full",
+            flatten_optimizer_state_dict=how == "flattened",
+        )
+        state = self.read_state(options)
         if how == "own group":
-            with FSDP.state_dict_type(self.model, fsdp.StateDictType.SHARDED_STATE_DICT):
-                state = {"model": self.model.state_dict()}
-                state["optimizer"] = FSDP.optim_state_dict(self.model, self.optimizer)
-            if RANK < dist.get_world_size() // (1 + ("HYBRID" in self.program["sharding"])):
+            if RANK < 2 or "HYBRID" not in self.program["sharding"]:  # one replica saves
                 dcp.save(state, checkpoint_id=path, process_group=self.model.process_group)
             dist.barrier()
-            how = "sharded"
-        else:
-            options = states.StateDictOptions(
-                full_state_dict=how == "full",
-                cpu_offload=how == "full",
-                flatten_optimizer_state_dict=how == "flattened",
-            )
-            state = self.read_state(options)
-            if how != "full":
-                dcp.save(state, checkpoint_id=path)
+        elif how != "full":
+            dcp.save(state, checkpoint_id=path)
         options = states.StateDictOptions(
             full_state_dict=how == "full",
             broadcast_from_rank0=how == "full",
@@ -290,11 +284,8 @@ def run(seed, folder):
 def main(folder, seeds):
     with (Path(folder) / f"{RANK}.jsonl").open("w") as file:
         for seed in map(int, seeds.split(",")):
-            try:
-                result = run(seed, Path(folder))
-            except (Exception, dcp.CheckpointException):
-                result = traceback.format_exc()
-            print(json.dumps([seed, result]), file=file, flush=True)
+            print(json.dumps(run(seed, Path(folder))), file=file, flush=True)
+            dist.barrier()  # an error in the next program ends all ranks
 
 
 main(*sys.argv[1:])

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from dectool._utils._tensors import find_tensors
-from dectool._utils._torch_compat import at_end_of_backward, in_backward_node
+from dectool._utils._torch_compat import at_end_of_backward, in_backward_node, in_ddp_optimizer_hook
 from dectool.communicator import Communicator, Request, _surviving
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _clock, _state
@@ -74,8 +74,8 @@ def _operation(
             work = ScriptWork(method(group, *args, **named), site, group)
         if collective:
             in_flight.append(work)
-        if waits and in_backward_node():  # gradients stay in flight
-            work.wait()
+        if (waits and in_backward_node()) or (overlaps and in_ddp_optimizer_hook()):
+            work.wait()  # other gradients stay in flight
         elif waits:
             finish_collectives(lambda other: other.group is group)
         elif overlaps:  # before DDP's own callback, which waits for the futures

@@ -15,7 +15,11 @@ import torch.distributed as dist
 
 from dectool._utils._batch_norm import sync_batch_norm
 from dectool._utils._script_patches import GPU_AMP, GPU_OPTIONS, GPU_PARALLEL, GPU_UNSUPPORTED
-from dectool._utils._torch_compat import allow_sync_on_cpu, keep_flat_parameters_in_place
+from dectool._utils._torch_compat import (
+    allow_sync_on_cpu,
+    keep_empty_shards_on_cpu,
+    keep_flat_parameters_in_place,
+)
 from dectool.communicator import when_imported
 from dectool.integrations.script import _state
 from dectool.integrations.script.gpu._patching import on_host, redirect, replace, unavailable
@@ -153,6 +157,7 @@ def _patch_fsdp1(fsdp: ModuleType) -> None:
     replace(GPU_PARALLEL, kind, "__init__", on_cpu)
     keep_flat_parameters_in_place()
     allow_sync_on_cpu()
+    keep_empty_shards_on_cpu()
     # Its hybrid strategies shard over the devices of a node.
     replace(
         GPU_PARALLEL,
