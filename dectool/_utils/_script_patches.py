@@ -407,12 +407,13 @@ GPU_PARALLEL = Patch(
     (
         "torch.nn.parallel.DistributedDataParallel.__init__",
         "torch.nn.parallel.DistributedDataParallel._passing_sync_batchnorm_handle",
-        *_name_all("torch", "nn.SyncBatchNorm.forward cpu.device_count"),
+        *_name_all("torch", "nn.SyncBatchNorm.forward cpu.device_count cpu.Stream.synchronize"),
         *_name_all("torch.distributed", "init_device_mesh fsdp.FullyShardedDataParallel.__init__"),
         *_name_all("torch.distributed.device_mesh", "init_device_mesh DeviceMesh.__init__"),
     ),
     "Runs DDP, FSDP, device meshes and `SyncBatchNorm` on the CPU.",
     _GPU,
+    may_be_absent=True,
 )
 GPU_UNSUPPORTED = Patch(
     (

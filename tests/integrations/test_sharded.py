@@ -1,6 +1,8 @@
 """Unchanged FSDP scripts with a strategy between their workers."""
 
+import pickle
 import re
+import sys
 
 import pytest
 import torch
@@ -17,13 +19,45 @@ def run(folder, scenarios, *options, strategy="diloco:every=2"):
     return output
 
 
+def write_paths_of_version_0_4(checkpoint):
+    """Give a checkpoint's records the paths that dectool 0.4 wrote; return their number."""
+    metadata = pickle.loads((checkpoint / ".metadata").read_bytes())
+    keys = [key for key in metadata.planner_data if key.startswith("dectool.v1.")]
+    metadata.planner_data.update({key: ("dectool", key) for key in keys})
+    (checkpoint / ".metadata").write_bytes(pickle.dumps(metadata))
+    return len(keys)
+
+
+CONVERT = """
+import pathlib, sys, torch
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+
+sys.modules["dectool"] = None
+for folder in sorted(pathlib.Path(sys.argv[1]).iterdir()):
+    dcp_to_torch_save(folder, folder / "whole.pt")
+    model = torch.load(folder / "whole.pt")["model"]
+    torch.testing.assert_close(model, torch.load(folder / "weights.pt"), atol=0, rtol=0)
+    print("converted", folder.name)
+"""
+
+
+@pytest.mark.guarantee
+def test_steps_are_the_scripts_and_pytorch_alone_converts_worker_0s_model(tmp_path):
+    scenarios = ["save_in_every_format", "rounds_end_at_the_scripts_steps"]
+    run(tmp_path, [*scenarios, "steps_inside_the_backward_pass"], "-n", 4, "--ranks-per-node", 2)
+    output = call(sys.executable, "-c", CONVERT, tmp_path / "formats")
+    assert re.findall(r"converted (\w+)", output) == ["ddp", "flattened", "fsdp1", "fsdp2"]
+
+
 @pytest.mark.guarantee
 def test_workers_train_save_and_resume_in_another_number(tmp_path):
-    scenarios = ["fsdp1_agrees_with_the_wrapper", "a_worker_skips_a_step"]
+    scenarios = ["all_workers_get_a_frozen_model", "shards_draw_their_own_numbers"]
+    scenarios += ["fsdp1_agrees_with_the_wrapper", "a_worker_skips_a_step"]
     scenarios += ["a_worker_drops_its_gradients", "refusals", "save"]
     output = run(tmp_path, scenarios, "-n", 4, "--ranks-per-node", 2)
     assert re.search(r"saved its worker's model after step 5 \(\S*workers.py, line", output)
     assert "make all ranks wait" not in output  # FSDP's collectives stay within a worker
+    assert write_paths_of_version_0_4(tmp_path / "saved") == 4
     output = run(tmp_path, ["resume", "mpi4py_has_the_rank"], "-n", 2)
     assert re.search(r"are on one node and form one.*\(workers.py, line \d+\)", output)
 

@@ -13,10 +13,16 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
-from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.checkpoint.state_dict import (
+    StateDictOptions,
+    get_model_state_dict,
+    get_state_dict,
+    set_state_dict,
+)
 from torch.distributed.fsdp import (
     FullStateDictConfig,
     FullyShardedDataParallel,
+    MixedPrecision,
     ShardingStrategy,
     StateDictType,
     fully_shard,
@@ -103,6 +109,105 @@ def a_worker_drops_its_gradients():
     outputs = comm.allgather(train(model, optimizer, ()))
     assert _ambient.script.optimizers[-1]._replica.k == 6
     assert torch.equal(outputs[0], outputs[2])
+
+
+def find_common_steps(model, step):
+    """Return those of four calls of a function after which the workers have the same model."""
+    common = []
+    for k in range(1, 5):
+        step(lambda k=k: model(X[k, worker]).square().mean().backward())
+        outputs = comm.allgather(train(model, None, ()))
+        common += [k] if torch.equal(outputs[0], outputs[2]) else []
+    return common
+
+
+def rounds_end_at_the_scripts_steps():
+    fsdp1 = functools.partial(FullyShardedDataParallel, use_orig_params=True)
+    for wrap in (fully_shard, fsdp1):
+        model, optimizer = build(wrap)
+        assert find_common_steps(model, optimizer.step) == [2, 4]  # with a closure
+        model, optimizer = build(wrap)
+        for owner in (optimizer, model):  # trial passes
+            model(X[0, worker]).sum().backward()
+            owner.zero_grad()
+        assert find_common_steps(model, optimizer.step) == [2, 4]
+
+
+def steps_inside_the_backward_pass():
+    def add_hooks(model, calls=1):
+        for parameter in model.parameters():
+            optimizer = torch.optim.SGD([parameter], lr=0.05, momentum=0.9)
+
+            def step(parameter, optimizer=optimizer):
+                for _ in range(calls):
+                    optimizer.step()
+                optimizer.zero_grad()
+
+            parameter.register_post_accumulate_grad_hook(step)
+        return model
+
+    for wrap in (fully_shard, nn.parallel.DistributedDataParallel):
+        model, optimizer = build(wrap)
+        hooked = add_hooks(build(wrap)[0])
+        for x in X[:5, worker]:
+            for each in (model, hooked):
+                each(x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        torch.testing.assert_close(train(hooked, None, ()), train(model, None, ()))
+        assert all(parameter.grad is None for parameter in hooked.parameters())
+    with pytest.raises(UnsupportedOperation, match="steps a parameter twice inside one backward"):
+        add_hooks(build(wrap)[0], calls=2)(X[0, 0]).sum().backward()
+
+
+def all_workers_get_a_frozen_model():
+    torch.manual_seed(0)
+    expected = nn.Linear(5, 2)(X[0, 0]).detach()
+    synced = functools.partial(
+        FullyShardedDataParallel,
+        sync_module_states=True,
+        sharding_strategy=ShardingStrategy.NO_SHARD,
+    )
+    for wrap, seed in ((fully_shard, worker), (synced, comm.rank)):
+        torch.manual_seed(seed)
+        teacher = wrap(nn.Linear(5, 2).requires_grad_(False))
+        torch.testing.assert_close(teacher(X[0, 0]), expected)
+
+
+def shards_draw_their_own_numbers():
+    torch.manual_seed(comm.rank)
+    with torch.device("meta"):
+        model = nn.Linear(3, 8, bias=False)
+    fully_shard(model).to_empty(device="cuda")
+    state = torch.get_rng_state()
+    weights = comm.allgather(nn.init.normal_(model.weight).full_tensor().detach())
+    assert len(weights[0].unique()) == 24
+    assert torch.equal(weights[0], weights[2])
+    assert len(comm.allgather(torch.rand(1)).unique()) == 4  # the ranks keep their own data
+    torch.set_rng_state(state)
+    assert torch.equal(nn.init.normal_(model.weight).full_tensor(), weights[0])
+
+
+def save_in_every_format():
+    """Save in the middle of a round; ``weights.pt`` has worker 0's model."""
+    mixed = MixedPrecision(param_dtype=torch.bfloat16)
+    for name, wrap in {
+        "fsdp2": fully_shard,
+        "flattened": fully_shard,
+        "fsdp1": functools.partial(FullyShardedDataParallel, mixed_precision=mixed),
+        "ddp": nn.parallel.DistributedDataParallel,
+    }.items():
+        model, optimizer = build(wrap)
+        train(model, optimizer, range(3))
+        options = StateDictOptions(flatten_optimizer_state_dict=name == "flattened")
+        weights, state = get_state_dict(model, optimizer, options=options)
+        group = model.process_group if name == "fsdp1" else None
+        path = folder / "formats" / name
+        dcp.save({"model": weights, "optimizer": state}, checkpoint_id=path, process_group=group)
+        whole = get_model_state_dict(model, options=StateDictOptions(full_state_dict=True))
+        if comm.rank == 0:
+            torch.save(whole, path / "weights.pt")
+        assert all(x.device.type == "cpu" for x in weights.values())  # also of empty shards
 
 
 def read_state(model, optimizer):

@@ -74,6 +74,7 @@ def draw(seed):
             program["mesh"] = "2 x 2"
         if wrapper == "FSDP1":
             program |= {"use_orig_params": True, "init": "equal"}
+            program["recompute"] = None  # a reentrant one can step twice, which is refused
         program["keep gathered"] = False
     if program.get("ignored"):  # these stay local, so checkpoints and norms are not defined
         program |= {"save": None, "clip": False, "init": "equal"}

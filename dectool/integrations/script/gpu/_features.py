@@ -158,6 +158,8 @@ def _patch_fsdp1(fsdp: ModuleType) -> None:
     keep_flat_parameters_in_place()
     allow_sync_on_cpu()
     keep_empty_shards_on_cpu()
+    # With cpu_offload, it waits for its stream after each backward pass.
+    GPU_PARALLEL.set(torch.cpu.Stream, "synchronize", lambda stream: None)
     # Its hybrid strategies shard over the devices of a node.
     replace(
         GPU_PARALLEL,
