@@ -285,7 +285,7 @@ def ready_at(
     left = total
     shares = []
     for parameter in trained:
-        after = COMPILED if compiled else left / total
+        after = COMPILED if compiled else left / max(1, total)  # a shard may be empty
         name = names.get(parameter, "").removeprefix(COMPILED_PREFIX)
         shares.append(known.get(name, FORWARD + (1 - FORWARD) * after))
         left -= parameter.numel()

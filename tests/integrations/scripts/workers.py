@@ -156,8 +156,9 @@ def steps_inside_the_backward_pass():
             optimizer.zero_grad()
         torch.testing.assert_close(train(hooked, None, ()), train(model, None, ()))
         assert all(parameter.grad is None for parameter in hooked.parameters())
+    twice = add_hooks(build(wrap)[0], calls=2)
     with pytest.raises(UnsupportedOperation, match="steps a parameter twice inside one backward"):
-        add_hooks(build(wrap)[0], calls=2)(X[0, 0]).sum().backward()
+        twice(X[0, 0]).sum().backward()
 
 
 def all_workers_get_a_frozen_model():
