@@ -247,6 +247,13 @@ CHECKPOINT_GROUP = Patch(
     "have the rank that broadcasts an optimizer's state.",
     "`--strategy` with FSDP",
 )
+HYBRID_GROUP = Patch(
+    ("torch.distributed.checkpoint.state_dict._get_fsdp_process_group",),
+    "Gathers and scatters the optimizer's state among all ranks if the script has asked for hybrid "
+    "sharding, as PyTorch does.",
+    "`--strategy` with FSDP",
+    may_be_absent=True,
+)
 FSDP = Patch(
     _name_all("torch.distributed.fsdp", "fully_shard FullyShardedDataParallel.__init__"),
     "Shards a model over the ranks of one worker, so that the strategy can run between workers.",

@@ -11,7 +11,7 @@ import functools
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from types import FrameType, SimpleNamespace
 from typing import Any, Literal, NamedTuple
 
@@ -838,6 +838,18 @@ def map_optimizer_state_groups(kind: Any, convert: Callable[[Any], Any]) -> None
     for name in ("_optim_state_dict_impl", "_optim_state_dict_to_load_impl"):
         replacement = staticmethod(converting(getattr(kind, name)))
         _script_patches.CHECKPOINT_GROUP.set(kind, name, replacement)
+
+
+def treat_as_hybrid(state_dict: Any, groups: Collection[Any]) -> None:
+    """Make DCP's module ``state_dict`` use the world for some groups, as for hybrid sharding."""
+    find = getattr(state_dict, "_get_fsdp_process_group", None)
+    if find is None:  # older versions always use the world
+        return
+
+    @_script_patches.HYBRID_GROUP.replace(state_dict, "_get_fsdp_process_group")
+    def find_group(*args: Any, **named: Any) -> Any:
+        group = find(*args, **named)
+        return None if group in groups else group
 
 
 def is_planner_of_everything(planner: Any) -> bool:

@@ -46,6 +46,7 @@ class _Sharding:
         self._created_groups: dict[bool, ProcessGroup] = {}
         # By the group of a worker, that over which the script has asked to shard, if it is larger.
         self._undivided: dict[ProcessGroup, ProcessGroup | None] = {}
+        self.hybrid_groups: set[ProcessGroup] = set()
         self._is_wrapping = False
         self._unsharded = weakref.WeakSet[torch.nn.Module]()
 
@@ -221,6 +222,8 @@ class _Sharding:
                 construct(arguments.pop("self"), **arguments)
             finally:
                 self._is_wrapping = is_inner
+            if name in _WITHIN:
+                self.hybrid_groups.add(wrapper.process_group)
             # Without shards, a forward pass is not collective.
             divided = wrapper.process_group in self._undivided and name != "NO_SHARD"
             _replicas.watch_sharded(wrapper, self.training.workers.peers)
@@ -262,6 +265,10 @@ def install() -> None:
     when_imported(
         "torch.distributed.checkpoint.utils",
         lambda utils: _torch_compat.map_checkpoint_groups(utils, sharding.find_undivided),
+    )
+    when_imported(
+        "torch.distributed.checkpoint.state_dict",
+        lambda module: _torch_compat.treat_as_hybrid(module, sharding.hybrid_groups),
     )
     when_imported(
         "torch.distributed.pipelining.stage",

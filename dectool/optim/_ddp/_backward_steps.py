@@ -56,7 +56,9 @@ class BackwardSteps:
         Raises:
             UnsupportedOperation: It has stepped a parameter before in this pass.
         """
-        hidden = {p: p.grad for p in parameters_of(optimizer) if p.grad is not None}
+        hidden: dict[torch.Tensor, torch.Tensor] = {
+            p: p.grad for p in parameters_of(optimizer) if p.grad is not None
+        }
         stepped = self._stepped.setdefault(optimizer, set())
         if not stepped.isdisjoint(hidden):
             raise UnsupportedOperation(
