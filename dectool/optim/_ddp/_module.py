@@ -292,7 +292,17 @@ class WrappedModule:
         return not self._may_be_trial
 
     def postpone_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Move the step that an optimizer begins inside a backward pass to the end of the pass."""
+        """Move the step that an optimizer begins inside a backward pass to the end of the pass.
+
+        Raises:
+            UnsupportedOperation: FSDP2 has called the hook in a pass that stays within the worker.
+        """
+        if self.workers is not None and not self.forward_passes.is_synchronized():
+            raise UnsupportedOperation(
+                f"{type(optimizer).__name__} steps inside a backward pass after "
+                "set_requires_all_reduce(False); under a strategy, FSDP calls the parameters' "
+                "hooks in such a pass too, so accumulate with set_requires_gradient_sync(False)"
+            )
         if not self.backward_steps.has_occurred:
             for engine in self.engines:
                 engine.stepper.sync.discard()  # buckets would read gradients that the hooks drop

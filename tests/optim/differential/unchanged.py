@@ -70,8 +70,8 @@ def draw(seed):
         # Only FSDP2 calls hooks with the reduced gradient, and only the others know the function.
         program["step"] = "hooks" if wrapper == "FSDP2" else "applied in backward"
         program |= {"trial pass": None, "save": None, "clip": False, "ignored": False}
-        if program["accumulation"] == "no all-reduce":
-            program["mesh"] = "2 x 2"
+        if program["accumulation"] == "no all-reduce":  # which a strategy refuses
+            program["accumulation"] = "no sync"
         if wrapper == "FSDP1":
             program |= {"use_orig_params": True, "init": "equal"}
             program["recompute"] = None  # a reentrant one can step twice, which is refused
@@ -79,11 +79,16 @@ def draw(seed):
     if program.get("ignored"):  # these stay local, so checkpoints and norms are not defined
         program |= {"save": None, "clip": False, "init": "equal"}
     program["even"] = False
+    program["float32"] = wrapper == "FSDP1" and program["clip"]  # it takes no norm of float64
+    if program["float32"]:
+        program["mixed precision"] = False
     if program.get("reshard") == 2:
         program |= {"even": True, "columns": False}
     if wrapper == "FSDP1":
         program["even"] = bool(program["save"])  # DCP cannot load an optimizer with empty shards
         program["use_orig_params"] |= program["partly frozen"]
+        if program["recompute"] == "reentrant" and program["units"] == "root":
+            program["units"] = "policy"  # the root's parameters are sharded again too early
         if "HYBRID" in program["sharding"] and program["group"] is None:
             program["units"] = "policy"
     return program
@@ -133,7 +138,8 @@ def compare(seeds, strategy, folder):
             verdicts[seed] = f"fails: {result}"
             continue
         difference = np.abs(np.subtract(result, expected[seed])).max()
-        tolerance = 1e-5 if draw(seed).get("mixed precision") else 1e-12
+        program = draw(seed)
+        tolerance = 1e-5 if program["float32"] or program.get("mixed precision") else 1e-12
         verdicts[seed] = "equal" if difference < tolerance else f"differs by {difference:.1e}"
     return verdicts
 

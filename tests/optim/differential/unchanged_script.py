@@ -73,7 +73,8 @@ class Net(nn.Module):
 def create(program, seed, *, is_frozen):
     """Return a model with the values of a seed, on rank 0 only if the wrapper broadcasts them."""
     torch.manual_seed(seed + (RANK if program["init"] != "equal" else 0))
-    net = Net(program["recompute"], is_even=program["even"]).double().cuda()
+    net = Net(program["recompute"], is_even=program["even"])
+    net.to("cuda", torch.float32 if program["float32"] else torch.float64)
     net.blocks[0].up.requires_grad_(not program["partly frozen"])
     return net.requires_grad_(False) if is_frozen else net
 
