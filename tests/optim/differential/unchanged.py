@@ -55,7 +55,12 @@ OPTIONS = {
         "accumulation": [None, None, "plain", "no sync", "no all-reduce"],
         **dict.fromkeys(["columns", "force sum", "explicit prefetch", "keep gathered"], RARELY),
     },
-    "DDP": {"init": ["equal", "rank 0"], "bucket views": RARELY, "teacher": [False]},
+    "DDP": {
+        "init": ["equal", "rank 0"],
+        "bucket views": RARELY,
+        "teacher": [False],
+        "replicate": [False, True],
+    },
 }
 """By wrapper, the values of its own options, and of common ones for which it has others."""
 

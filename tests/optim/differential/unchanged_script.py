@@ -17,6 +17,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed import fsdp
+from torch.distributed._composable.replicate import replicate
 from torch.distributed.checkpoint import state_dict as states
 from torch.distributed.fsdp import FullyShardedDataParallel as FSDP  # noqa: N817
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
@@ -83,6 +84,8 @@ def create(program, seed, *, is_frozen):
 
 
 def wrap_ddp(program, net):
+    if program["replicate"]:
+        return replicate(net, gradient_as_bucket_view=program["bucket views"])
     return nn.parallel.DistributedDataParallel(net, gradient_as_bucket_view=program["bucket views"])
 
 
