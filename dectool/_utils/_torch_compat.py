@@ -25,6 +25,8 @@ from dectool.errors import UnsupportedOperation
 
 COMPILER = "torch._dynamo"
 """The module that the first optimizer imports."""
+REPLICATE_MODULE = "torch.distributed._composable.replicate"
+REPLICATE_WITH_FSDP_MODULE = "torch.distributed._composable.replicate_with_fsdp"
 
 _torch: Any = torch
 _autograd: Any = torch._C._autograd

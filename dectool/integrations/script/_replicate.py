@@ -146,8 +146,8 @@ def _patch_hooks(source: ModuleType) -> None:
 
 
 def install() -> None:
-    """Make ``torch.distributed._composable.replicate`` train with the rank's strategy."""
-    when_imported("torch.distributed._composable.replicate", _patch_hooks)
+    """Make PyTorch's composable ``replicate`` train with the rank's strategy."""
+    when_imported(_torch_compat.REPLICATE_MODULE, _patch_hooks)
 
 
 def divide_into_workers(source: ModuleType, apply: Callable[..., object]) -> None:

@@ -181,7 +181,7 @@ class _Sharding:
             return apply(shard, *args, **named)
 
         when_imported(
-            "torch.distributed._composable.replicate_with_fsdp",
+            _torch_compat.REPLICATE_WITH_FSDP_MODULE,
             lambda source: _replicate.divide_into_workers(source, apply),
         )
 

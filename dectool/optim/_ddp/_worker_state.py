@@ -95,16 +95,26 @@ def add_record(
     state["param_groups"][0][_dcp.RECORD] = file.getvalue()
 
 
+def _find_owner(record: dict[str, Any]) -> torch.optim.Optimizer | None:
+    """Return the optimizer that a loaded record belongs to."""
+    matching = _find_optimizers(record["shapes"])
+    # The index also counts optimizers of models that the script has dropped, and never restores.
+    restored = [optimizer for optimizer in matching if optimizer in plain.restored]
+    alike = sum(other["shapes"] == record["shapes"] for other in _dcp.pending_records)
+    if len(restored) == 1 and alike == 1:
+        return restored[0]
+    return next(iter(matching[record["index"] :]), None)
+
+
 def restore_records(members: Collection[torch.Tensor], workers: WorkerGroups) -> None:
     """Continue from the records for some parameters; collective if there are any."""
     for record in [*_dcp.pending_records]:
-        matching = _find_optimizers(record["shapes"])[record["index"] :]
-        if not matching or not any(p in members for p in parameters_of(matching[0])):
+        optimizer = _find_owner(record)
+        if optimizer is None or not any(p in members for p in parameters_of(optimizer)):
             continue
         _dcp.pending_records[:] = [
             pending for pending in _dcp.pending_records if pending is not record
         ]
-        optimizer = matching[0]
         parameters = parameters_of(optimizer)
         # The script may have loaded other weights than those of this checkpoint.
         has_other_weights = "weights" not in record and record["fingerprint"] != fingerprint(

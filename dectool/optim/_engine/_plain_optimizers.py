@@ -40,6 +40,9 @@ created: MutableMapping[Optimizer, None] = _weak_dict()
 loaded: MutableMapping[Optimizer, dict[str, Any]] = _weak_dict()
 """The strategy's state that an optimizer has loaded, until a wrapper takes it."""
 
+restored: MutableMapping[Optimizer, None] = _weak_dict()
+"""The optimizers that have loaded any state."""
+
 schedulers: MutableMapping[LRScheduler, None] = _weak_dict()
 """The existing learning rate schedulers, the oldest first."""
 
@@ -151,6 +154,7 @@ def _patch_at_import() -> None:
 
     @LOADED_STATE.replace(Optimizer, "load_state_dict")
     def load_state_dict(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
+        restored[optimizer] = None
         state_dict, entry = _dcp.pop_entry(state_dict)
         if entry is None:
             load(optimizer, state_dict)
