@@ -22,7 +22,8 @@ for name, percent in PROFILES.items():
     settings.register_profile(name, derandomize=True, deadline=None, max_examples=percent)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "repeatable"))
 
-collect_ignore = ["startup"]
+# The second is a script, whose imports raise deprecation warnings.
+collect_ignore = ["startup", "optim/differential/unchanged_script.py"]
 
 if "PYTEST_XDIST_WORKER" in os.environ:
     # All cores are in use, so MPICH's busy waiting would take CPU time from other work.

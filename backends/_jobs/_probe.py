@@ -105,7 +105,7 @@ class DeadlockProbe:
         self._epoch = 0
         self._idle_since = 0.0
         self._tokens: list[Note] = []
-        self._ring: int | None = None  # the group in which this rank's token is under way
+        self._ring: int | None = None  # the group in which this rank's token is in flight
         self._returned_at = -PATIENCE
         self._last_lap: Note = []
         self._tried_lap: Note = []

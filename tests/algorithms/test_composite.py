@@ -117,6 +117,8 @@ def test_who_knows_no_common_term(algorithm):
 
 def test_corners_have_no_matrix():
     with pytest.raises(ArgumentError, match=r"is nonsmooth, so no quadratic agrees with it"):
+        theory.linearize(LASSO)
+    with pytest.raises(ArgumentError, match=r"has a kink or a jump at the limit of its run"):
         theory.rate(algorithms.PGEXTRA(lr=0.1), LASSO, RING)
     assert theory.rate(algorithms.PGEXTRA(lr=0.1), quadratic(), RING) == pytest.approx(
         0.849349395532, abs=1e-10

@@ -69,7 +69,7 @@ def administer(port, path, token="", /, **fields):
     headers = {"Authorization": token} if token else {}
     url, data = f"http://127.0.0.1:{port}/v3/{path}", json.dumps(fields).encode()
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(urllib.request.JoinRequest(url, data, headers)) as response:
+    with opener.open(urllib.request.Request(url, data, headers)) as response:
         return json.load(response)
 
 

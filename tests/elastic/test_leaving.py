@@ -191,7 +191,8 @@ def test_a_script_that_rank_0_has_left_is_reported_and_incomplete(elastic, tmp_p
     monkeypatch.chdir(tmp_path)
     Path("script.py").write_text(SCRIPT)
     options = {"strategy": optim.LocalSGD(every=2), "backend": elastic(), "missing": "self"}
-    report = dectool.run_script("script.py", 3, **options)
+    with pytest.warns(RuntimeWarning, match="has ended with different models"):
+        report = dectool.run_script("script.py", 3, **options)
     assert (report.result.values[0], report.steps) == (None, 5)
     # After the last mean, the two remaining ranks have taken one step, of 2 and of 4.
     assert report.consensus_distance == pytest.approx(1.0)

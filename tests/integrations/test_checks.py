@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.integrations.launch import DECTOOL, SCRIPTS, call
+from tests.integrations.launch import DECTOOL, SCRIPTS, call, written
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -69,3 +69,40 @@ def test_shards_and_models_that_never_train_are_checked():
     assert "'bias' of the model wrapped at <shard> differs between ranks 0 and 2" in output
     assert "start with different models" not in output
     assert "(<trial>) as a step, so rounds end at the script's steps 3, 7, ..." in output
+
+
+STUDENT = """
+    import torch, torch.distributed as dist
+    from torch.nn.parallel import DistributedDataParallel as DDP
+
+    def main():
+        dist.init_process_group("gloo")
+        torch.manual_seed(dist.get_rank())
+        student = DDP(torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)))
+        teacher = DDP(torch.nn.Linear(2, 2)).requires_grad_(False)
+        sgd = torch.optim.SGD(student.parameters(), 0.1)
+        for x in torch.utils.data.DataLoader(torch.randn(8, 2), num_workers=1):
+            student.requires_grad_(True).zero_grad()
+            (student(x) - teacher(x)).square().sum().backward()
+            {frozen}.requires_grad_(False)
+            sgd.step()
+            teacher.module.weight.lerp_(student.module[0].weight.detach(), 0.1)
+        weights = torch.cat([p.detach().flatten() for p in student.parameters()])
+        dist.all_reduce(mean := weights / 2)
+        assert torch.equal(mean, weights)
+
+    main()
+"""
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize(
+    ("frozen", "check"), [("student", []), ("student.module[0]", []), ("student", ["--check"])]
+)
+def test_a_student_frozen_before_its_step_agrees_and_its_deleted_teacher_is_named(
+    frozen, check, tmp_path
+):
+    script = written(tmp_path, STUDENT.format(frozen=frozen))
+    options = ["-n", 2, "--strategy", "local_sgd:every=4", *check]
+    output = " ".join(call(*DECTOOL, script, *options, succeeds=not check).split())
+    assert re.search(r"'weight' of the model wrapped at \S*script.py, line 9 differs", output)

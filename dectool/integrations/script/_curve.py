@@ -157,7 +157,8 @@ def _shift_seeds(set_seed: Callable[..., object]) -> Callable[..., object]:
 
     @functools.wraps(set_seed)
     def call(*args: object, **named: object) -> object:
-        isolation = None if active is None else _state.current().options.isolation
+        rank = _state.rank  # also in a loader's worker, which seeds itself
+        isolation = None if active is None or rank is None else rank.options.isolation
         if isolation is None or not (shift := _SEED_STRIDE * isolation.seed):
             return set_seed(*args, **named)
 

@@ -236,7 +236,8 @@ def _find_different_ends(groups: Sequence[_Peers], in_study: bool) -> Iterator[s
     elif unexplained:
         yield (
             f"the run has ended with different models on its workers: {unexplained[0]}, and the "
-            "strategy does not average it; load or change it on all ranks alike"
+            "strategy does not average it; load or change it on all ranks alike, or if it is a "
+            "moving average of the weights, all-reduce it before saving"
         )
 
 

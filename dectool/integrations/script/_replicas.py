@@ -9,9 +9,10 @@ it. If that pass is an evaluation, the first one that trains replaces it.
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections.abc import Iterable, Iterator, MutableMapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, cast
 
 import torch
@@ -50,6 +51,7 @@ class _Model:
         start: Its digests at the start.
         is_late: Whether it does not train, and has started after a step. It may then be derived
             from a replica, as a moving average is.
+        last: Once the script has deleted the module, the digests of its frozen parameters.
     """
 
     module: weakref.ref[torch.nn.Module]
@@ -61,6 +63,7 @@ class _Model:
     is_nested: bool = False
     start: dict[str, Digest] | None = None
     is_late: bool = False
+    last: dict[str, Digest] = field(default_factory=dict)
 
 
 _models: list[_Model] = []
@@ -92,6 +95,18 @@ def _watch_wrapped(wrapped: _module.WrappedModule) -> None:
         model = _watch(wrapped.module, wrapped.comm)
         model.starts_equal = wrapped._broadcast or wrapped.workers is not None
         model.shares_buffers = wrapped._shares_buffers
+        if wrapped.workers is None and len(model.peers) > 1:
+            # A teacher that is local to the script's main function is gone before the run ends.
+            parameters = {name: p for p, name in wrapped.names.items()}
+            finalizer = weakref.finalize(wrapped.module, _digest_deleted, model, parameters)
+            finalizer.atexit = False
+
+
+def _digest_deleted(model: _Model, parameters: dict[str, torch.nn.Parameter]) -> None:
+    """Keep the digests of a module's frozen parameters; trained ones may live on in another."""
+    if _state.rank is not None and _state.rank.pid == os.getpid():
+        with _clock.pause_timing():
+            model.last = {name: _digest(p) for name, p in parameters.items() if not p.requires_grad}
 
 
 def watch_sharded(module: torch.nn.Module, peers: Communicator) -> None:
@@ -215,7 +230,7 @@ def collect(rank: _state.RankContext) -> list[ModelDigests]:
     with _clock.pause_timing(), torch.no_grad():
         for model in _models:
             start = model.start or {}
-            end = start if model.is_late else {}
+            end = start if model.is_late else model.last
             module = model.module()
             # A sharded module without a forward pass is part of another, or was never used.
             is_used = model.start is not None or model.hook is None

@@ -59,6 +59,11 @@ def find_modules(parameters: Collection[torch.Tensor]) -> list[WrappedModule]:
     ][::-1]
 
 
+def _any_trains(parameters: Collection[torch.Tensor]) -> bool:
+    """Return whether a step updates any; a script may freeze them after the backward pass."""
+    return any(p.requires_grad or p.grad is not None for p in parameters)
+
+
 @final
 class WrappedModule:
     """The state of ``DistributedDataParallel``: a module's parameters and their engines.
@@ -212,7 +217,7 @@ class WrappedModule:
 
     def _set_parameters(self, engine: DDPEngine, parameters: Sequence[torch.nn.Parameter]) -> None:
         """Give an engine other parameters, or retire it if none of them is trained."""
-        if any(p.requires_grad for p in parameters):
+        if _any_trains(parameters):
             engine.stepper.lifecycle.finish_average()  # another engine may get the rest
             engine.local.select(list(parameters))
         else:
@@ -400,7 +405,7 @@ class WrappedModule:
         wanted = self.members.intersection(all_parameters)
         if not self.strategy.only_averages_gradients:
             wanted.difference_update(taken)
-        if not any(p.requires_grad for p in wanted):
+        if not _any_trains(wanted):
             return None
         self.strategy.check(optimizer)
         handle = self._known_optimizers.get(optimizer)

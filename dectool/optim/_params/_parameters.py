@@ -75,8 +75,9 @@ class Parameters:
         return f"parameter {index} of the optimizer"
 
     def trainable(self) -> list[torch.nn.Parameter]:
-        """Return the optimizer's parameters that require a gradient now."""
-        kept = set(map(id, self.trained)) if self.keeps_frozen else ()
+        """Return the optimizer's parameters that require a gradient now, or still have one."""
+        # StyleGAN freezes a model between the backward pass and the step, which still updates it.
+        kept = {id(p) for p in self.trained if self.keeps_frozen or p.grad is not None}
         return [p for p in parameters_of(self._optimizer) if p.requires_grad or id(p) in kept]
 
     def outdated(self) -> bool:

@@ -6,7 +6,6 @@ The arguments are FOLDER and SEEDS, which are joined by commas. Each rank writes
 """
 
 import functools
-import gc
 import json
 import sys
 import warnings
@@ -282,10 +281,7 @@ def run(seed, folder):
     for k in range(STEPS):
         training.step([*data[k]][: 2 if program["accumulation"] else 1], teacher)
         if program["save"] and k == 1:
-            # As after a restart, no older optimizer of the same shapes may claim the saved state.
-            gc.collect()
             training.hand_over(training := Training(program, seed + 99), folder / f"saved-{seed}")
-            gc.collect()
     return outputs + observe(training.model)
 
 
