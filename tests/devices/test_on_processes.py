@@ -201,6 +201,7 @@ def test_a_dead_rank_is_named() -> None:
         dectool.run(program, n=2, backend="mpi", env={"DECTOOL_DEVICE": "checking"})
 
 
+@pytest.mark.rotating
 def test_the_doctor_tells_the_transports(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert describe_gpus() == "no NVIDIA GPU found"

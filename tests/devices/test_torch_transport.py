@@ -57,6 +57,7 @@ def test_strategies_conform(devices, case, check):
 @slow
 @over_gloo
 @pytest.mark.parametrize("program", [programs.operations, programs.windows])
+@pytest.mark.sample(1)
 def test_operations_have_the_bits_and_the_traffic_of_the_simulator(devices, program):
     real = devices.run(program, args=("cpu",), timeout=TIMEOUT, **TWO_NODES)
     expected = dectool.run(program, args=("cpu",), **TWO_NODES)

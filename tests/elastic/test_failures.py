@@ -43,6 +43,7 @@ def assert_equal(values, others):
     ],
     ids=lambda strategy: strategy.name,
 )
+@pytest.mark.sample(2)
 def test_a_kill_equals_its_replay_in_the_simulator(elastic, strategy):
     real = run(elastic(max_restarts=0), programs.train, strategy, 16, {(2, 6): KILL})
     (outage,) = real.faults.outages
@@ -52,6 +53,7 @@ def test_a_kill_equals_its_replay_in_the_simulator(elastic, strategy):
 
 
 @pytest.mark.parametrize("strategy", [optim.AllReduce(), optim.DiLoCo(every=4)], ids=repr)
+@pytest.mark.sample(1)
 def test_a_rejoin_equals_its_replay_in_the_simulator(elastic, strategy, caplog):
     real = run(elastic(), programs.train, strategy, 80, {(0, 6): KILL}, True)
     assert [event.kind for event in real.faults.events] == ["crash", "restart", "rejoin"]
@@ -188,6 +190,7 @@ def test_without_a_policy_a_lost_worker_ends_the_run(elastic):
     ],
     ids=["strategy", "model"],
 )
+@pytest.mark.sample(1)
 def test_a_joiner_with_another_setup_is_refused_by_name(elastic, caplog, other, text):
     def program(comm):
         strategy, width = other if comm.restarts else (optim.AllReduce(), 8)

@@ -57,6 +57,7 @@ def test_a_loaded_checkpoint_is_no_progress():
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_run_from_its_first_site_to_a_lost_worker(elastic, port, tmp_path, monkeypatch):
     def train(comm):
         import torch

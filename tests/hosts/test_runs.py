@@ -142,7 +142,8 @@ def test_the_command_line(lab: Lab, tmp_path: Path) -> None:
         assert f"'{name}'" in done.stdout
 
 
-@pytest.mark.parametrize("streams", ["", pytest.param("auto", marks=pytest.mark.rotating)])
+@pytest.mark.parametrize("streams", ["", "auto"])
+@pytest.mark.rotating
 def test_the_doctor_checks_two_hosts(streams, lab, monkeypatch):
     for name, value in {**lab.variables, "DECTOOL_STREAMS": streams}.items():
         monkeypatch.setenv(name, value)

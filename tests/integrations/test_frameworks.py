@@ -101,6 +101,7 @@ def test_fsdp_workers_match_unsharded_ones(first):
     assert output.count("matches") == 5
 
 
+@pytest.mark.rotating
 def test_lightning_checkpoints_hold_the_mean_and_only_their_own_ranks_count(tmp_path):
     output = call(*DECTOOL, SCRIPTS / "lightning_checkpoints.py", "-n", 2, "--", tmp_path)
     assert output.count("resumed") == 2

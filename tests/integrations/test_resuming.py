@@ -27,6 +27,7 @@ def list_batches(framework, rank):
 
 
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
+@pytest.mark.sample(1)
 def test_restarted_ranks_load_only_the_batches_from_the_step_of_the_others(framework, tmp_path):
     # Rank 0 finds no checkpoint when it restarts, and rank 1 loads one that rank 0 has saved since.
     faults = "--fault=crash:0,at=1.5,restart_after=8", "--fault=crash:1,at=24.5,restart_after=6"
