@@ -78,6 +78,18 @@ def test_a_script_without_set_device(stub_env, tmp_path, backend):
         assert waits[6] == waits[1]  # local steps do not wait for the GPU
 
 
+def test_a_scripts_own_update_stays_within_the_worker_over_nccl(stub_env):
+    options = ["-n", "2", "--backend", "mpi", "--strategy", "localsgd:every=4"]
+    command = [*DECTOOL, SCRIPTS / "reduces_itself.py", *options]
+    env = ENV | stub_env | {"GLOO_SOCKET_IFNAME": "lo"}
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=470)
+    output = done.stdout + done.stderr
+    assert done.returncode == 0, output
+    assert "RACE" not in output
+    assert "rank 1: [(1.0, 1.0), (1.5, 1.5), (1.75, 1.75), (0.9375, 0.9375)]" in output
+    assert "kept within a worker" in output
+
+
 def test_a_rank_in_nccl_learns_that_another_has_ended_before_its_round(stub_env):
     options = ["-n", "2", "--backend", "mpi", "--strategy", "localsgd:every=4"]
     command = [*DECTOOL, SCRIPTS / "skips_a_step.py", *options]
