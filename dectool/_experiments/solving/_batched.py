@@ -106,15 +106,15 @@ class Batched:
             return _elementwise(function, args, in_one_call=any(map(np.ndim, args)))
         if function is np.concatenate and len(args) == 1 and not options:
             is_plain = type(args[0]) in (tuple, list)
-            found = _apply_rule(rules.concatenate, args[0]) if is_plain else None
-            if found is not None:
-                return found
+            result = _apply_rule(rules.concatenate, args[0]) if is_plain else None
+            if result is not None:
+                return result
         rows = args[0]._rows if len(args) == 1 and args[0] is self and RANKS.get() else None
         if function in rules.PER_MATRIX and type(rows) is np.ndarray and rows.ndim == 3:
-            is_plain = all(type(one) in (bool, str) for one in options.values())
-            found = _apply_rule(partial(function, **options), args) if is_plain else None
-            if found is not None:
-                return found
+            is_plain = all(type(option) in (bool, str) for option in options.values())
+            result = _apply_rule(partial(function, **options), args) if is_plain else None
+            if result is not None:
+                return result
         if type(rows) is np.ndarray and rows.ndim > 1 and rows.flags.c_contiguous and rows.size:
             if function in _LIKE and not options:
                 return Batched(function(rows))
@@ -135,8 +135,8 @@ class Batched:
             # The result is a view, as on a rank, unless it is a scalar.
             first = rows[0][index]
             if first.ndim or isinstance(first, np.generic):
-                found = rows[(slice(None), *parts)]
-                return Batched(found if first.ndim and rows.ndim > 1 else found.copy())
+                result = rows[(slice(None), *parts)]
+                return Batched(result if first.ndim and rows.ndim > 1 else result.copy())
         if type(rows) is np.ndarray and type(index) is Batched:
             is_python = type(index._rows) is list and {*map(type, index._rows)} == {int}
             numbers = Batched(np.array(index._rows)) if is_python else index
@@ -215,7 +215,7 @@ def for_each_rank(function: Callable[..., Any], /, *args: Any, **options: Any) -
         whole = _of_all_ranks((args, options))
         return function(*whole[0], **whole[1])
     try:
-        columns = [_split(one, n) for one in args]
+        columns = [_split(argument, n) for argument in args]
         if options or not args:
             given = zip(_split(options, n), *columns, strict=True)
             results = [function(*positional, **named) for named, *positional in given]
@@ -307,32 +307,32 @@ def _apply_rule(rule: Callable[..., Any], operands: Sequence[Any]) -> Any:
     if not (n := RANKS.get()):
         return None
     arrays = []
-    for one in operands:
-        if type(one) is np.ndarray:
-            arrays.append(np.broadcast_to(one, (n, *one.shape)))
-        elif type(one) is Batched and type(one._rows) is np.ndarray:
-            arrays.append(one._rows)
+    for operand in operands:
+        if type(operand) is np.ndarray:
+            arrays.append(np.broadcast_to(operand, (n, *operand.shape)))
+        elif type(operand) is Batched and type(operand._rows) is np.ndarray:
+            arrays.append(operand._rows)
         else:
             return None
     try:
-        found = rule(*arrays) if all(one.size for one in arrays) else None
+        result = rule(*arrays) if all(operand.size for operand in arrays) else None
     except Exception:  # a single rank raises it again, in its own terms
         return None
-    if isinstance(found, tuple):
-        kind: Any = type(found)
-        return kind(*map(Batched, found)) if hasattr(found, "_fields") else None
-    return None if found is None else Batched(found)
+    if isinstance(result, tuple):
+        kind: Any = type(result)
+        return kind(*map(Batched, result)) if hasattr(result, "_fields") else None
+    return None if result is None else Batched(result)
 
 
 def _multiply_matrices(op: Any, a: Any, b: Any) -> Any:
-    found = _apply_rule(rules.multiply_matrices, (a, b))
-    return for_each_rank(op, a, b) if found is None else found
+    result = _apply_rule(rules.multiply_matrices, (a, b))
+    return for_each_rank(op, a, b) if result is None else result
 
 
 def _call_view_method(name: str, target: Batched, /, *args: Any, **options: Any) -> Any:
     rule = rules.METHODS[name]
-    found = None if options else _apply_rule(lambda rows: rule(rows, *args), (target,))
-    return _call_method(name, target, *args, **options) if found is None else found
+    result = None if options else _apply_rule(lambda rows: rule(rows, *args), (target,))
+    return _call_method(name, target, *args, **options) if result is None else result
 
 
 def _shared_target() -> NotVectorized:
@@ -343,7 +343,9 @@ def _shared_target() -> NotVectorized:
 
 
 def _call_method(name: str, target: Batched, /, *args: Any, **options: Any) -> Any:
-    if name == "shuffle" and not any(type(one) is Batched for one in (*args, *options.values())):
+    if name == "shuffle" and not any(
+        type(operand) is Batched for operand in (*args, *options.values())
+    ):
         raise NotVectorized("shuffles a plain sequence in place", "use rng.permutation")
     return for_each_rank(
         lambda own, /, *a, **k: getattr(own, name)(*a, **k), target, *args, **options
@@ -359,22 +361,24 @@ def _is_basic(index: Any) -> bool:
 def _elementwise(function: Any, args: Sequence[Any], *, in_one_call: bool = True) -> Any:
     """Apply an elementwise function, in one call if all arguments are arrays or numbers."""
     depth, aligned = 0, []
-    for one in args:
-        if type(one) is Batched and type(one._rows) is np.ndarray:
-            depth = max(depth, one._rows.ndim - 1)
-        elif type(one) is np.ndarray:
-            depth = max(depth, one.ndim)
-        elif type(one) is Batched or not isinstance(one, _NUMBERS):
+    for operand in args:
+        if type(operand) is Batched and type(operand._rows) is np.ndarray:
+            depth = max(depth, operand._rows.ndim - 1)
+        elif type(operand) is np.ndarray:
+            depth = max(depth, operand.ndim)
+        elif type(operand) is Batched or not isinstance(operand, _NUMBERS):
             in_one_call = False
     if not (in_one_call and RANKS.get()):
         return for_each_rank(function, *args)
-    for one in args:
-        if type(one) is Batched:
+    for operand in args:
+        if type(operand) is Batched:
             # Broadcasting aligns trailing axes, so new axes go between the rank axis and the rest.
-            missing = depth + 1 - one._rows.ndim
-            aligned.append(one._rows[(slice(None), *[None] * missing)] if missing else one._rows)
+            missing = depth + 1 - operand._rows.ndim
+            aligned.append(
+                operand._rows[(slice(None), *[None] * missing)] if missing else operand._rows
+            )
         else:
-            aligned.append(one)
+            aligned.append(operand)
     try:
         return Batched(function(*aligned))
     except Exception as error:
