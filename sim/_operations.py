@@ -106,6 +106,10 @@ class SimClock(CollectiveClock):
         """Payload bytes that this rank has sent."""
         return self._task.state.bytes
 
+    def read_stamp(self) -> tuple[float, int]:
+        """Return the values of a deferred :meth:`stamp`: time [s] and payload [byte]."""
+        return self._task.clock, self._task.state.bytes
+
     def observe(self, step: int, value: Any) -> None:
         """Pass ``value`` of a step to the run's observer."""
         self._engine.observe(self._task, step, value)

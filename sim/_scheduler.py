@@ -296,6 +296,11 @@ class Scheduler:
         self.env.schedule(CallbackEvent(self.env, [task.resume]), _LAST, delay)
         self._suspend(task)
 
+    def look_ahead(self, task: Task, seconds: float) -> None:
+        """Suspend a task that will do nothing for a time [s]; its clock stays."""
+        self._schedule(task, task.clock + seconds)
+        self._suspend(task)
+
     def stand_aside(self, task: Task) -> None:
         """Suspend the running greenlet of a task's rank, even past its clock, which stays.
 

@@ -122,7 +122,7 @@ def _follow(
     for step, metrics in pairs:
         for name, value in metrics.items():
             logged.setdefault(name, {})[max(0, int(step))] = value
-    return None if is_late else (RankLog(np.array(marks()), logged, first), curves)
+    return None if is_late else (RankLog(np.array(marks(), np.float64), logged, first), curves)
 
 
 def _by_step(result: Any, steps: int, skipped: int) -> Iterable[tuple[Any, Any]]:

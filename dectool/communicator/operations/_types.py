@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from dectool.communicator._random import NO_RANK, generator
+from dectool.communicator._timeline import Stamp, Timeline
 from dectool.communicator.arrays._packing import Buffer
 
 if TYPE_CHECKING:
@@ -52,6 +53,9 @@ class Clock(abc.ABC):
     virtual: ClassVar[bool] = False
     """Whether time is modeled, so that computations take none unless a model adds it."""
 
+    timeline: Timeline | None = None
+    """What supplies the values of :meth:`stamp` later, on a clock that defers them."""
+
     def __init__(self, seed: int, rank: int) -> None:
         self.seed = seed
         self._me = rank
@@ -61,6 +65,10 @@ class Clock(abc.ABC):
     @abc.abstractmethod
     def now(self) -> Any:
         """Return the time since the start [s]; for all ranks at once, shape (n,)."""
+
+    def stamp(self) -> Stamp:
+        """Return the time and the bytes sent, for bookkeeping on which no result depends."""
+        return Stamp(self.now(), self.bytes_sent)
 
     @abc.abstractmethod
     def elapse(self, seconds: Any) -> None:

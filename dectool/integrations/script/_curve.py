@@ -20,6 +20,7 @@ import torch
 
 from dectool._experiments.studies._logs import RankLog
 from dectool._utils._script_patches import SEEDS
+from dectool.communicator._timeline import maximum
 from dectool.integrations.script import _clock, _losses, _state
 from dectool.optim._params._timing import Spent, costs_of
 
@@ -101,7 +102,8 @@ class CurveRecorder:
         """Extend the last step by what the strategy has done after the optimizer's step."""
         if len(self._marks) > 1:
             ends = [timing.marks[-1] for timing in self._timings if timing.steps]
-            self._marks[-1] = Spent(*map(max, zip(self._marks[-1], *ends, strict=True)))
+            columns = zip(self._marks[-1], *ends, strict=True)
+            self._marks[-1] = Spent(*(functools.reduce(maximum, column) for column in columns))
 
     def _note_output(self) -> None:
         """Record how much the script has printed so far."""
@@ -136,7 +138,8 @@ class CurveRecorder:
         self._complete_mark()
         numbered = enumerate(self._losses, self._first + 1)
         losses = {k: float(loss) for k, loss in numbered if loss is not None}
-        return RankLog(np.array(self._marks), {"loss": losses} if losses else {}, self._first)
+        marks = np.array(self._marks, np.float64)
+        return RankLog(marks, {"loss": losses} if losses else {}, self._first)
 
     def output(self) -> dict[int, str]:
         """Return what was printed, by the number of steps taken until then."""

@@ -271,8 +271,8 @@ def with_steps(report: RankReport, rank: _state.RankContext) -> RankReport:
         optimizer = rank.optimizers[-1]
         timing = optimizer._replica.timing
         steps = timing.steps
-        times = list(timing.durations)
-        exposed = timing.exposed
+        times = [*map(float, timing.durations)]
+        exposed = float(timing.exposed)
         report = report._replace(first_batch=optimizer._stepper.first_batch.digest)
     elif ends := _progress.longest:
         steps = len(ends)

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NamedTuple, final
 
 from dectool.communicator import Clock, Communicator
+from dectool.communicator._timeline import Number, Stamp
 
 _IDLE = nullcontext()
 
@@ -16,9 +17,9 @@ _IDLE = nullcontext()
 class Spent(NamedTuple):
     """A rank's time [s], bytes sent and exposed communication [s] so far."""
 
-    time: float
-    bytes: float
-    exposed: float
+    time: Number
+    bytes: Number
+    exposed: Number
 
 
 class DryStep(NamedTuple):
@@ -46,15 +47,15 @@ class Costs:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = weakref.proxy(clock)
-        self._seconds = 0.0
-        self._bytes = 0.0
-        self._paused: tuple[float, float] | None = None
+        self._seconds: Number = 0.0
+        self._bytes: Number = 0.0
+        self._paused: Stamp | None = None
         self.timings: list[Timing] | None = None
         self.last_dry_step: DryStep | None = None
 
     def spent(self) -> Spent:
         """Return the totals until now."""
-        now, sent = self._paused or (self._clock.now(), self._clock.bytes_sent)
+        now, sent = self._paused or self._clock.stamp()
         exposed = sum(timing.exposed for timing in self.timings or ())
         return Spent(now - self._seconds, sent - self._bytes, exposed)
 
@@ -70,15 +71,14 @@ class Costs:
         if self._paused is not None:
             yield
             return
-        start = self._clock.now()
-        sent = self._clock.bytes_sent
-        self._paused = start, sent
+        start = self._paused = self._clock.stamp()
         try:
             yield
         finally:
             self._paused = None
-        self._seconds += self._clock.now() - start
-        self._bytes += self._clock.bytes_sent - sent
+        end = self._clock.stamp()
+        self._seconds += end.time - start.time
+        self._bytes += end.bytes - start.bytes
 
 
 _costs: weakref.WeakKeyDictionary[Clock, Costs] = weakref.WeakKeyDictionary()
@@ -110,12 +110,12 @@ class Timing:
 
     def __init__(self, comm: Communicator, *, reported: bool) -> None:
         self.costs = costs_of(comm)
-        self._now = comm.now if reported or self.costs.timings is not None else None
-        self._last: float | None = None
+        self._stamp = comm._clock.stamp if reported or self.costs.timings is not None else None
+        self._last: Number | None = None
         self._inside = False
         self.steps = 0
-        self.durations: deque[float] = deque(maxlen=100_000)
-        self.exposed = 0.0
+        self.durations: deque[Number] = deque(maxlen=100_000)
+        self.exposed: Number = 0.0
         self.marks: list[Spent] = []
         self._dry_steps = 0
         if self.costs.timings is not None:
@@ -131,20 +131,20 @@ class Timing:
 
     def strategy(self) -> AbstractContextManager[None]:
         """Return a block in which the strategy runs."""
-        return _IDLE if self._now is None else self._count_exposed(self._now, 1.0)
+        return _IDLE if self._stamp is None else self._count_exposed(self._stamp, 1.0)
 
     def computation(self) -> AbstractContextManager[None]:
         """Return a block, inside the strategy's, in which the rank computes."""
-        return self._count_exposed(self._now, -1.0) if self._now and self._inside else _IDLE
+        return self._count_exposed(self._stamp, -1.0) if self._stamp and self._inside else _IDLE
 
     @contextmanager
-    def _count_exposed(self, now: Callable[[], float], sign: float) -> Iterator[None]:
+    def _count_exposed(self, stamp: Callable[[], Stamp], sign: float) -> Iterator[None]:
         """Add the time of a block to :attr:`exposed`, or subtract it if ``sign`` is -1."""
-        start = now()
+        start = stamp().time
         self._inside = sign > 0
         yield
         self._inside = sign < 0
-        self.exposed += sign * (now() - start)
+        self.exposed += sign * (stamp().time - start)
 
     @contextmanager
     def ending_dry_step(self, position: Callable[[], int]) -> Iterator[None]:
@@ -159,9 +159,9 @@ class Timing:
 
     def stepped(self) -> None:
         """Record the end of a step."""
-        if self._now is not None:
+        if self._stamp is not None:
             last = self._last
-            self._last = self._now()
+            self._last = self._stamp().time
             self.steps += 1
             if last is not None:
                 self.durations.append(self._last - last)
