@@ -292,6 +292,11 @@ COMPILED_CODE = Patch(
     "Marks the operators of compiled code, which are timed as fused kernels.",
     "`--gpu`",
 )
+DDP_FORWARD = Patch(
+    ("torch.nn.parallel.distributed.DistributedDataParallel._pre_forward",),
+    "Tells the simulator that a forward pass begins, so that other ranks can compute meanwhile.",
+    "a simulated script without `--strategy`",
+)
 LOADER_OPERATORS = Patch(
     (f"{_LOADER}._SingleProcessDataLoaderIter.__next__",),
     "Leaves the operators of a loader without workers out of the device's time.",

@@ -13,6 +13,7 @@ import pickle
 import selectors
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from typing import Any, final
 
@@ -68,7 +69,7 @@ class Dispatcher:
         """Wait for messages of any process; the one that the simulator needs gets the next core."""
         if needed in self._queue:
             self._queue.move_to_end(needed, last=False)
-        if not (ready := self._running.select(_QUIET)) and not needed.unread:
+        if not (ready := self._running.select(_QUIET)) and not needed.has_unread:
             # Measured first: what was written before a moment without a message precedes the next.
             files = needed.output.measure()
             if not self._running.select(0):
@@ -84,6 +85,15 @@ class Dispatcher:
         """Read the messages that a running process has already sent."""
         while peer.is_running and peer.connection.poll():
             self.receive(peer)
+
+
+@dataclass(eq=False)
+class _Received:
+    """A message of a rank; ``file`` is at its first record."""
+
+    header: Header
+    file: io.BytesIO
+    is_executed: bool = False
 
 
 @final
@@ -102,14 +112,15 @@ class SimulatorPeer(Endpoint):
         stand_aside: Suspends the rank's running task until the next events have happened.
         is_stalled: Whether its latest message has said so.
         outbox: Messages not yet sent, each with whether the process needs a core for it.
-        unread: Number of messages in the inboxes.
+        stamps: Values of the program's stamps, for the next message.
     """
 
     def __init__(
         self, connection: Connection, by_reference: tuple[type, ...], dispatcher: Dispatcher
     ) -> None:
         super().__init__(connection, by_reference)
-        self.main = self.unread = 0
+        self.main = 0
+        self.stamps: list[tuple[float, int]] = []
         self.describe_clock: Callable[[], ClockState] = ClockState
         self.give_way: Callable[[], None] = lambda: None
         self.stand_aside: Callable[[], None] = lambda: None
@@ -117,69 +128,126 @@ class SimulatorPeer(Endpoint):
         self._stall: Header | None = None
         self.outbox: deque[tuple[bytes, bool]] = deque()
         self.output = OutputRelay()
-        self.is_running = self.is_closed = self._overlaps = False
+        self.is_running = False
+        self.is_closed = False
+        self._overlaps = False
         self._dispatcher = dispatcher
-        self._inboxes: defaultdict[int, deque[tuple[Header, io.BytesIO]]] = defaultdict(deque)
-        self._dropped: list[int] = []
+        self._inboxes: defaultdict[int, deque[_Received]] = defaultdict(deque)
+        self._received: deque[_Received] = deque()
+        self._answered: set[int] = set()
+
+    @property
+    def has_unread(self) -> bool:
+        """Whether a message has not been executed yet."""
+        return bool(self._received)
 
     def conversation(self) -> int:
-        return id(greenlet.getcurrent())
+        line = greenlet.getcurrent()
+        return getattr(line, "conversation", id(line))
+
+    def follow_task(self, conversation: int, promises: dict[int, Any]) -> None:
+        """Execute the calls of a rank's background task, with the objects that it was promised."""
+        vars(greenlet.getcurrent())["conversation"] = conversation
+        self._objects.update(promises)
+        self.follow(conversation)
+
+    def answer_early(self, conversation: int, result: Any) -> None:
+        """Send the result of a running call, which then continues only to let its time pass."""
+        self._answered.add(conversation)
+        self._enqueue(conversation, "return", result, ClockState(self.describe_clock().now))
 
     def read(self) -> bool:
         """Put the next message into its inbox; return whether the process is still running."""
         try:
             file = io.BytesIO(self.connection.recv_bytes())
         except (EOFError, OSError):
-            self.is_running, self.is_closed = False, True
+            self.is_running = False
+            self.is_closed = True
         else:
             header = Header(*create_unpickler(file, "parent or child").load())
             self.is_stalled = header.is_stalled
             self._stall = header if header.is_stalled else None
             if header.told or not header.is_stalled:
-                self._inboxes[header.conversation].append((header, file))
-                self.unread += 1
+                self._received.append(message := _Received(header, file))
+                self._inboxes[header.conversation].append(message)
             self.is_running = not header.waits
         return self.is_running
 
     def _send(self, conversation: int, kind: str, content: Any) -> None:
+        if conversation in self._answered:
+            self._answered.remove(conversation)
+            if kind == "raise":
+                raise content
+            return
         # The rank's background tasks go first, since they need the process while it still waits.
-        if computes := self._overlaps and conversation == self.main:
+        if self._overlaps and conversation == self.main:
             self.give_way()
+        self._enqueue(conversation, kind, content, self.describe_clock())
+
+    def _enqueue(self, conversation: int, kind: str, content: Any, state: ClockState) -> None:
         file = io.BytesIO()
-        self._dump((conversation, kind, content, *self.describe_clock()), file)
-        pickle.dump(self._take_released(), file)
-        self.outbox.append((file.getvalue(), computes))
+        self._dump((conversation, kind, content), file)
+        pickle.dump((tuple(state), self.stamps, self._take_released()), file)
+        self.stamps.clear()
+        self.outbox.append((file.getvalue(), self._overlaps))
         self._dispatcher.deliver(self)
 
     def _await(self, conversation: int) -> tuple[str, Any]:
         while True:
             if self._overlaps and conversation == self.main:
                 self.give_way()  # other ranks that are due get their answers, and compute too
-            header, file = self._take_message(conversation)
+            message = self._take_message(conversation)
+            header = message.header
             self._overlaps = header.overlaps
             self.output.copy(header.output)
-            for _ in range(header.told):
-                key, function, args = self._load(file)
-                result = function(*args)
-                if key is not None:
-                    self._objects[key] = result
-            record = self._load(file) if header.waits else None
-            self._dropped += header.released
-            self.unread -= 1
-            # Conversations are read out of order, so an unread message may refer to these.
-            while self._dropped and not self.unread:
-                del self._objects[self._dropped.pop()]
-            if record is not None:
-                return record[0], record[1]
+            failure = self._execute_told(message)
+            kind, content = self._load(message.file) if header.has_last else ("", None)
+            self._release(message)
+            if failure is not None and kind != "call":
+                raise failure
+            if failure is not None:
+                self._send(conversation, "raise", failure)
+            elif kind == "park":
+                self._execute_parked(conversation, content)
+            elif kind:
+                return kind, content
 
-    def _take_message(self, conversation: int) -> tuple[Header, io.BytesIO]:
+    def _execute_told(self, message: _Received) -> Exception | None:
+        """Execute the told calls of a message up to the first that fails; return its exception."""
+        failure = None
+        for _ in range(message.header.told):
+            key, function, args = self._load(message.file)
+            result = None
+            try:
+                result = None if failure else function(*args)
+            except Exception as error:
+                failure = error
+            if key is not None:
+                self._objects[key] = result
+        return failure
+
+    def _execute_parked(self, conversation: int, call: Any) -> None:
+        function, args = call
+        try:
+            function(*args)
+        except Exception as error:
+            self._send(conversation, "raise", error)
+
+    def _release(self, message: _Received) -> None:
+        """Drop the objects that the rank has released before its first unexecuted message."""
+        message.is_executed = True
+        while self._received and self._received[0].is_executed:
+            for key in self._received.popleft().header.released:
+                self._objects.pop(key, None)  # the promises of a task that never began are absent
+
+    def _take_message(self, conversation: int) -> _Received:
         while conversation not in self._inboxes:
             if self.is_closed:
                 raise ConnectionClosed
             if self._stall is None:
                 self._dispatcher.receive(self)
                 continue
-            if not self.unread:
+            if not self.has_unread:
                 self.output.copy(self._stall.output)
             self.stand_aside()
             # The thread may have got its message meanwhile, so only a later report counts.

@@ -1,8 +1,8 @@
 """Remote calls between the simulator and the process of a rank.
 
 Each simulated task has a *conversation*: a stack of calls that alternate between the two sides. A
-rank may also *tell* the simulator calls whose results it does not wait for; they are executed in
-order. Objects of given types, and callbacks, are passed by reference.
+rank may also *tell* the simulator calls whose results it does not wait for; those of a conversation
+are executed in order. Objects of given types, and callbacks, are passed by reference.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 import traceback
+from collections import defaultdict, deque
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple, final
@@ -25,6 +26,7 @@ import greenlet
 
 from dectool._utils._greenlets import create_greenlet
 from dectool._utils._unpickling import create_unpickler, unpickle
+from dectool.communicator._timeline import Timeline
 from dectool.errors import BackendError
 from dectool.sim.processes._output import Files, OutputFiles
 from dectool.sim.processes._stopwatch import Stopwatch
@@ -40,13 +42,13 @@ class ClockState(NamedTuple):
     """What a process knows of its program in the simulator.
 
     Attributes:
-        now: The program's clock [s].
-        sent: The rank's payload so far [byte]; ``None`` if only the simulator knows.
-        is_exact: Whether work advances the clock by exactly its duration.
+        now: The program's clock [s], or an earlier time.
+        is_known: Whether it is the clock.
+        is_exact: Whether, besides, work advances the clock by exactly its duration.
     """
 
     now: float = 0.0
-    sent: int | None = None
+    is_known: bool = False
     is_exact: bool = False
 
 
@@ -55,7 +57,8 @@ class Header(NamedTuple):
 
     Attributes:
         told: Number of calls that follow, which get no answer.
-        waits: Whether a call or a result follows these, after which the process waits.
+        has_last: Whether a call or a result follows these.
+        waits: Whether the process then waits for the simulator.
         overlaps: Whether other ranks may run while this one computes.
         released: Keys of the simulator's objects that the process has dropped.
         is_stalled: Whether the program waits for a thread of its process that needs other ranks.
@@ -63,11 +66,24 @@ class Header(NamedTuple):
 
     conversation: int
     told: int
+    has_last: bool
     waits: bool
     overlaps: bool
     output: Files
     released: list[int]
     is_stalled: bool = False
+
+
+class _Turn(NamedTuple):
+    """What lets a conversation continue in a rank's process."""
+
+    conversation: int
+    kind: str
+    content: Any
+
+
+_ToldCall = tuple[int | None, Callable[..., Any], tuple[Any, ...]]
+"""The key of its result, if that is kept, a function and its arguments."""
 
 
 @final
@@ -131,7 +147,7 @@ class Endpoint(abc.ABC):
 
     @abc.abstractmethod
     def _send(self, conversation: int, kind: str, content: Any) -> None:
-        """Send a "call", or the "return" or "raise" that ends one."""
+        """Send a "call", the "return" or "raise" that ends one, or a rank's "park"."""
 
     @abc.abstractmethod
     def _await(self, conversation: int) -> tuple[str, Any]:
@@ -141,6 +157,10 @@ class Endpoint(abc.ABC):
         """Call a module-level function on the other side; answer its calls meanwhile."""
         conversation = self.conversation()
         self._send(conversation, "call", (function, args))
+        return self.follow(conversation)
+
+    def follow(self, conversation: int) -> Any:
+        """Answer the other side's calls until it ends the open one; return that result."""
         while True:
             kind, content = self._await(conversation)
             if kind == "return":
@@ -200,21 +220,26 @@ class RankPeer(Endpoint):
         waiting: The greenlet that waits in each conversation.
         main: The conversation of the program.
         stopwatch: Measures the time between a message and the next one sent.
+        timeline: The program's stamps, whose values come with later messages.
         state: The simulator's latest description, updated by what the program has told it since.
-        runs_ahead: Whether calls are told if their effect on that state is known.
+        runs_ahead: Whether calls are told if the rank does not need their results.
         overlaps: As in :class:`Header`.
     """
 
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection)
         self.waiting: dict[int, Any] = {}
-        self.main = self._current = 0
+        self.main = 0
+        self._current = 0
         self.stopwatch = Stopwatch()
+        self.timeline = Timeline(self.synchronize)
         self.state = ClockState()
-        self.runs_ahead = self.overlaps = False
+        self.runs_ahead = False
+        self.overlaps = False
         self.output = OutputFiles()
-        self._told: list[tuple[int | None, Callable[..., Any], tuple[Any, ...]]] = []
-        self._promises = itertools.count(-1, -1)  # the simulator's own keys are not negative
+        self._told: defaultdict[int, list[_ToldCall]] = defaultdict(list)
+        self._local: deque[_Turn] = deque()  # turns that need no message of the simulator
+        self._numbers = itertools.count(-1, -1)  # the simulator's own are not negative
         self._pid = os.getpid()
         self._thread = threading.get_ident()
         self._writing = threading.RLock()
@@ -234,18 +259,49 @@ class RankPeer(Endpoint):
     def conversation(self) -> int:
         return self._current
 
-    def tell(self, function: Callable[..., Any], *args: Any) -> None:
-        """Add a call to the next message; the arguments must not change until then."""
-        self._check_process()
-        with self._writing:
-            self._told.append((None, function, args))
+    def tell(self, function: Callable[..., Any], *args: Any, result: Proxy | None = None) -> None:
+        """Add a call to the next message; the arguments must not change until then.
 
-    def promise(self, function: Callable[..., Any], *args: Any) -> Proxy:
-        """Tell a call, and return the object that it will return."""
+        Args:
+            function: A module-level function.
+            args: Its arguments.
+            result: A :meth:`promise` that its result fulfils.
+        """
         self._check_process()
         with self._writing:
-            self._told.append((key := next(self._promises), function, args))
-        return Proxy(self, key)
+            self._told[self._current].append((result and result.key, function, args))
+
+    def promise(self) -> Proxy:
+        """Return an object that the simulator has yet to create."""
+        return Proxy(self, next(self._numbers))
+
+    def synchronize(self) -> None:
+        """Wait until the simulator has executed all calls of the program; that takes no time."""
+        with self.stopwatch.set_aside():
+            self.apply(tuple)
+
+    # -- background tasks --------------------------------------------------------------------------
+
+    def open_conversation(self) -> int:
+        """Return the conversation of a new background task."""
+        return next(self._numbers)
+
+    def start(self, conversation: int, work: Callable[[], None]) -> None:
+        """Run a task until it first waits; its end is the "return" of its conversation."""
+        self._local.appendleft(_Turn(self._current, "return", None))
+        self._local.appendleft(_Turn(conversation, "call", (work, ())))
+        self._await(self._current)
+
+    def park(self, function: Callable[..., Any], *args: Any) -> None:
+        """Tell a call, and wait for :meth:`wake`, or for that call's exception."""
+        self._send(self._current, "park", (function, args))
+        self.follow(self._current)
+
+    def wake(self, conversation: int) -> None:
+        """Let a parked conversation continue once the running task has ended."""
+        self._local.append(_Turn(conversation, "return", None))
+
+    # -- messages ----------------------------------------------------------------------------------
 
     def flush(self) -> None:
         """Send the calls that were told."""
@@ -291,54 +347,72 @@ class RankPeer(Endpoint):
         with self._writing:
             self.stopwatch.pause()
             self._transmit(conversation, last)
-            self._runs_since = time.monotonic() if last is None else None
+            if last is None:
+                self._runs_since = time.monotonic()
 
     def _transmit(
         self, conversation: int, last: tuple[str, Any] | None, *, is_stalled: bool = False
     ) -> None:
-        body, count = io.BytesIO(), len(self._told)
-        for record in self._told if last is None else [*self._told, last]:
+        body = io.BytesIO()
+        told = self._told.get(conversation, [])
+        for record in told if last is None else [*told, last]:
             self._dump(record, body)
-        self._told.clear()  # only now, so that they survive a last record that cannot be pickled
-        output = self.output.measure()
-        released = [] if is_stalled else self._take_released()
-        header = conversation, count, last is not None, self.overlaps, output, released, is_stalled
+        # Only now, so that they survive a last record that cannot be pickled.
+        self._told.pop(conversation, None)
+        header = Header(
+            conversation,
+            len(told),
+            has_last=last is not None,
+            waits=last is not None and not self._local,
+            overlaps=self.overlaps,
+            output=self.output.measure(),
+            released=[] if is_stalled else self._take_released(),
+            is_stalled=is_stalled,
+        )
+        if header.waits:
+            self._runs_since = None
         try:
-            self.connection.send_bytes(pickle.dumps(header) + body.getbuffer())
+            self.connection.send_bytes(pickle.dumps(tuple(header)) + body.getbuffer())
         except OSError:
             raise ConnectionClosed from None
 
-    def _receive(self) -> tuple[int, str, Any]:
+    def _receive(self) -> _Turn:
+        if self._local:
+            return self._local.popleft()
         try:
             file = io.BytesIO(self.connection.recv_bytes())
         except (EOFError, OSError):
             raise ConnectionClosed from None
-        conversation, kind, content, *state = self._load(file)
+        turn = _Turn(*self._load(file))
+        state, stamps, released = create_unpickler(file, "parent or child").load()
         # During a background task, the simulator may be behind what the program has told it.
-        if conversation == self.main or not self.runs_ahead:
+        if turn.conversation == self.main or not self.runs_ahead:
             self.state = ClockState(*state)
-        for key in create_unpickler(file, "parent or child").load():
+        self.timeline.deliver(stamps)
+        for key in released:
             del self._objects[key]
         self._runs_since = time.monotonic()
-        self.stopwatch.resume()
-        return conversation, kind, content
+        return turn
 
     def _await(self, conversation: int) -> tuple[str, Any]:
         self.waiting[conversation] = greenlet.getcurrent()
-        message = None
-        while message is None:  # a task that has ended leaves the next message to its parent
-            message = self._receive()
-            if message[0] != conversation:
-                line = self.waiting.get(message[0])
-                message = (line or create_greenlet(self._begin)).switch(message)
+        turn = None
+        with self.stopwatch.set_aside():
+            while turn is None:  # a task that has ended leaves the next turn to its parent
+                turn = self._receive()
+                if turn.conversation != conversation:
+                    line = self.waiting.get(turn.conversation)
+                    turn = (line or create_greenlet(self._begin)).switch(turn)
+        self.stopwatch.resume()
         self._current = conversation
         del self.waiting[conversation]
-        return message[1:]
+        return turn.kind, turn.content
 
-    def _begin(self, message: tuple[int, str, Any]) -> None:
-        self._current = message[0]
+    def _begin(self, turn: _Turn) -> None:
+        self._current = turn.conversation
+        self.stopwatch.resume()
         try:
-            self._answer(message[0], *message[2])
+            self._answer(turn.conversation, *turn.content)
         finally:
             greenlet.getcurrent().parent = self.waiting[self.main]
 

@@ -11,21 +11,24 @@ from typing import Any, ClassVar, Self, cast, final
 
 import numpy as np
 
-from dectool.communicator import Channel, Message, Pending
+from dectool.communicator import Channel, Message, NeighborPlan, Pending
 from dectool.communicator.arrays._packing import Buffer, Layout
 from dectool.communicator.operations import Missing
-from dectool.communicator.operations._rounds import Rounds
+from dectool.communicator.operations._membership import Ticket
+from dectool.communicator.operations._rounds import Rounds, aligned_blocks
 from dectool.communicator.operations._survivors import Fallible
 from dectool.communicator.windows._cells import Cell, Opening, Remote, Store
+from dectool.kernels import empty
 from dectool.sim._calibrated import Calibrated
+from dectool.sim.processes import _values
 from dectool.sim.processes._clock import RemoteClock
-from dectool.sim.processes._peer import Proxy, Reference
+from dectool.sim.processes._dataflow import trace_rounds
+from dectool.sim.processes._peer import Proxy, Reference, call_method
+from dectool.sim.processes._shared_file import SharedFile
+from dectool.sim.processes._stand_in import Entry
 
 _IDLE = 3e-4
 """Measured time between two polls of a request below which the script does nothing else [s]."""
-
-_LARGE = 16 << 20
-"""Size above which a collective stays in the ranks, as the simulator would hold n copies [byte]."""
 
 
 def _forward_after_work(name: str) -> Any:
@@ -36,23 +39,45 @@ def _forward(name: str) -> Any:
     return lambda self, *args: self.mirror.call(name, *args)
 
 
-def _read(name: str) -> Any:
+def _read_attribute(name: str) -> Any:
     return property(lambda self: self.mirror.get(name))
 
 
+@final
+class _BackgroundTask(Pending):
+    """A non-blocking operation, which runs in this process and keeps its result here.
+
+    Attributes:
+        receipt: That of its time, in the simulator.
+        on_end: Called when it has its result.
+    """
+
+    receipt: Proxy
+
+    def __init__(self) -> None:
+        self.result: Any = None
+        self.is_done = False
+        self.on_end: Callable[[], None] = lambda: None
+
+
+def _to_receipt(pending: Pending) -> Any:
+    return pending.receipt if type(pending) is _BackgroundTask else pending
+
+
 class RemoteOperations(Calibrated):
-    """Operations whose messages, counters and faults are those of a mirror in the simulator."""
+    """Operations whose times, counters and faults are those of a mirror in the simulator.
+
+    Attributes:
+        file: The memory through which values travel.
+    """
 
     backend: ClassVar[str] = "sim-processes"
     has_windows: ClassVar[bool] = True
 
     clock: RemoteClock
+    file: SharedFile
     mirrored: tuple[Proxy, Channel, Sequence[int]]
     """A mirror, with the context and the members of its group."""
-
-    arrived = _forward("arrived")
-    post_uncounted = _forward("post_uncounted")
-    take_uncounted = _forward("take_uncounted")
 
     @property
     def mirror(self) -> Proxy:
@@ -60,21 +85,117 @@ class RemoteOperations(Calibrated):
         mirror, context, members = self.mirrored
         if context is not self.context:
             places = [members.index(self.world(rank)) for rank in range(self.size)]
-            self.mirror = mirror.call("subgroup", places, self.context)
+            self.mirror = self.clock.create(mirror, "subgroup", places, self.context)
         return self.mirrored[0]
 
     @mirror.setter
     def mirror(self, mirror: Proxy) -> None:
         self.mirrored = mirror, self.context, [*map(self.world, range(self.size))]
 
+    # -- messages ----------------------------------------------------------------------------------
+
+    def _write(self, message: Message) -> Message:
+        with self.clock.stopwatch.set_aside():
+            return _values.write_message(self.file, message)
+
+    def _read(self, content: Any) -> Any:
+        with self.clock.stopwatch.set_aside():
+            return _values.read_message(self.file, content)
+
     def post(self, message: Message, dest: int, channel: Channel) -> None:
         """Send a message."""
-        overhead = self.network.send_overhead
-        self.clock.post(self.mirror, message, dest, channel, overhead)
+        clock = self.clock
+        parcel = self._write(message)
+        clock.prepare_send()
+        clock.tell(clock.stand_in, "post", self.mirror, parcel, dest, channel)
+        clock.predict(self.network.send_overhead)
+
+    def trade(self, message: Message, plan: NeighborPlan, channel: Channel) -> list[Any]:
+        """Send one copy of a message to all destinations; return those of all sources."""
+        return super().trade(self._write(message), plan, channel)
+
+    def exchange(
+        self,
+        sends: Sequence[tuple[int, Message]],
+        likes: Sequence[tuple[int, Message]],
+        channel: Channel,
+        mine: Message,
+    ) -> list[Pending]:
+        """Send messages, with one copy of each; return the receipts of one from each source."""
+        messages = {id(message): message for _, message in sends}
+        parcels = {key: self._write(message) for key, message in messages.items()}
+        sends = [(dest, parcels[id(message)]) for dest, message in sends]
+        return super().exchange(sends, likes, channel, mine)
+
+    def expect(self, source: int, channel: Channel) -> Pending:
+        """Return the receipt of the next message from ``source`` on ``channel``."""
+        clock = self.clock
+        clock.note_overlap()
+        return cast(Pending, clock.create(clock.stand_in, "expect", self.mirror, source, channel))
 
     def wait(self, pending: Sequence[Pending]) -> list[Any]:
-        """Block in virtual time until all are complete."""
-        return cast("list[Any]", self.clock.block(self.mirror, "wait", pending))
+        """Block until all are complete; a rank that runs ahead waits only for their values."""
+        clock = self.clock
+        peer = clock.peer
+        receipts = [*map(_to_receipt, pending)]
+        tasks = [task for task in pending if type(task) is _BackgroundTask]
+        clock.prepare_wait()
+        if peer.runs_ahead and len(tasks) == len(pending):
+            self._wait_for_tasks(tasks)
+            return [task.result for task in tasks]
+        contents = clock.stand_in.call("wait", self.mirror, receipts, peer.runs_ahead)
+        return [
+            item.result
+            if type(item) is _BackgroundTask and content is None
+            else self._read(content)
+            for item, content in zip(pending, contents, strict=True)
+        ]
+
+    def _wait_for_tasks(self, tasks: Sequence[_BackgroundTask]) -> None:
+        """Wait until tasks have their results, while the simulator lets their time pass."""
+        clock = self.clock
+        peer = clock.peer
+        receipts = [task.receipt for task in tasks]
+        clock.predict(None)
+        if all(task.is_done for task in tasks):
+            clock.tell(self.mirror, "wait", receipts)
+            clock.publish()
+            return
+        conversation = peer.conversation()
+
+        def wake_after_last() -> None:
+            if all(task.is_done for task in tasks):
+                peer.wake(conversation)
+
+        for task in tasks:
+            task.on_end = wake_after_last
+        try:
+            peer.park(call_method, self.mirror, "wait", (receipts,))
+        finally:
+            for task in tasks:
+                task.on_end = lambda: None
+
+    def ready(self, pending: Sequence[Pending]) -> bool:
+        """Return whether all are complete at the rank's clock."""
+        clock = self.clock
+        receipts = [*map(_to_receipt, pending)]
+        if not (done := bool(clock.after_work(clock.stand_in, "ready", self.mirror, receipts))):
+            clock.stopwatch.poll(clock.latest, idle=_IDLE * clock.stopwatch.measured)
+        return done
+
+    def arrived(self, pending: Pending) -> bool:
+        """Return whether a receipt is complete now, without letting other ranks catch up."""
+        return bool(self.clock.stand_in.call("arrived", self.mirror, _to_receipt(pending)))
+
+    def post_uncounted(self, message: Message, dest: int, channel: Channel) -> None:
+        """Leave a message for a rank, outside the simulated network."""
+        self.mirror.call("post_uncounted", self._write(message), dest, channel)
+
+    def take_uncounted(self, sources: Sequence[int], channel: Channel) -> list[Message]:
+        """Return the messages that the sources have left for this rank; no time passes."""
+        return [*map(self._read, self.mirror.call("take_uncounted", sources, channel))]
+
+    # -- collectives -------------------------------------------------------------------------------
 
     def follow_rounds(
         self,
@@ -86,54 +207,80 @@ class RemoteOperations(Calibrated):
         layout: Layout | None,
         cuts: Sequence[Any] | None,
     ) -> Sequence[Buffer]:
-        """Let the simulator run all rounds in one call."""
-        arguments = rounds, tuple(data), dtypes, op, channel, layout, cuts
-        if not self._is_small(data):
-            return super().follow_rounds(rounds, data, *arguments[2:])
-        results = self.clock.block(self.mirror, "follow_rounds", *arguments)
-        for buffer, result in zip(data, results, strict=True):
-            # Unpickled arrays are not aligned as ours are.
-            np.copyto(cast("np.ndarray[Any, Any]", buffer), result)
+        """Compute the result of all rounds in shared memory, while the simulator times them."""
+        # After a loss, the process must decide how the rounds go on.
+        if self.loses or not _values.are_on_host(data):
+            return super().follow_rounds(rounds, data, dtypes, op, channel, layout, cuts)
+        with self.clock.stopwatch.set_aside():
+            buffers = []
+            for index, array in enumerate(data):
+                blocks = aligned_blocks(len(array), self.size) if cuts is None else cuts[index]
+                bounds = tuple(blocks.tolist())
+                flow = trace_rounds(rounds, self.rank, self.size, bounds, reduces=op is not None)
+                buffers.append(_values.SharedBuffer(self.file, array, flow, self.rank))
+        lease = _values.Lease([block for buffer in buffers for block in buffer.lasting])
+        entry = Entry(data, layout, channel, [buffer.offsets for buffer in buffers], lease)
+        offsets, _leases = self._meet("follow_rounds", entry, rounds, dtypes, op, cuts)
+        with self.clock.stopwatch.set_aside():
+            for index, (buffer, dtype) in enumerate(zip(buffers, dtypes, strict=True)):
+                buffer.complete({rank: row[index] for rank, row in offsets.items()}, op, dtype)
         return data
 
     def trade_rows(
         self, buffers: Sequence[Buffer], layout: Layout, channel: Channel
     ) -> list[Message]:
-        """Let the simulator run all rounds in one call."""
-        if not self._is_small(buffers):
+        """Copy this rank's rows from shared memory, while the simulator times the rounds."""
+        if self.loses or not _values.are_on_host(buffers):
             return super().trade_rows(buffers, layout, channel)
-        received = self.clock.block(self.mirror, "trade_rows", tuple(buffers), layout, channel)
-        return cast("list[Message]", received)
+        with self.clock.stopwatch.set_aside():
+            blocks = _values.write_arrays(self.file, buffers)
+        own_offsets = [block.offset for block in blocks]
+        entry = Entry(buffers, layout, channel, own_offsets, _values.Lease(blocks))
+        offsets, _leases = self._meet("trade_rows", entry)
+        received = []
+        with self.clock.stopwatch.set_aside():
+            for source in range(self.size):
+                rows = tuple(empty(array.shape[1:], array.dtype) for array in buffers)
+                for offset, row in zip(offsets[source], rows, strict=True):
+                    self.file.read(offset + self.rank * row.nbytes, row)
+                received.append(Message(rows, layout))
+        return received
 
-    def _is_small(self, buffers: Sequence[Buffer]) -> bool:
-        """Return whether the simulator can take over; after a loss, the process must decide."""
-        on_host = all(type(buffer) is np.ndarray for buffer in buffers)
-        return on_host and not self.loses and sum(b.nbytes for b in buffers) <= _LARGE
+    def _meet(self, method: str, entry: Entry, *args: Any) -> tuple[dict[int, Any], Proxy]:
+        """Enter a collective; return the ranks' offsets, and what keeps them valid."""
+        clock = self.clock
+        clock.prepare_wait()
+        return clock.stand_in.call(method, self.mirror, entry, clock.peer.runs_ahead, *args)  # type: ignore[no-any-return]
 
-    def ready(self, pending: Sequence[Pending]) -> bool:
-        """Return whether all are complete at the rank's clock."""
-        if not (done := bool(self.clock.after_work(self.mirror, "ready", pending))):
-            stopwatch = self.clock.stopwatch
-            stopwatch.poll(self.clock.latest, idle=_IDLE * stopwatch.measured)
-        return done
-
-    def expect(self, source: int, channel: Channel) -> Pending:
-        """Return the receipt of the next message from ``source`` on ``channel``."""
-        return cast(Pending, self.clock.expect(self.mirror, source, channel))
+    # -- background tasks and windows --------------------------------------------------------------
 
     def background(self, work: Callable[[Self], Any]) -> Pending:
-        """Run a blocking operation as a separate task; its result stays in this process."""
+        """Run a blocking operation as a separate task."""
+        clock = self.clock
+        peer = clock.peer
+        parent = self.mirror
+        twin = self.twin()[0] if peer.runs_ahead else copy.copy(self)
+        mirror = peer.promise()
+        twin.clock = clock.of(peer.promise())
+        task = _BackgroundTask()
 
-        def run(mirror: Proxy, clock: Proxy, context: Channel, first: int) -> Reference:
-            twin = copy.copy(self)
-            twin._begin()
-            twin.clock, twin.context, twin.first = self.clock.of(clock), context, first
+        def run() -> None:
+            if not peer.runs_ahead:  # this waits for the task's turn; faults change its number
+                twin._begin()
+                twin.context, twin.first = clock.stand_in.call("read_numbers", mirror)
             twin.mirror = mirror
-            result = work(twin)
+            task.result = work(twin)
             twin.clock.charge()  # its last work is not the program's
-            return Reference(result)
+            task.is_done = True
+            task.on_end()
 
-        return cast(Pending, self.clock.start_background(self.mirror, Reference(run)))
+        conversation = peer.open_conversation()
+        keys = mirror.key, twin.clock.mirror.key
+        clock.prepare_send()
+        task.receipt = clock.create(clock.stand_in, "start_task", parent, conversation, *keys)
+        clock.note_overlap()
+        peer.start(conversation, run)
+        return task
 
     def open_window(self, opening: Opening) -> Store:
         """Create this rank's part of a window."""
@@ -147,11 +294,11 @@ class RemoteOperations(Calibrated):
 class FaultyRemoteOperations(RemoteOperations, Fallible):
     """The operations of a process in a run with faults; the agreement runs in the process."""
 
-    restarts = _read("restarts")
-    gone = _read("gone")
-    rejoining = _read("rejoining")
-    hazards = _read("hazards")
-    can_shrink = _read("can_shrink")
+    restarts = _read_attribute("restarts")
+    gone = _read_attribute("gone")
+    rejoining = _read_attribute("rejoining")
+    hazards = _read_attribute("hazards")
+    can_shrink = _read_attribute("can_shrink")
     roster = _forward("roster")
     note_solo_collective = _forward("note_solo_collective")
     decide = _forward_after_work("decide")
@@ -161,11 +308,18 @@ class FaultyRemoteOperations(RemoteOperations, Fallible):
     advance = _forward_after_work("advance")
     reach_step = _forward_after_work("reach_step")
     is_behind = _forward("is_behind")
-    request_state = _forward_after_work("request_state")
     resume = _forward_after_work("resume")
     has_requests = _forward_after_work("has_requests")
-    admit = _forward_after_work("admit")
     pause = _forward_after_work("pause")
+
+    def request_state(self, joins: bool) -> tuple[Ticket, Message | None]:
+        """Block until a member admits this rank; return its ticket and the member's state."""
+        ticket, state = self.clock.after_work(self.mirror, "request_state", joins)
+        return ticket, self._read(state)
+
+    def admit(self, ticket: Ticket, state: Message) -> None:
+        """Send this rank's state to those that can join after this step."""
+        self.clock.after_work(self.mirror, "admit", ticket, self._write(state))
 
     def numbered(self, operation: str, peer: int | None = None) -> tuple[Channel, int]:
         """Return the channel of the next call of a neighbor operation, and its number."""

@@ -55,6 +55,9 @@ from dectool.sim.processes._clock import RemoteClock, describe_clock
 from dectool.sim.processes._dispatch import Dispatcher, SimulatorPeer
 from dectool.sim.processes._peer import ClockState, ConnectionClosed, Proxy, RankPeer
 from dectool.sim.processes._rank import FaultyRemoteOperations, RemoteOperations
+from dectool.sim.processes._shared_file import SharedFile, create_file
+from dectool.sim.processes._stand_in import Exchange, Expectation, StandIn
+from dectool.sim.processes._values import Lease
 
 _SMALLEST = 20 << 20
 """Memory of its own that any forked Python process soon has [byte]."""
@@ -64,8 +67,11 @@ _EXIT = 30.0
 
 Job = tuple[Callable[..., Any], Sequence[Any], Settings]
 
-_job: tuple[RankPeer, Callable[..., Any], Sequence[Any], Settings]
-"""The connection and the job of a rank's process."""
+_BY_REFERENCE = Operations, Clock, Receipt, Store, Cell, StandIn, Expectation, Lease
+"""The types whose instances stay in the simulator."""
+
+_job: tuple[RankPeer, SharedFile, Callable[..., Any], Sequence[Any], Settings]
+"""The connection, the shared memory and the job of a rank's process."""
 
 
 def run_processes(
@@ -92,15 +98,16 @@ def run_processes(
     count = settings.size + _most_restarts(settings)
     processes: list[_Process] = []
     dispatcher = Dispatcher(simulation_cores())
+    shared = create_file()
     try:
         if load is None:
             # All are forked now, since a running simulation redirects process-wide state.
             traceback.extract_stack()  # caches the files that each rank's torch.manual_seed reads
             for _ in range(count):
-                processes.append(_fork(dispatcher, processes, (program, args, settings)))
+                processes.append(_fork(dispatcher, shared, processes, (program, args, settings)))
             unused: Iterator[_Process] = iter(processes)
         else:
-            new = _spawn(dispatcher, load, processes)
+            new = _spawn(dispatcher, shared, load, processes)
             first = next(new)
             first.wait_until_loaded()  # it shows what the others' imports will take
             _check_memory(settings.size, first.own_bytes(), available)
@@ -108,6 +115,7 @@ def run_processes(
             unused = itertools.chain(ranks, itertools.islice(new, count - settings.size))
         return _simulate(processes, unused, settings, available)
     finally:
+        os.close(shared)
         for process in processes:
             process.kill()
 
@@ -182,7 +190,7 @@ class _Process:
         handle: BaseProcess | subprocess.Popen[bytes],
         dispatcher: Dispatcher,
     ):
-        self.peer = SimulatorPeer(connection, (Operations, Clock, Receipt, Store, Cell), dispatcher)
+        self.peer = SimulatorPeer(connection, _BY_REFERENCE, dispatcher)
         self._handle, self._pid = handle, cast(int, handle.pid)
         self._inherited = resident_bytes(os.getpid()) if isinstance(handle, BaseProcess) else 0
         self._loaded = isinstance(handle, BaseProcess)
@@ -228,10 +236,10 @@ class _Process:
             self.peer.connection.close()
 
 
-def _fork(dispatcher: Dispatcher, earlier: Sequence[_Process], job: Job) -> _Process:
+def _fork(dispatcher: Dispatcher, shared: int, earlier: Sequence[_Process], job: Job) -> _Process:
     ours, theirs = multiprocessing.Pipe()
     inherited = [ours, *(one.peer.connection for one in earlier)]
-    arguments = theirs, inherited, job, os.getpid()
+    arguments = theirs, shared, inherited, job, os.getpid()
     handle = multiprocessing.get_context("fork").Process(target=_serve_forked, args=arguments)
     with theirs, warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         handle.start()  # Python warns of other threads, such as those of a notebook
@@ -239,7 +247,7 @@ def _fork(dispatcher: Dispatcher, earlier: Sequence[_Process], job: Job) -> _Pro
 
 
 def _spawn(
-    dispatcher: Dispatcher, load: Callable[[], Job], started: list[_Process]
+    dispatcher: Dispatcher, shared: int, load: Callable[[], Job], started: list[_Process]
 ) -> Iterator[_Process]:
     """Yield new interpreters, and add each to a list."""
     # Those for restarts begin while the simulation redirects process-wide state.
@@ -250,7 +258,7 @@ def _spawn(
         with theirs, tempfile.TemporaryFile() as file:
             file.write(job)
             file.seek(0)
-            descriptors = theirs.fileno(), file.fileno()
+            descriptors = theirs.fileno(), shared, file.fileno()
             handle = subprocess.Popen(
                 build_command(_serve_spawned, *descriptors, os.getpid()),
                 stdin=subprocess.DEVNULL,
@@ -283,6 +291,7 @@ class _RankProxy:
         self.has_stopped = False
         self._all, self._unused = processes, unused
         self._size, self._available = size, available
+        self._exchange = Exchange()
 
     def __call__(self, comm: Communicator) -> Any:
         process, ops = next(self._unused, None), cast(SimOperations, comm._operations)
@@ -292,6 +301,8 @@ class _RankProxy:
                 "it; a restarted script must not load a later step than it is admitted at"
             )
         process.wait_until_loaded()
+        if ops.rank == 1:  # the others are about to set up together, as rank 0 has
+            _check_memory(self._size, self._all[0].own_bytes(), self._available)
         peer, checked = process.peer, time.perf_counter()
 
         def describe() -> ClockState:
@@ -309,7 +320,7 @@ class _RankProxy:
             return peer.apply(_whereabouts, conversation)
 
         try:
-            return peer.apply(_run, ops, ops.clock, int(ops.rank))
+            return peer.apply(_run, StandIn(peer, self._exchange), ops, ops.clock, int(ops.rank))
         except (_stop.StopRequested, ConnectionClosed) as ending:
             process.copy_output()
             if isinstance(ending, _stop.StopRequested) or self._supervisor.is_stopping:
@@ -353,7 +364,7 @@ class RemoteTraceback(Exception):  # noqa: N818 (the name in multiprocessing)
 
 
 def _serve_forked(
-    connection: Connection, inherited: Sequence[Connection], job: Job, parent: int
+    connection: Connection, shared: int, inherited: Sequence[Connection], job: Job, parent: int
 ) -> None:
     for other in inherited:
         other.close()
@@ -362,37 +373,40 @@ def _serve_forked(
     _stop.install_handlers()
     gc.freeze()  # a collection would copy the pages of all inherited objects
     with exit_like_an_interpreter():
-        _serve(connection, job)
+        _serve(connection, shared, job)
 
 
-def _serve_spawned(channel: int, job_file: int, parent: int) -> None:
+def _serve_spawned(channel: int, shared: int, job_file: int, parent: int) -> None:
     end_with_parent(parent)
     _stop.install_handlers()
     os.set_inheritable(channel, False)
+    os.set_inheritable(shared, False)
     with open(job_file, "rb") as file:
         sys.argv, load = create_unpickler(file, "parent or child").load()
     job, connection = load(), Connection(channel)
     connection.send_bytes(b"loaded")
-    _serve(connection, job)
+    _serve(connection, shared, job)
 
 
-def _serve(connection: Connection, job: Job) -> None:
+def _serve(connection: Connection, shared: int, job: Job) -> None:
     global _job
     if "torch" in sys.modules:  # OpenMP's threads do not survive a fork; all ranks compute alike
         sys.modules["torch"].set_num_threads(1)
-    _job = (peer := RankPeer(connection), *job)
+    _job = (peer := RankPeer(connection), SharedFile(shared), *job)
     with contextlib.suppress(ConnectionClosed):
         peer.serve()
 
 
-def _run(mirror: Proxy, clock: Proxy, rank: int) -> Any:
-    peer, program, args, settings = _job
+def _run(stand_in: Proxy, mirror: Proxy, clock: Proxy, rank: int) -> Any:
+    peer, file, program, args, settings = _job
     _stop.check()  # a rank that has not begun has nothing to unwind
     kind = FaultyRemoteOperations if settings.faults else RemoteOperations
     local_size = settings.local_size or 1
-    own_clock = RemoteClock(peer, clock, rank, settings)
+    own_clock = RemoteClock(peer, stand_in, clock, rank, settings)
     ops = kind(rank, settings.size, own_clock, local_size=local_size)
-    ops.mirror, ops.network = mirror, mirror.get("network")
+    ops.file = file
+    ops.mirror = mirror
+    ops.network = mirror.get("network")
     if settings.faults:
         ops.survivors = Survivors(late=ops.rejoining)
     with seeded_process(settings.seed, rank):

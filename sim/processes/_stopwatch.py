@@ -50,12 +50,14 @@ class Stopwatch:
         measured: Whether work takes its measured time, and not that of the compute model.
         owed: Time to add to the clock [s]; negative if a pass was charged in advance.
         read: Returns the time by which work is measured [s]: the processor's, or that of operators.
+        read_pace: Returns the random factor on the times of operators in this step.
     """
 
     def __init__(self) -> None:
         self.script = self.measured = False
         self.owed = 0.0
         self.read: Callable[[], float] = own_time
+        self.read_pace: Callable[[], float] = lambda: 1.0
         self._since: float | None = None
         self._total = self._began = self._latest = 0.0
         self._due: deque[float] = deque()
@@ -96,6 +98,23 @@ class Stopwatch:
         finally:
             self.measured = measured
             self.resume()
+
+    @contextmanager
+    def set_aside(self) -> Iterator[None]:
+        """Keep the running task's work apart while the process waits, or runs its other tasks."""
+        owed = self.owed
+        total = self._total
+        since = self._since
+        left_at = 0.0 if since is None else self.read()
+        self.owed = 0.0
+        self._since = None
+        try:
+            yield
+        finally:
+            self.owed = owed
+            self._total = total
+            # Unlike a pause, this leaves the rounding of the sum as it is without the wait.
+            self._since = None if since is None else since + (self.read() - left_at)
 
     def exclude(self, seconds: float) -> None:
         """Leave out a real time [s] for which the program was blocked; any thread may call it."""

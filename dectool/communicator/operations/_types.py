@@ -86,6 +86,9 @@ class Clock(abc.ABC):
         del flops
         return 0.0
 
+    def begin_forward(self, flops: float | None) -> None:  # noqa: B027 (a hint)
+        """Note that the forward part of the next computation begins."""
+
     def spend(self, what: str, nbytes: Any) -> None:  # noqa: B027 (real backends do nothing)
         """Advance by the modeled time of compressing or decompressing.
 

@@ -89,7 +89,7 @@ class ScriptClock:
         """Return the time since the start [s], without moving the clock."""
         if self._detached_at is not None:
             return float(self._shown + _real["perf_counter"]() - self._detached_at)
-        return max(self._shown, self.clock.peek() + self._extra)
+        return max(self._shown, self.clock.estimate() + self._extra)
 
     def settle(self) -> None:
         """Charge the backward passes that an optimizer has yet to let elapse."""
@@ -293,7 +293,7 @@ def start(clock: RemoteClock, *, measured: bool) -> None:
 
 def start_in_child(now: float) -> None:
     """Continue from a rank's time [s] as a fork of it would, in a new interpreter."""
-    fixed = SimpleNamespace(stopwatch=Stopwatch(), peek=lambda: now)
+    fixed = SimpleNamespace(stopwatch=Stopwatch(), estimate=lambda: now)
     start(cast("RemoteClock", fixed), measured=False)
     assert active is not None
     active.detach()

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, final
 
 from dectool._utils import _torch_compat
+from dectool.communicator._timeline import Number, maximum
 from dectool.integrations.script import _clock
 from dectool.integrations.script._children import CallOnLoad
 from dectool.integrations.script._stopping import run_loader_worker
@@ -66,26 +67,29 @@ class _LoaderTimeline:
     Attributes:
         requested: By batch, its worker process and the time of the request [s].
         free: By worker process, the time at which it finished its latest batch [s].
+        takes_time: Whether a batch has; until then, each is ready when it is requested.
     """
 
     def __init__(self) -> None:
-        self.requested: dict[int, tuple[int, float]] = {}
-        self.free: dict[int, float] = {}
+        self.requested: dict[int, tuple[int, Number]] = {}
+        self.free: dict[int, Number] = {}
+        self.takes_time = False
 
-    def note_requests(self, outstanding: dict[int, int], now: float) -> None:
+    def note_requests(self, outstanding: dict[int, int], now: Number) -> None:
         """Record the time of the requests that are new, given the worker of each batch."""
         for number, worker in outstanding.items():
             self.requested.setdefault(number, (worker, now))
 
-    def ready_at(self, outstanding: dict[int, int], *, measured: bool) -> float:
+    def ready_at(self, outstanding: dict[int, int], *, measured: bool) -> Number:
         """Return when the batches were ready that are not outstanding any more [s]."""
-        ready = 0.0
+        ready: Number = 0.0
         for number in sorted(self.requested.keys() - outstanding.keys()):
             worker, requested = self.requested.pop(number)
             took, slept = _durations.pop((worker, number), (0.0, 0.0))
-            began = max(requested, self.free.get(worker, 0.0))
-            self.free[worker] = began + (took if measured else slept)
-            ready = max(ready, self.free[worker])
+            seconds = took if measured else slept
+            self.takes_time |= seconds > 0.0
+            self.free[worker] = maximum(requested, self.free.get(worker, 0.0)) + seconds
+            ready = maximum(ready, self.free[worker])
         return ready
 
 
@@ -104,10 +108,11 @@ def _fetch(iterator: object, fetch: Callable[[], object], *, restart: bool) -> o
         data = fetch()
     outstanding = _torch_compat.outstanding_batches(iterator)
     ready = schedule.ready_at(outstanding, measured=stopwatch.times_host)
-    stopwatch.owed += max(0.0, ready - clock.clock.peek())
+    if schedule.takes_time:
+        stopwatch.owed += max(0.0, float(ready) - clock.clock.peek())
     if stopwatch.times_host:
         stopwatch.owed += time.thread_time() - began  # to unpickle the batch
-    schedule.note_requests(outstanding, clock.clock.peek())
+    schedule.note_requests(outstanding, clock.clock.peek_deferred())
     return data
 
 

@@ -128,6 +128,7 @@ def start(model: ComputeModel, comm: Communicator) -> Meter:
         stopwatch.read = lambda: float(counter.seconds)
         stopwatch.owed = 0.0  # the host's time until here, which varies from run to run
     subscribe_to_steps(before=counter.begin_step, after=counter.end_step)
+    stopwatch.read_pace = lambda: float(counter._factor)
     meter = Meter(counter.add)
     _exclude_loaders(meter)
     meter.__enter__()  # type: ignore[no-untyped-call]

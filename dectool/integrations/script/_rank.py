@@ -128,6 +128,8 @@ def _patch_torch(options: Options, own_group: bool) -> None:
         distributed.install(options)
     if options.cuda_is_cpu:
         gpu.install()
+    if options.simulated and options.strategy is None:
+        _training.announce_forward_passes()
     if options.strategy is not None:
         from dectool.integrations.script import _plain_ddp, _replicate, _sharding
 
@@ -357,7 +359,7 @@ def _observe(rank: RankContext) -> Observed:
         CallSite(
             *key,
             count,
-            rank.waited.get(key, 0.0),
+            float(rank.waited.get(key, 0.0)),
             rank.steps[key][0],
             rank.crossing_bytes[key],
             key[1] in rank.kept_lines,
@@ -366,7 +368,7 @@ def _observe(rank: RankContext) -> Observed:
     ]
     sites.sort(key=lambda site: -site.seconds)
     comm = rank.comm
-    waited = sum(rank.waited.values(), 0.0)
+    waited = sum(map(float, rank.waited.values()), 0.0)
     report = RankReport(comm.now(), comm.bytes_sent, dict(calls), waited, call_sites=tuple(sites))
     report = report._replace(kept_lines=tuple(rank.kept_lines))
     if not _patched:

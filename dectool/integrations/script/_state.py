@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, SupportsIndex, cast
 
 from dectool._runtime._nodes import Nodes
 from dectool.communicator import Communicator
+from dectool.communicator._timeline import Number
 from dectool.communicator.operations._site import find_loop
 from dectool.errors import UnsupportedOperation
 
@@ -150,7 +151,7 @@ class RankContext:
     own_group: bool = False
     optimizers: list[DistributedOptimizer] = field(default_factory=list)
     calls: Counter[tuple[str, str]] = field(default_factory=Counter)
-    waited: dict[tuple[str, str], float] = field(default_factory=dict)
+    waited: dict[tuple[str, str], Number] = field(default_factory=dict)
     steps: dict[tuple[str, str], tuple[int, int]] = field(default_factory=dict)
     sent_in_pass: Callable[[int], None] | None = None
     plain_ddp: ReducedParameters | None = None

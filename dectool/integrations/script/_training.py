@@ -22,9 +22,10 @@ from typing import Any, final
 import torch
 import torch.distributed as dist
 
-from dectool._utils._script_patches import DDP_CLASS, TOKEN_COUNTS
+from dectool._utils._script_patches import DDP_CLASS, DDP_FORWARD, TOKEN_COUNTS
 from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
 from dectool.communicator import when_imported
+from dectool.communicator._timeline import Number
 from dectool.communicator.operations._membership import Membership
 from dectool.errors import ArgumentError, ContractError
 from dectool.integrations.script import _clock, _saving, _state
@@ -115,8 +116,8 @@ class _StepTracker:
     """
 
     def __init__(self) -> None:
-        self.times = weakref.WeakKeyDictionary[torch.optim.Optimizer, list[float]]()
-        self.longest: list[float] = []
+        self.times = weakref.WeakKeyDictionary[torch.optim.Optimizer, list[Number]]()
+        self.longest: list[Number] = []
         self._stepped = False
         self._bucket_bytes = 0
 
@@ -180,7 +181,7 @@ class _StepTracker:
             return
         self._stepped = True
         times = self.times.setdefault(optimizer, [])
-        times.append(clock.clock.peek() if clock else rank.comm.now())
+        times.append(clock.clock.peek_deferred() if clock else rank.comm.now())
         if clock is not None and clock.is_programs_thread():
             clock.clock.report_progress()
         self.longest = max(self.longest, times, key=len)
@@ -201,6 +202,24 @@ def install() -> None:
     """Follow backward passes and steps."""
     subscribe_to_backward(_progress.on_backward)
     subscribe_to_steps(after=_progress.after_step)
+
+
+def announce_forward_passes() -> None:
+    """Tell the simulated clock when PyTorch's DDP has shared its buffers, and calls the model."""
+    kind: Any = torch.nn.parallel.DistributedDataParallel
+    prepare = kind._pre_forward
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def announce(wrapper: torch.nn.Module) -> None:
+        clock = _clock.active
+        if clock and clock.is_programs_thread() and wrapper.training and torch.is_grad_enabled():
+            clock.clock.begin_forward(None)
+
+    @DDP_FORWARD.replace(kind, "_pre_forward")
+    def _pre_forward(wrapper: torch.nn.Module, *inputs: object, **keywords: object) -> object:
+        prepared = prepare(wrapper, *inputs, **keywords)
+        announce(wrapper)
+        return prepared
 
 
 def _check_framework(rank: _state.RankContext) -> None:
@@ -276,8 +295,8 @@ def with_steps(report: RankReport, rank: _state.RankContext) -> RankReport:
         report = report._replace(first_batch=optimizer._stepper.first_batch.digest)
     elif ends := _progress.longest:
         steps = len(ends)
-        times = [b - a for a, b in itertools.pairwise(ends)]
-        exposed = sum(s for (name, _), s in rank.waited.items() if name == _state.GRADIENTS)
+        times = [float(b - a) for a, b in itertools.pairwise(ends)]
+        exposed = sum(float(s) for (name, _), s in rank.waited.items() if name == _state.GRADIENTS)
     else:
         return report
     # Without either, the script communicates by its own calls, which have their own line.

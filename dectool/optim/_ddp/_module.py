@@ -259,6 +259,8 @@ class WrappedModule:
                 self.engines[0].stepper.share_buffers_again()
             for engine in self.engines:
                 engine.send_early()
+            for engine in self.engines[:1]:
+                engine.stepper.r.passes.announce_forward()
         self._awaits_backward = synchronized and self.module.training
         # The first forward pass after a step: earlier graphs belong to that step.
         if self._forward_count == self._forwards_at_step:

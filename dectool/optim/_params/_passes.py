@@ -287,6 +287,10 @@ class BackwardPasses:
         """Count a pass that was not run."""
         self._reached[self._carry_over_time(_Pass())] = None
 
+    def announce_forward(self) -> None:
+        """Tell a simulated clock that the forward part of a pass begins."""
+        self._comm._clock.begin_forward(self._flops)
+
     def begin_next(self, until: float) -> None:
         """Advance a simulated clock by a share of the pass whose forward part is running."""
         self._next = self._next or _Pass()

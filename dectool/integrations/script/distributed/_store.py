@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import os
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -34,6 +35,15 @@ def shared() -> Any:
     if rank.comm.backend == "elastic":
         return rank.elastic_worker.open_store()
     return _store_server.open_store(rank.comm)
+
+
+def _take_turn() -> AbstractContextManager[None]:
+    """Return a block that simulated ranks run in the order of their clocks, and then of ranks."""
+    clock = _clock.active
+    if clock is None or not clock.is_programs_thread():
+        return nullcontext()
+    clock.settle()
+    return clock.clock.taking_turn()
 
 
 _stores: list[ScriptStore] = []
@@ -71,11 +81,13 @@ class ScriptStore(_dist.Store):  # type: ignore[misc]
 
     def add(self, key: str, value: int) -> int:
         """Add to a counter, and return it."""
-        return self._all.add(self._key(key), value)
+        with _take_turn():
+            return self._all.add(f"{self._name}/{key}", value)
 
     def compare_set(self, key: str, expected_value: str, desired_value: str) -> bytes:
         """Write a value if the current one is as expected; return the resulting one."""
-        return self._all.compare_set(self._key(key), expected_value, desired_value)
+        with _take_turn():
+            return self._all.compare_set(f"{self._name}/{key}", expected_value, desired_value)
 
     def delete_key(self, key: str) -> bool:
         """Remove a key; return whether it existed."""

@@ -19,6 +19,7 @@ from torch.futures import Future
 
 from dectool._utils._torch_compat import in_backward_node
 from dectool.communicator import Communicator, _ambient, _stop
+from dectool.communicator._timeline import Number
 from dectool.communicator.operations._survivors import Fallible
 from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _clock, _state
@@ -68,7 +69,7 @@ def count_time(site: tuple[str, str]) -> Iterator[None]:
     """Add the time of a block to that of an operation and a line."""
     rank = _state.current()
     clock = _clock.active
-    now = rank.comm.now if clock is None else clock.clock.peek
+    now: Callable[[], Number] = rank.comm.now if clock is None else clock.clock.peek_deferred
     start = now()
     yield
     if not rank.is_dry:
