@@ -88,6 +88,12 @@ class ProcessState:
         self.torch = TorchModes(torch)
         self.use_rng_state(current_rng_state())
 
+    def ignore_torch(self) -> None:
+        """Stop keeping PyTorch's state apart, for ranks that run no code of a program here."""
+        if self.torch is not None:
+            self.torch.end()
+            self.torch = None
+
     def _meet_accelerate(self, accelerate: ModuleType) -> None:
         self._accumulation = accelerate.state.GradientState._shared_state
         self._callers_accumulation = dict(self._accumulation)

@@ -85,6 +85,7 @@ class RemoteClock(CollectiveClock):
 
     def keep_in_step(self) -> None:
         """Wait for the simulator in every call from now on."""
+        self.peek()  # from which on its time is known
         self.peer.runs_ahead = False
         self.peer.overlaps = False
 

@@ -21,10 +21,12 @@ import greenlet
 
 from dectool._utils._unpickling import create_unpickler
 from dectool.sim.processes._output import OutputRelay
-from dectool.sim.processes._peer import ClockState, ConnectionClosed, Endpoint, Header
+from dectool.sim.processes._peer import ClockState, ConnectionClosed, Endpoint, Header, Proxy
 
 _QUIET = 0.2
 """Time without a message after which the output of a computing rank is shown [s]."""
+
+_NO_CONVERSATION = 0
 
 
 @final
@@ -156,6 +158,10 @@ class SimulatorPeer(Endpoint):
         self._answered.add(conversation)
         self._enqueue(conversation, "return", result, ClockState(self.describe_clock().now))
 
+    def notify(self, function: Proxy, argument: Any) -> None:
+        """Call a function in the process when it next waits, outside of any conversation."""
+        self._enqueue(_NO_CONVERSATION, "notice", (function, argument), self.describe_clock())
+
     def read(self) -> bool:
         """Put the next message into its inbox; return whether the process is still running."""
         try:
@@ -167,7 +173,7 @@ class SimulatorPeer(Endpoint):
             header = Header(*create_unpickler(file, "parent or child").load())
             self.is_stalled = header.is_stalled
             self._stall = header if header.is_stalled else None
-            if header.told or not header.is_stalled:
+            if header.told or header.has_last or not (header.is_stalled or header.waits):
                 self._received.append(message := _Received(header, file))
                 self._inboxes[header.conversation].append(message)
             self.is_running = not header.waits

@@ -74,6 +74,9 @@ class Header(NamedTuple):
     is_stalled: bool = False
 
 
+_STILL_WAITING = Header(0, 0, has_last=False, waits=True, overlaps=True, output=(), released=[])
+
+
 class _Turn(NamedTuple):
     """What lets a conversation continue in a rank's process."""
 
@@ -298,7 +301,7 @@ class RankPeer(Endpoint):
         self.follow(self._current)
 
     def wake(self, conversation: int) -> None:
-        """Let a parked conversation continue once the running task has ended."""
+        """Let a parked conversation continue when the running one next waits or ends."""
         self._local.append(_Turn(conversation, "return", None))
 
     # -- messages ----------------------------------------------------------------------------------
@@ -369,16 +372,29 @@ class RankPeer(Endpoint):
             released=[] if is_stalled else self._take_released(),
             is_stalled=is_stalled,
         )
+        self._post(header, body.getbuffer())
+
+    def _post(self, header: Header, body: bytes | memoryview) -> None:
         if header.waits:
             self._runs_since = None
         try:
-            self.connection.send_bytes(pickle.dumps(tuple(header)) + body.getbuffer())
+            self.connection.send_bytes(pickle.dumps(tuple(header)) + body)
         except OSError:
             raise ConnectionClosed from None
 
+    def _next_turn(self) -> _Turn:
+        while not self._local:
+            turn = self._receive()
+            if turn.kind != "notice":
+                return turn
+            function, argument = turn.content
+            function(argument)
+            if not self._local:  # it has woken nobody
+                with self._writing:
+                    self._post(_STILL_WAITING, b"")
+        return self._local.popleft()
+
     def _receive(self) -> _Turn:
-        if self._local:
-            return self._local.popleft()
         try:
             file = io.BytesIO(self.connection.recv_bytes())
         except (EOFError, OSError):
@@ -399,7 +415,7 @@ class RankPeer(Endpoint):
         turn = None
         with self.stopwatch.set_aside():
             while turn is None:  # a task that has ended leaves the next turn to its parent
-                turn = self._receive()
+                turn = self._next_turn()
                 if turn.conversation != conversation:
                     line = self.waiting.get(turn.conversation)
                     turn = (line or create_greenlet(self._begin)).switch(turn)

@@ -7,6 +7,7 @@ import mmap
 import os
 import tempfile
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, ClassVar, Self, cast, final
 
 import numpy as np
@@ -44,24 +45,37 @@ def _read_attribute(name: str) -> Any:
 
 
 @final
-class _BackgroundTask(Pending):
-    """A non-blocking operation, which runs in this process and keeps its result here.
+class _Outstanding(Pending):
+    """A receive or a background task, whose value this process gets regardless of time.
 
     Attributes:
         receipt: That of its time, in the simulator.
-        on_end: Called when it has its result.
+        is_done: Whether it has its ``value``: a parcel, or the task's result.
+        on_done: Called at that moment.
     """
 
     receipt: Proxy
 
     def __init__(self) -> None:
-        self.result: Any = None
+        self.value: Any = None
         self.is_done = False
-        self.on_end: Callable[[], None] = lambda: None
+        self.on_done: Callable[[], None] | None = None
+
+    def complete(self, value: Any) -> None:
+        """Take the value."""
+        self.value = value
+        self.is_done = True
+        if self.on_done is not None:
+            self.on_done()
+
+
+def _complete_all(receives: Sequence[_Outstanding], parcels: Sequence[Message]) -> None:
+    for receive, parcel in zip(receives, parcels, strict=True):
+        receive.complete(parcel)
 
 
 def _to_receipt(pending: Pending) -> Any:
-    return pending.receipt if type(pending) is _BackgroundTask else pending
+    return pending.receipt if type(pending) is _Outstanding else pending
 
 
 class RemoteOperations(Calibrated):
@@ -111,8 +125,10 @@ class RemoteOperations(Calibrated):
         clock.predict(self.network.send_overhead)
 
     def trade(self, message: Message, plan: NeighborPlan, channel: Channel) -> list[Any]:
-        """Send one copy of a message to all destinations; return those of all sources."""
-        return super().trade(self._write(message), plan, channel)
+        """Send a message to all destinations; return those of all sources."""
+        sends = [(dest, message) for dest in plan.destinations]
+        likes = [(source, message) for source in plan.sources]
+        return self.wait(self.exchange(sends, likes, channel, message))
 
     def exchange(
         self,
@@ -124,56 +140,71 @@ class RemoteOperations(Calibrated):
         """Send messages, with one copy of each; return the receipts of one from each source."""
         messages = {id(message): message for _, message in sends}
         parcels = {key: self._write(message) for key, message in messages.items()}
-        sends = [(dest, parcels[id(message)]) for dest, message in sends]
-        return super().exchange(sends, likes, channel, mine)
+        for dest, message in sends:
+            self.post(parcels[id(message)], dest, channel)
+        return self._expect_all([source for source, _ in likes], channel)
 
     def expect(self, source: int, channel: Channel) -> Pending:
         """Return the receipt of the next message from ``source`` on ``channel``."""
+        return self._expect_all([source], channel)[0]
+
+    def _expect_all(self, sources: Sequence[int], channel: Channel) -> list[Pending]:
+        """Return the receipts of messages that are waited for together."""
         clock = self.clock
+        receipts = [
+            clock.create(clock.stand_in, "expect", self.mirror, source, channel)
+            for source in sources
+        ]
+        if not (clock.peer.runs_ahead and receipts):
+            return cast("list[Pending]", receipts)
         clock.note_overlap()
-        return cast(Pending, clock.create(clock.stand_in, "expect", self.mirror, source, channel))
+        receives = [_Outstanding() for _ in receipts]
+        for receive, receipt in zip(receives, receipts, strict=True):
+            receive.receipt = receipt
+        clock.tell(clock.stand_in, "watch", receipts, Reference(partial(_complete_all, receives)))
+        return [*receives]
 
     def wait(self, pending: Sequence[Pending]) -> list[Any]:
         """Block until all are complete; a rank that runs ahead waits only for their values."""
         clock = self.clock
-        peer = clock.peer
-        receipts = [*map(_to_receipt, pending)]
-        tasks = [task for task in pending if type(task) is _BackgroundTask]
         clock.prepare_wait()
-        if peer.runs_ahead and len(tasks) == len(pending):
-            self._wait_for_tasks(tasks)
-            return [task.result for task in tasks]
-        contents = clock.stand_in.call("wait", self.mirror, receipts, peer.runs_ahead)
-        return [
-            item.result
-            if type(item) is _BackgroundTask and content is None
-            else self._read(content)
-            for item, content in zip(pending, contents, strict=True)
-        ]
+        if clock.peer.runs_ahead:
+            contents = self._wait_for_values(cast("Sequence[_Outstanding]", pending))
+        else:
+            arrived = clock.stand_in.call("wait", self.mirror, [*map(_to_receipt, pending)])
+            # A task's result has stayed here.
+            contents = [
+                item.value if type(item) is _Outstanding and content is None else content
+                for item, content in zip(pending, arrived, strict=True)
+            ]
+        return [*map(self._read, contents)]
 
-    def _wait_for_tasks(self, tasks: Sequence[_BackgroundTask]) -> None:
-        """Wait until tasks have their results, while the simulator lets their time pass."""
+    def _wait_for_values(self, pending: Sequence[_Outstanding]) -> list[Any]:
+        """Return the values once they exist, while the simulator lets their time pass."""
         clock = self.clock
         peer = clock.peer
-        receipts = [task.receipt for task in tasks]
-        clock.predict(None)
-        if all(task.is_done for task in tasks):
-            clock.tell(self.mirror, "wait", receipts)
-            clock.publish()
-            return
+        arguments = self.mirror, [item.receipt for item in pending]
+        missing = {item for item in pending if not item.is_done}
         conversation = peer.conversation()
 
-        def wake_after_last() -> None:
-            if all(task.is_done for task in tasks):
+        def note_done(item: _Outstanding) -> None:
+            missing.remove(item)
+            if not missing:
                 peer.wake(conversation)
 
-        for task in tasks:
-            task.on_end = wake_after_last
+        clock.predict(None)
+        if not missing:
+            clock.tell(clock.stand_in, "wait", *arguments)
+            clock.publish()
+            return [item.value for item in pending]
+        for item in missing:
+            item.on_done = partial(note_done, item)
         try:
-            peer.park(call_method, self.mirror, "wait", (receipts,))
+            peer.park(call_method, clock.stand_in, "wait", arguments)
         finally:
-            for task in tasks:
-                task.on_end = lambda: None
+            for item in pending:
+                item.on_done = None
+        return [item.value for item in pending]
 
     def ready(self, pending: Sequence[Pending]) -> bool:
         """Return whether all are complete at the rank's clock."""
@@ -262,17 +293,16 @@ class RemoteOperations(Calibrated):
         twin = self.twin()[0] if peer.runs_ahead else copy.copy(self)
         mirror = peer.promise()
         twin.clock = clock.of(peer.promise())
-        task = _BackgroundTask()
+        task = _Outstanding()
 
         def run() -> None:
             if not peer.runs_ahead:  # this waits for the task's turn; faults change its number
                 twin._begin()
                 twin.context, twin.first = clock.stand_in.call("read_numbers", mirror)
             twin.mirror = mirror
-            task.result = work(twin)
+            result = work(twin)
             twin.clock.charge()  # its last work is not the program's
-            task.is_done = True
-            task.on_end()
+            task.complete(result)
 
         conversation = peer.open_conversation()
         keys = mirror.key, twin.clock.mirror.key

@@ -1,15 +1,15 @@
 """What the simulator does for a rank: it times the messages, and says where their values are.
 
-A rank that runs ahead gets its answer as soon as the values exist, which is when their senders
-have posted them. It then computes while the simulator is still timing the transfer, so ranks whose
-waits end at different simulated times compute at the same real time.
+A rank that runs ahead learns where values are as soon as their senders have posted them, or have
+entered the collective. It then computes while the simulator is still timing the transfer, so ranks
+whose waits end at different simulated times compute at the same real time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, final
+from typing import Any, NamedTuple, cast, final
 
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._packing import Buffer, Layout, same_layout
@@ -18,7 +18,7 @@ from dectool.errors import ContractError
 from dectool.sim._mailbox import MISSING, Mailbox, Receipt
 from dectool.sim._operations import SimClock, SimOperations
 from dectool.sim.processes._dispatch import SimulatorPeer
-from dectool.sim.processes._peer import Reference
+from dectool.sim.processes._peer import Proxy, Reference
 from dectool.sim.processes._values import Lease, strip_values
 
 
@@ -135,7 +135,7 @@ class StandIn:
     # -- messages ----------------------------------------------------------------------------------
 
     def post(self, ops: SimOperations, message: Message, dest: int, channel: Channel) -> None:
-        """Send a message, and answer the rank that waits only for it."""
+        """Send a message, and tell a rank that watches for it."""
         if not ops.engine.faulty:  # where a message can be lost, only its arrival counts
             posting = self._exchange.mailbox.put((ops.me, ops.world(dest), channel), message, 0.0)
             if posting is not None:
@@ -148,28 +148,24 @@ class StandIn:
         posting = None
         if not ops.engine.faulty:
             (posting,) = self._exchange.mailbox.take([(ops.world(source), ops.me, channel)])
-        return Expectation(ops.expect(source, channel), posting)  # type: ignore[arg-type]
+        return Expectation(cast(Receipt, ops.expect(source, channel)), posting)
 
-    def wait(self, ops: SimOperations, pending: Sequence[Any], is_ahead: bool) -> list[Any]:
-        """Block until all have arrived; a rank that is ahead gets messages once they are posted."""
-        postings: list[Any] = [getattr(item, "posting", None) for item in pending]
-        watchers = self._exchange.watchers
-        conversation = self._peer.conversation()
-        unposted = (posting for posting in postings if posting.content is MISSING)
+    def watch(self, expectations: Sequence[Expectation], receive: Proxy) -> None:
+        """Pass some messages to a function in the rank's process once all have been posted."""
+        postings = [cast(Receipt, expectation.posting) for expectation in expectations]
+        self._watch_from(0, postings, receive)
 
-        def watch_next() -> None:
-            if (posting := next(unposted, None)) is not None:
-                watchers[posting] = watch_next
-            else:
-                self._peer.answer_early(conversation, [posting.content for posting in postings])
+    def _watch_from(self, first: int, postings: Sequence[Receipt], receive: Proxy) -> None:
+        for index in range(first, len(postings)):
+            if postings[index].content is MISSING:
+                watcher = partial(self._watch_from, index + 1, postings, receive)
+                self._exchange.watchers[postings[index]] = watcher
+                return
+        self._peer.notify(receive, [posting.content for posting in postings])
 
-        if is_ahead and all(postings):
-            watch_next()
-        try:
-            return ops.wait([*map(_to_arrival, pending)])
-        finally:
-            for posting in postings:
-                watchers.pop(posting, None)
+    def wait(self, ops: SimOperations, pending: Sequence[Receipt | Expectation]) -> list[Any]:
+        """Block until all have arrived."""
+        return ops.wait([*map(_to_arrival, pending)])
 
     def ready(self, ops: SimOperations, pending: Sequence[Receipt | Expectation]) -> bool:
         """Return whether all have arrived at the task's clock."""

@@ -301,6 +301,7 @@ class _RankProxy:
                 "it; a restarted script must not load a later step than it is admitted at"
             )
         process.wait_until_loaded()
+        ops.engine.process_state.ignore_torch()
         if ops.rank == 1:  # the others are about to set up together, as rank 0 has
             _check_memory(self._size, self._all[0].own_bytes(), self._available)
         peer, checked = process.peer, time.perf_counter()

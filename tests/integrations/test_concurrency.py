@@ -54,23 +54,64 @@ def test_results_and_times_are_those_of_ranks_that_take_turns(tmp_path, monkeypa
     assert sorted(lines) == sorted(run(1, in_step="1"))
 
 
-@pytest.mark.rotating
-def test_two_ranks_run_at_once(tmp_path, monkeypatch):
-    # Opening a FIFO blocks until its other end is opened, which the simulator cannot see.
-    script = f"""
-        import os, torch.distributed as dist
+MEETING = """
+    import os, select, sys, time, torch, torch.distributed as dist
+    from torch.distributed.fsdp import fully_shard
 
-        dist.init_process_group("gloo")
-        rank, path = dist.get_rank(), {str(tmp_path / "fifo")!r}
-        if rank == 0:
-            os.mkfifo(path)
-        dist.barrier()
-        with open(path, "rw"[rank]) as fifo:
-            print("received", fifo.read()) if rank == 0 else fifo.write("hello")
-    """
-    monkeypatch.setitem(launch.ENV, "DECTOOL_CORES", "2")
-    options = "-n", 2, "--compute", "constant:1ms", "--network", "ethernet:1Gbps"
-    assert "received hello" in call(*DECTOOL, written(tmp_path, script), *options)
+    folder, wrapper, reads_clock = sys.argv[1:]
+
+    def meet(name, count):
+        # The simulator sees nothing of this wait, which ends only if the ranks run together.
+        open(f"{folder}/{name}-{rank}", "w").close()
+        for _ in range(3000):
+            if sum(entry.startswith(name) for entry in os.listdir(folder)) == count:
+                return print("met in", name)
+            select.select([], [], [], 0.01)
+
+    class Model(torch.nn.Linear):
+        def forward(self, x):
+            if step == 3:
+                meet("forward", 3)
+            return super().forward(x).sum()
+
+    dist.init_process_group("gloo")
+    rank = dist.get_rank()
+    if rank == 0:
+        open(f"{folder}/cache", "w").close()
+    else:
+        os.stat(f"{folder}/cache")
+        meet("setup", 2)
+    print("ticket", rank, dist.TCPStore("localhost", 1, 3).add("tickets", 1))
+    torch.manual_seed(0)
+    wrap = fully_shard if wrapper == "fsdp" else torch.nn.parallel.DistributedDataParallel
+    model = wrap(Model(256, 256))
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    for step in range(12):
+        model(torch.ones(2, 256)).backward()
+        if step == 3:
+            meet("step", 3)
+        optimizer.step()
+        optimizer.zero_grad()
+        if reads_clock == "yes":
+            time.time()
+        for path in map("/proc/self/fd/{}".format, range(256)):
+            if os.path.islink(path) and "dectool-simulation" in os.readlink(path):
+                assert os.stat(path).st_nlink == 0  # so nothing is left of it after a kill
+                assert os.stat(path).st_blocks * 512 < 6 * 3 * 257 * 256 * 4  # it is reused
+"""
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("reads_clock", ["no", "yes"])
+@pytest.mark.parametrize("wrapper", ["ddp", "fsdp", "allreduce", "awc"])
+def test_ranks_set_up_and_compute_at_once(tmp_path, monkeypatch, wrapper, reads_clock):
+    monkeypatch.setitem(launch.ENV, "DECTOOL_CORES", "3")
+    options = ["-n", 3, "--compute", "constant:100ms", "--network", "ethernet:1Gbps"]
+    options += [] if wrapper in ("ddp", "fsdp") else ["--strategy", wrapper]
+    script = written(tmp_path, MEETING)
+    output = call(*DECTOOL, script, *options, "--", tmp_path, wrapper, reads_clock, preload=True)
+    assert [output.count(f"met in {name}") for name in ("setup", "forward", "step")] == [2, 3, 3]
+    assert all(f"ticket {rank} {rank + 1}" in output for rank in range(3))
 
 
 @pytest.mark.rotating
