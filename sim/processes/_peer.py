@@ -362,13 +362,15 @@ class RankPeer(Endpoint):
             self._dump(record, body)
         # Only now, so that they survive a last record that cannot be pickled.
         self._told.pop(conversation, None)
+        # A task's messages are executed out of order with the program's, unless they end the run.
+        shows_output = conversation == self.main or (last is not None and last[0] == "raise")
         header = Header(
             conversation,
             len(told),
             has_last=last is not None,
             waits=last is not None and not self._local,
             overlaps=self.overlaps,
-            output=self.output.measure(),
+            output=self.output.measure() if shows_output else (),
             released=[] if is_stalled else self._take_released(),
             is_stalled=is_stalled,
         )
