@@ -182,6 +182,7 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.script_clock
 	$(BIN)/python -m benchmarks.script_startup
 	$(BIN)/python -m benchmarks.script_cores
+	$(BIN)/python -m benchmarks.script_cores --memory
 	$(BIN)/python -m benchmarks.update_cost
 	$(BIN)/python -m benchmarks.memory
 	$(BIN)/python -m benchmarks.rehearsal

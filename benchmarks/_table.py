@@ -124,6 +124,7 @@ def main(
     *,
     unit: str,
     with_notes: bool = False,
+    parser: argparse.ArgumentParser | None = None,
 ) -> None:
     """Run a benchmark from the command line: print a table, and with ``--json FILE`` save its rows.
 
@@ -132,8 +133,9 @@ def main(
         measure: Returns rows and notes; takes a function that reports the current case.
         unit: Unit of ``ours`` and ``rival``.
         with_notes: Whether the file has "notes" and "rows", in place of the rows alone.
+        parser: One with the benchmark's own options.
     """
-    parser = argparse.ArgumentParser(description=title)
+    parser = parser or argparse.ArgumentParser(description=title)
     parser.add_argument("--json", metavar="FILE", type=Path, help="write the rows to FILE")
     file: Path | None = parser.parse_args().json
     with Progress(transient=True, disable=not sys.stdout.isatty()) as progress:

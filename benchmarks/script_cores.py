@@ -1,17 +1,25 @@
-"""The CPU time of ``dectool run`` against one plain process, and what a second core saves.
+"""The cost of ``dectool run`` with a network and a compute model. Needs Linux.
 
-python -m benchmarks.script_cores
+A transformer of 1.4 million parameters trains on 4, 16 and 40 ranks. Each round runs the simulation
+on two cores and on one, and the steps of all ranks in one plain process. A ratio is the median over
+the rounds, with its range. ``--memory`` measures the peak memory of a transformer of 30 million
+parameters on 8 ranks instead.
+
+    python -m benchmarks.script_cores
+    python -m benchmarks.script_cores --wrapper fsdp --ranks 16
+    python -m benchmarks.script_cores --memory
 """
 
 from __future__ import annotations
 
+import argparse
 import os
-import resource
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -19,7 +27,13 @@ from typing import NamedTuple
 from benchmarks._table import Row, compare, main
 
 EXAMPLE = Path(__file__).parents[1] / "examples" / "train_ddp.py"
-REPETITIONS = 3
+TRANSFORMER = Path(__file__).with_name("_transformer.py")
+SIMULATION = ["--network", "ethernet:1Gbps", "--compute", "constant:100ms"]
+LARGE = ["--width", 512, "--layers", 10, "--batch", 1]
+"""Its batch is small, so that activations are a small part of its memory."""
+
+STATE_BYTES = 16
+"""Size of a parameter, its gradient and Adam's two moments in float32."""
 
 PLAIN = """
 import sys, torch
@@ -38,64 +52,191 @@ for _ in range(int(sys.argv[1])):
 """
 """The steps of all ranks of the example, on one model and without communication."""
 
-COMPUTE_BOUND = """
-import os, torch, torch.distributed as dist
-
-dist.init_process_group("gloo")
-layers = [one for _ in range(4) for one in (torch.nn.Linear(256, 256), torch.nn.ReLU())]
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
-optimizer = torch.optim.AdamW(model.parameters())
-x, began = torch.randn(2048, 256), os.times().elapsed  # the clocks of `time` are simulated
-for _ in range(50):
-    model(x).square().mean().backward()
-    optimizer.step()
-    optimizer.zero_grad()
-if dist.get_rank() == 0:
-    print("loop", os.times().elapsed - began)
-"""
-
 
 class Cost(NamedTuple):
-    """The times of a command [s]: CPU time with its children, wall time, and that of its loop."""
+    """What a command has taken.
+
+    Attributes:
+        cpu: CPU time of all its processes [s].
+        own_cpu: CPU time of its first process, which is the simulator [s].
+        wall: Its duration [s].
+        peak: Peak memory of all its processes [byte], or 0 if it was not sampled.
+        printed: The numbers that ``_transformer.py`` has printed, by name.
+    """
 
     cpu: float
+    own_cpu: float
     wall: float
-    loop: float
+    peak: int
+    printed: dict[str, float]
 
 
-def time_python(arguments: list[object], cores: int) -> Cost:
-    """Run Python with one thread per process."""
+def read_sizes(path: str) -> dict[str, int]:
+    """Return the sizes in a file like ``/proc/meminfo`` [byte]."""
+    lines = [line.split() for line in Path(path).read_text().splitlines() if line.endswith("kB")]
+    return {name.rstrip(":"): 1024 * int(size) for name, size, _ in lines}
+
+
+def list_processes(pid: int) -> Iterator[int]:
+    """Yield a process and its descendants."""
+    yield pid
+    with suppress(OSError):  # it has ended
+        for path in Path(f"/proc/{pid}/task").glob("*/children"):
+            for child in path.read_text().split():
+                yield from list_processes(int(child))
+
+
+def sample_memory(pid: int, shared_before: int) -> int:
+    """Return the proportional set size (PSS) of a process and its descendants [byte].
+
+    PSS counts a page once, however many processes map it. It misses the pages of shared memory
+    that no process maps, so the growth of the machine's shared memory counts if it is larger.
+    """
+    total = shared = 0
+    for process in list_processes(pid):
+        with suppress(OSError, KeyError):  # it has ended
+            sizes = read_sizes(f"/proc/{process}/smaps_rollup")
+            total += sizes["Pss"]
+            shared += sizes["Pss_Shmem"]
+    return total + max(0, read_sizes("/proc/meminfo")["Shmem"] - shared_before - shared)
+
+
+def run_python(
+    python: str, arguments: Sequence[object], cores: int, *, samples_memory: bool = False
+) -> Cost:
+    """Run Python with one thread per process, in an empty directory."""
     env = {**os.environ, "OMP_NUM_THREADS": "1", "DECTOOL_CORES": str(cores)}
-    began, before = time.perf_counter(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
-    output = subprocess.check_output([sys.executable, *map(str, arguments)], env=env, text=True)
-    cpu = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before
-    loop = sum(float(line[5:]) for line in output.splitlines() if line.startswith("loop "))
-    return Cost(cpu, time.perf_counter() - began, loop)
+    env.pop("PYTHONPATH", None)  # another interpreter must import its own dectool
+    command = [python, *map(str, arguments)]
+    shared_before = read_sizes("/proc/meminfo")["Shmem"]
+    peak = 0
+    with tempfile.TemporaryDirectory() as directory, tempfile.TemporaryFile("w+") as output:
+        began = time.perf_counter()
+        with subprocess.Popen(command, env=env, cwd=directory, stdout=output) as process:
+            # Until it is reaped, its own CPU time can be told from that of its children.
+            flags = os.WEXITED | os.WNOWAIT | (os.WNOHANG if samples_memory else 0)
+            while os.waitid(os.P_PID, process.pid, flags) is None:
+                peak = max(peak, sample_memory(process.pid, shared_before))
+                time.sleep(0.02)
+            wall = time.perf_counter() - began
+            ticks = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[11:15]
+        if process.returncode:
+            raise subprocess.CalledProcessError(process.returncode, command)
+        output.seek(0)
+        lines = [line.split() for line in output]
+    names = ("parent", "parent_start", "loop", "parameters", "loss")
+    printed = {line[0]: float(line[1]) for line in lines if len(line) == 2 and line[0] in names}
+    if printed.get("parent", process.pid) not in (process.pid, os.getpid()):
+        raise RuntimeError("the ranks are not children of the command, so it is not the simulator")
+    seconds = [int(count) / os.sysconf("SC_CLK_TCK") for count in ticks]
+    return Cost(sum(seconds), sum(seconds[:2]), wall, peak, printed)
 
 
-def time_in_turn(*commands: tuple[list[object], int]) -> list[Cost]:
-    """Return the median times of each command, which is given with its number of cores."""
-    rounds = [[time_python(*command) for command in commands] for _ in range(REPETITIONS)]
-    return [Cost(*map(median, zip(*costs, strict=True))) for costs in zip(*rounds, strict=True)]
+def simulate(options: argparse.Namespace, ranks: int, steps: int) -> list[object]:
+    """Return Python's arguments for a simulated run."""
+    script = EXAMPLE if options.mlp else TRANSFORMER
+    command: list[object] = ["-m", "dectool", "run", script, "-n", ranks, *SIMULATION]
+    if options.wrapper == "allreduce":
+        command += ["--strategy", "allreduce"]
+    command += ["--", "--steps", steps]
+    if not options.mlp:
+        command += ["--wrapper", "fsdp" if options.wrapper == "fsdp" else "ddp"]
+    return command
+
+
+def summarize(case: str, pairs: Sequence[tuple[float, float]], goal: float | None = None) -> Row:
+    """Return the row of paired times."""
+    ratios = [ours / rival for ours, rival in pairs]
+    return Row(
+        f"{case} ({min(ratios):.2f} to {max(ratios):.2f})",
+        median(ours for ours, _ in pairs),
+        median(rival for _, rival in pairs),
+        ratio=median(ratios),
+        budget=None if goal is None else f"ratio <= {goal:g}",
+        ok=None if goal is None else median(ratios) <= goal,
+    )
+
+
+def time_ranks(options: argparse.Namespace, ranks: int) -> tuple[list[Row], str]:
+    """Return the rows of one world size, and a note."""
+    steps = options.steps or (max(30, 600 // ranks) if options.mlp else max(8, 320 // ranks))
+    simulated = simulate(options, ranks, steps)
+    alone = ["-c", PLAIN] if options.mlp else [TRANSFORMER, "--steps"]
+    parallel, serial, plain = [], [], []
+    for _ in range(options.rounds):
+        parallel.append(run_python(options.python, simulated, 2))
+        serial.append(run_python(options.python, simulated, 1))
+        plain.append(run_python(options.python, [*alone, ranks * steps], 1))
+    cpu = [(ours.cpu, rival.cpu) for ours, rival in zip(parallel, plain, strict=True)]
+    cores = list(zip(parallel, serial, strict=True))
+    wall = [(ours.wall, rival.wall) for ours, rival in cores]
+    share = [(cost.own_cpu, cost.cpu) for cost in parallel]
+    rows = [
+        summarize(f"{ranks} ranks: CPU time; one plain process", cpu, 1.3),
+        summarize("  wall time on two cores; on one", wall, 0.55),
+        summarize("  CPU time of the simulator; of all", share, 0.1),
+    ]
+    note = f"{ranks} ranks: {steps} steps"
+    if options.mlp:
+        return rows, note
+    if len(losses := {cost.printed["loss"] for cost in (*parallel, *serial)}) > 1:
+        raise RuntimeError(f"runs of {ranks} ranks end with different losses: {losses}")
+    loop = [(ours.printed["loop"], rival.printed["loop"]) for ours, rival in cores]
+    # The simulator imports PyTorch for all ranks, before it forks them.
+    starts = [cost.printed["parent_start"] for cost in parallel]
+    later = [
+        (own - start, total - start) for (own, total), start in zip(share, starts, strict=True)
+    ]
+    rows.insert(2, summarize("    the training loop only", loop, 0.55))
+    rows.append(summarize("    from the start of the script", later, 0.1))
+    return rows, f"{note}, final loss {losses.pop()!r}"
+
+
+def measure_memory(options: argparse.Namespace, ranks: int) -> tuple[list[Row], str]:
+    """Return the row of one world size [MiB], and a note."""
+    command = [*simulate(options, ranks, options.steps or 3), *LARGE]
+    cost = run_python(options.python, command, 2, samples_memory=True)
+    parameters = cost.printed["parameters"]
+    case = f"peak memory of {ranks} ranks; {ranks} times the training state"
+    row = compare(case, cost.peak / 2**20, ranks * STATE_BYTES * parameters / 2**20)
+    return [row], f"{ranks} ranks: {parameters:,.0f} parameters, loss {cost.printed['loss']!r}"
+
+
+def build_parser() -> argparse.ArgumentParser:
+    """Return the parser of the options."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--memory", action="store_true", help="measure memory instead of time")
+    mode.add_argument("--mlp", action="store_true", help=f"time {EXAMPLE.name}, a small MLP")
+    parser.add_argument(
+        "--wrapper",
+        choices=("allreduce", "ddp", "fsdp"),
+        default="allreduce",
+        help="dectool's strategy (default), or PyTorch's own DDP or FSDP",
+    )
+    parser.add_argument("--ranks", type=int, nargs="+", help="the world sizes")
+    parser.add_argument("--steps", type=int, help="the steps of each rank")
+    parser.add_argument("--rounds", type=int, default=3, help="the rounds of timings")
+    parser.add_argument("--python", default=sys.executable, help="that of another installation")
+    return parser
 
 
 def measure(report: Callable[[str], None]) -> tuple[list[Row], list[str]]:
     """Return the rows of the table, and its notes."""
-    rows, run = [], ["-m", "dectool", "run"]
-    for ranks, steps in ((4, 150), (40, 30)):
-        report(case := f"CPU time of {ranks} ranks, {steps} steps; one plain process")
-        simulated = [*run, EXAMPLE, "-n", ranks, "--", "--steps", steps]
-        ours, plain = time_in_turn((simulated, 2), (["-c", PLAIN, ranks * steps], 1))
-        rows.append(compare(case, ours.cpu, plain.cpu, ratio_at_most=1.5))
-    with tempfile.TemporaryDirectory() as directory:
-        report(case := "wall time of 4 compute-bound ranks on two cores; on one")
-        (script := Path(directory, "train.py")).write_text(COMPUTE_BOUND)
-        command = [*run, script, "-n", 4]
-        two, one = time_in_turn((command, 2), (command, 1))
-    rows.append(compare(case, two.wall, one.wall, ratio_at_most=0.6))
-    rows.append(compare("the same, its training loop only", two.loop, one.loop))
-    return rows, [f"Medians of {REPETITIONS} runs of whole commands, imports included."]
+    options = PARSER.parse_args()
+    if options.mlp and options.wrapper == "fsdp":
+        PARSER.error("--mlp has no FSDP; omit it, or pass --wrapper ddp")
+    rows = []
+    notes = [f"{options.wrapper}, {' '.join(SIMULATION)}; whole commands, imports included"]
+    for ranks in options.ranks or ([8] if options.memory else [4, 16, 40]):
+        report(f"{ranks} ranks")
+        more, note = (measure_memory if options.memory else time_ranks)(options, ranks)
+        rows += more
+        notes.append(note)
+    return rows, notes
 
+
+PARSER = build_parser()
 
 if __name__ == "__main__":
-    main("Simulated ranks of a script", measure, unit="seconds")
+    main("Simulated ranks of a script", measure, unit="seconds or MiB", parser=PARSER)
