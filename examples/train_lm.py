@@ -9,7 +9,11 @@ torchrun --nproc-per-node 4 examples/train_lm.py
 """
 
 import argparse
+import hashlib
 import importlib.util
+import os
+import tempfile
+from contextlib import suppress
 from pathlib import Path
 from pydoc_data.topics import topics
 
@@ -27,8 +31,8 @@ def source(package: str, pattern: str) -> str:
     return "\n".join(path.read_text("utf-8") for path in sorted(root.glob(pattern)))
 
 
-def corpus() -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the training and the validation text, each of shape (4 parts, bytes)."""
+def build_text() -> bytes:
+    """Return the four parts, one after another."""
     texts = (
         "\n".join(topics.values()),
         source("networkx", "algorithms/[a-d]*.py"),
@@ -39,9 +43,32 @@ def corpus() -> tuple[torch.Tensor, torch.Tensor]:
     for text in texts:
         # Without repeated lines, so that no line is in both the training and the validation text.
         lines = dict.fromkeys(" ".join(line.split()) for line in text.splitlines())
-        data = "\n".join(lines).encode("ascii", "ignore")[:PART]
-        parts.append(torch.tensor(list(data)).view(-1, 10, 1000))
-    blocks = torch.stack(parts)
+        parts.append("\n".join(lines).encode("ascii", "ignore")[:PART])
+    return b"".join(parts)
+
+
+def load_text() -> bytes:
+    """Return the text from a cache in the home directory, which all runs of a study share."""
+    packages = ("pydoc_data", "networkx", "numpy", "scipy")
+    files = [__file__, *(importlib.util.find_spec(name).origin for name in packages)]
+    key = hashlib.sha256(repr([os.stat(file).st_mtime_ns for file in files]).encode()).hexdigest()
+    folder = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "dectool").expanduser()
+    cache = folder / f"train_lm-{key[:16]}.txt"
+    with suppress(OSError):
+        return cache.read_bytes()
+    text = build_text()
+    with suppress(OSError):  # the directory may be read-only
+        folder.mkdir(parents=True, exist_ok=True)
+        with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file:
+            file.write(text)
+        os.replace(file.name, cache)  # so that no other rank or run reads a part of it
+    return text
+
+
+def corpus() -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the training and the validation text, each of shape (4 parts, bytes)."""
+    text = torch.frombuffer(bytearray(load_text()), dtype=torch.uint8)
+    blocks = text.long().view(4, -1, 10, 1000)
     return blocks[:, :, 1:].flatten(1), blocks[:, :, 0].flatten(1)
 
 

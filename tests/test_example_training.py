@@ -27,3 +27,21 @@ def test_it_draws_a_figure_and_processes_agree(
     printed = capsys.readouterr().out
     assert "gradient tracking" in printed
     assert "bitwise identical to the simulator's" in printed
+
+
+def test_the_text_of_the_language_model_is_built_once(tmp_path, monkeypatch):
+    pytest.importorskip("torch")
+    from examples import train_lm
+
+    text = train_lm.build_text()
+    unused = [text]
+    monkeypatch.setattr(train_lm, "build_text", unused.pop)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    assert train_lm.load_text() == train_lm.load_text() == text
+    train, held_out = train_lm.corpus()
+    assert (train.shape, held_out.shape) == ((4, 180_000), (4, 20_000))
+    assert bytes(held_out[1, :1000].tolist()) == text[200_000:201_000]
+
+    monkeypatch.setenv("XDG_CACHE_HOME", __file__)  # no directory can be created there
+    unused.append(b"again")
+    assert train_lm.load_text() == b"again"
