@@ -2,6 +2,7 @@
 
 import math
 import re
+import sys
 
 import numpy as np
 import pytest
@@ -72,6 +73,12 @@ def test_noise_is_judged_as_by_welchs_test():
         seen.add(verdict := judge(a, b, 1))
         assert verdict == (sign if test.pvalue < 0.05 else "within noise")
     assert len(seen) == 3
+
+
+def test_noise_is_judged_without_the_slow_import_of_scipy_stats(monkeypatch):
+    monkeypatch.delattr("scipy.stats")
+    monkeypatch.setitem(sys.modules, "scipy.stats", None)
+    assert welch([1.0, 1.1, 1.2], [2.0, 2.1, 2.3], 1) == "better"
 
 
 def test_times_that_do_not_vary_differ_unless_they_are_equal():

@@ -445,10 +445,10 @@ def _summary(
 
 def _interval(values: np.ndarray[Any, np.dtype[np.float64]], level: float) -> tuple[float, float]:
     """Return the mean and the half width of its confidence interval."""
-    from scipy import stats
+    from scipy.special import stdtrit
 
     mean = float(values.mean())
     if values.size < 2 or not math.isfinite(mean):
         return mean, math.nan
-    quantile = float(stats.t.ppf((1.0 + level) / 2.0, values.size - 1))
+    quantile = float(stdtrit(values.size - 1, (1.0 + level) / 2.0))
     return mean, quantile * float(values.std(ddof=1)) / math.sqrt(values.size)

@@ -21,15 +21,20 @@ def judge(ours: Sequence[float], theirs: Sequence[float], sign: int) -> str:
 
 def welch(ours: Sequence[float], theirs: Sequence[float], sign: int, level: float = LEVEL) -> str:
     """Return the verdict of Welch's two-sided t-test."""
-    from scipy import stats  # slow to import
+    from scipy.special import stdtr  # scipy.stats takes half a second to import
 
     samples = [np.array(select_finite(values)) for values in (ours, theirs)]
     if min(map(len, samples)) < 2:
         return UNKNOWN
-    # Unlike ttest_ind, this does not warn of samples whose values are all equal.
-    a, b = ((one.mean(), one.std(ddof=1), len(one)) for one in samples)
-    test = stats.ttest_ind_from_stats(*a, *b, equal_var=False)
-    return (BETTER if sign * test.statistic < 0 else WORSE) if test.pvalue < level else NOISE
+    difference = samples[0].mean() - samples[1].mean()
+    sizes = np.array([len(sample) for sample in samples])
+    variances = np.array([sample.var(ddof=1) for sample in samples]) / sizes  # of the means
+    if variance := variances.sum():
+        freedom = 1 / ((variances / variance) ** 2 / (sizes - 1)).sum()  # Welch-Satterthwaite
+        differs = 2 * stdtr(freedom, -abs(difference) / math.sqrt(variance)) < level
+    else:
+        differs = difference != 0
+    return (BETTER if sign * difference < 0 else WORSE) if differs else NOISE
 
 
 def select_finite(values: Sequence[float]) -> list[float]:
