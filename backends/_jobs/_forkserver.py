@@ -29,8 +29,15 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import NamedTuple, final
 
-from dectool._utils._processes import ONE_THREAD, build_command, kill_group, start_method
+from dectool._utils._processes import (
+    ONE_THREAD,
+    build_command,
+    kill_group,
+    pause_collection,
+    start_method,
+)
 from dectool._utils._unpickling import unpickle
+from dectool.backends._jobs._template import fork_from_template
 from dectool.backends.devices import has_device
 from dectool.communicator._stop import WARNINGS
 
@@ -113,15 +120,20 @@ class ForkServer:
         self._pids: dict[int, int] = {}
         self._count = 0
         self._send_lock = threading.Lock()  # runs in several threads may share it
+        self._process: subprocess.Popen[bytes] | None = None
+        variables = {**defaults, **os.environ, **env}
         with theirs:
-            # In a session of its own, so that Ctrl-C reaches only the caller.
-            self._process = subprocess.Popen(
-                build_command(serve, theirs.fileno(), start_method() == "fork"),
-                stdin=subprocess.DEVNULL,
-                env={**defaults, **os.environ, **env},
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,
-            )
+            if (pid := fork_from_template(theirs.fileno(), variables)) is None:
+                # In a session of its own, so that Ctrl-C reaches only the caller.
+                self._process = subprocess.Popen(
+                    build_command(serve, theirs.fileno(), start_method() == "fork"),
+                    stdin=subprocess.DEVNULL,
+                    env=variables,
+                    pass_fds=[theirs.fileno()],
+                    start_new_session=True,
+                )
+                pid = self._process.pid
+        self._pid = pid
         self._reader = threading.Thread(target=self._read_exits, daemon=True)
         self._reader.start()
 
@@ -174,7 +186,7 @@ class ForkServer:
                     del self._pids[report.handle]
                     self._exit_callbacks.pop(report.handle)(report.code)
         if self._exit_callbacks:  # the server was killed, and has left its children behind
-            for group in (self._process.pid, *self._pids.values()):
+            for group in (self._pid, *self._pids.values()):
                 kill_group(group)
         for exited in [*self._exit_callbacks.values()]:
             exited(-signal.SIGKILL)
@@ -184,7 +196,8 @@ class ForkServer:
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_WR)
         self._reader.join()
-        self._process.wait()
+        if self._process is not None:
+            self._process.wait()
         self._connection.close()
         self._socket.close()
 
@@ -216,7 +229,8 @@ def serve(channel: int, forks: bool) -> None:
             descriptors = socket.recv_fds(caller, 1, _MOST_DESCRIPTORS)[1]
             if forks:
                 if request.preload is not None:
-                    with suppress(Exception):  # the worker does what it needs, and reports errors
+                    # The worker does what it needs, and reports errors.
+                    with suppress(Exception), pause_collection():
                         unpickle(request.preload, "parent or child")()
                 gc.freeze()  # a collection in a worker would copy every page with an object
                 if (pid := os.fork()) == 0:

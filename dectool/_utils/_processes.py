@@ -58,6 +58,23 @@ def build_command(function: Callable[..., object], *args: object) -> list[str]:
 
 
 @contextmanager
+def pause_collection() -> Iterator[None]:
+    """Import frameworks without garbage collection, in a process that belongs to dectool.
+
+    Imports create many objects and little garbage. Later collections, such as those at exit, skip
+    all objects that exist at the end.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        if was_enabled:
+            gc.enable()
+
+
+@contextmanager
 def exit_like_an_interpreter() -> Iterator[None]:
     """Run the body of a fork, then :func:`finalize_process` without the parent's exit handlers."""
     atexit._clear()  # the parent's would remove what it and its other forks still use

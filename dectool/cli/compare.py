@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import functools
+import importlib
 import operator
 import os
 import pkgutil
 import shlex
 import sys
-from contextlib import AbstractContextManager, ExitStack, redirect_stdout
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack, redirect_stdout, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any
@@ -19,14 +21,15 @@ import dectool
 from dectool._experiments.studies._fingerprint import fingerprint
 from dectool._runtime._run import DETECTION
 from dectool._utils._optional import require
-from dectool.cli import _options as options, _recipe, _specs as specs
+from dectool._utils._processes import pause_collection, start_method
+from dectool.cli import _options as options, _recipe, _script, _specs as specs
 from dectool.cli._errors import FAILED, print_message
 from dectool.cli._faults import check_detection, parse_faults
 from dectool.cli._options import make_option
 from dectool.cli._output import check_target, new_figure, save_figure
 from dectool.cli._tables import print_json, save_table
 from dectool.cli.plan import _load_function
-from dectool.errors import ArgumentError
+from dectool.errors import ArgumentError, DectoolError
 from dectool.topology._parsing import parse_worker_topology
 
 _RANKS = 4
@@ -267,6 +270,26 @@ def compare(
         save_figure(figure, plot)
     if any(run.status == "failed" for run in comparison):
         raise typer.Exit(FAILED)
+
+
+def share_imports(command: Callable[..., None]) -> Callable[..., None]:
+    """Wrap the command so that its fork servers inherit PyTorch instead of importing it again."""
+
+    @functools.wraps(command)
+    def wrapped(**arguments: Any) -> None:
+        from dectool.backends._jobs._forkserver import serve
+        from dectool.backends._jobs._template import keep_template
+
+        with ExitStack() as stack:
+            # The command reports a missing PyTorch or an invalid variable.
+            with suppress(DectoolError, OSError):
+                if _script.owns_process and start_method() == "fork":
+                    with pause_collection():
+                        importlib.import_module("dectool.optim")
+                    stack.enter_context(keep_template(functools.partial(serve, forks=True)))
+            command(**arguments)
+
+    return wrapped
 
 
 class _FromFile:

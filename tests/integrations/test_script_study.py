@@ -3,15 +3,18 @@
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from types import ModuleType
 
 import numpy as np
 import pytest
 
 import dectool
 from dectool import sim
+from dectool._utils._processes import start_method
 from dectool.errors import ArgumentError
+from dectool.integrations.script import _workspace
 from dectool.integrations.script._study import Metrics
-from tests.integrations.launch import DECTOOL, call, written
+from tests.integrations.launch import DECTOOL, ENV, call, written
 
 pytest.importorskip("torch")
 
@@ -143,6 +146,37 @@ def test_the_command_runs_a_study_in_simulation_and_for_real(project):
     call(*DECTOOL, "script.py", "-n", 2, "--curve", "curve.json", preload=True)
     rows = json.loads((project / "curve.json").read_text())  # of PyTorch's own DDP
     np.testing.assert_allclose([row["loss"] for row in rows], real.records["loss"], rtol=1e-6)
+
+
+@pytest.mark.slow
+def test_the_command_starts_no_interpreter_that_would_import_pytorch_again(project, monkeypatch):
+    monkeypatch.setitem(ENV, "PYTHONPROFILEIMPORTTIME", "1")  # only a new interpreter reads it
+    written(project, f"import warnings; warnings.warn('odd', RuntimeWarning)\n{SCRIPT}")
+    line = "compare script.py -n 2 --seeds 1 --strategy ddp"
+    output = call(sys.executable, "-m", "dectool", *line.split(), preload=True)
+    assert ("import time:" in output) == (start_method() == "spawn")
+    assert "Warning: odd." in output  # a note of the study, which reads Python's own format
+
+
+def test_packages_of_another_environment_are_told_by_their_path_alone(monkeypatch):
+    asked = []
+    monkeypatch.setattr(_workspace, "is_user_module", asked.append)  # which resolves the path
+    for name, folder in {"library": "/other/lib/site-packages", "own": "/project"}.items():
+        module = ModuleType(name)
+        module.__file__ = f"{folder}/{name}.py"
+        _workspace._is_users(name, module)
+    assert asked == ["own"]
+
+
+def test_a_mirror_leaves_only_what_the_run_has_made(project, tmp_path_factory):
+    tree = tmp_path_factory.mktemp("run")
+    with _workspace.mirror_directory(project, tree) as work:
+        assert (work / "data/start.txt").read_text() == "9"
+        (work / "out/new.pt").touch()
+        (work / "out/latest").symlink_to("new.pt")
+        (work / "elsewhere").symlink_to(f"{project.parent}-2/data")
+    left = {str(path.relative_to(work)) for path in tree.rglob("*")}
+    assert left == {".", "out", "out/new.pt", "out/latest", "elsewhere"}
 
 
 def test_metrics_are_read_from_ordinary_logs():

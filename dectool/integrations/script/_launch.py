@@ -21,7 +21,7 @@ from dectool._runtime._init import TIMEOUT
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._run import run
 from dectool._utils._checks import check_int
-from dectool._utils._processes import start_method
+from dectool._utils._processes import pause_collection, start_method
 from dectool.communicator._supervision import cleanup_on_sigterm
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.integrations.script import _source
@@ -131,6 +131,9 @@ def launch(
     A simulation patches the process that forks its ranks. That is a new one, unless this is the
     ``last`` thing that the caller's does.
     """
+    if last and options.strategy is not None:
+        with pause_collection():
+            importlib.import_module("dectool.optim")  # to parse the strategy
     if last or backend not in SIMULATED:
         return _launch_here(options, n, backend, settings)
     from dectool.backends._jobs._workers import call_in_new_process

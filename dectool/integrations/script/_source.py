@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import gc
 import importlib
 import importlib.util
 import os
@@ -14,6 +13,7 @@ from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
 
+from dectool._utils._processes import pause_collection
 from dectool.compat import LIBRARIES
 from dectool.errors import ArgumentError, DataError
 
@@ -198,6 +198,7 @@ def _find_imports(file: Path, root: str, seen: set[Path]) -> Iterator[str | None
                 yield f"transformers.{node.attr}"
 
 
+@pause_collection()
 def preload(file: Path, root: str, compat: str | None) -> None:
     """Import a script's frameworks, so that forked ranks share their memory and start fast.
 
@@ -212,7 +213,6 @@ def preload(file: Path, root: str, compat: str | None) -> None:
     names = list(_find_imports(file, root, set()))
     packages = {name.partition(".")[0] for name in names if name}
     uses_torch = compat or "dectool.optim" in names or not packages.isdisjoint(_ON_TORCH)
-    gc.disable()  # imports create many objects and little garbage
     if uses_torch and importlib.util.find_spec("torch"):
         import torch
 
@@ -230,8 +230,6 @@ def preload(file: Path, root: str, compat: str | None) -> None:
             for part in rest:
                 inner = getattr(imported, part, None)
                 imported = inner or importlib.import_module(f"{imported.__name__}.{part}")
-    gc.freeze()  # later collections, such as those at exit, skip these objects
-    gc.enable()
 
 
 def rebind_ranks(rank: int) -> None:

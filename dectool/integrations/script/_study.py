@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import re
 import tempfile
@@ -155,6 +156,7 @@ def _prepare(options: Options) -> None:
         file = _source.locate(options.target, module=options.module)
         compat = _source.library(_source.parse(file), options.compat)
         prepare_simulated(options._replace(compat=compat), file)
+        importlib.import_module("dectool.backends._jobs._simulated")  # or each run would
         _prepared = options
 
 

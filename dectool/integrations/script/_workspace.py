@@ -41,16 +41,22 @@ def mirror_directory(origin: Path, tree: Path, copied: int = 0) -> Iterator[Path
     try:
         for entry in _list_entries(origin.parent) or ():  # for paths such as ../data
             if entry.name != work.name:
-                (tree / entry.name).symlink_to(entry.path)
+                os.symlink(entry.path, f"{tree}/{entry.name}")
         _mirror(origin, work, copied)
         yield work
     finally:
-        for folder, folders, files in os.walk(tree, topdown=False):
-            for path in (Path(folder, name) for name in (*folders, *files)):
-                if path.is_symlink() and path.readlink().is_relative_to(origin.parent):
-                    path.unlink()
-            with suppress(OSError):  # it is not empty
-                os.rmdir(folder)
+        _remove_links(tree, os.path.join(origin.parent, ""))
+
+
+def _remove_links(folder: Path, prefix: str) -> None:
+    """Remove the links to paths that begin with ``prefix``, and then the empty directories."""
+    for entry in _list_entries(folder, float("inf")) or ():
+        if entry.is_dir(follow_symlinks=False):
+            _remove_links(Path(entry.path), prefix)
+        elif entry.is_symlink() and f"{os.readlink(entry.path)}/".startswith(prefix):
+            os.unlink(entry.path)
+    with suppress(OSError):  # it is not empty
+        os.rmdir(folder)
 
 
 def _list_entries(folder: Path, most: float = _ENTRIES) -> list[os.DirEntry[str]] | None:
@@ -81,7 +87,7 @@ def _mirror(origin: Path, work: Path, copied: int) -> None:
             if copied > 0 and (size := _copy_if_small(entry, target)) is not None:
                 copied -= size
             elif inner is None or is_hidden or "pyvenv.cfg" in names:
-                (target / entry.name).symlink_to(entry.path)
+                os.symlink(entry.path, f"{target}/{entry.name}")  # a Path takes as long as this
             else:
                 (target / entry.name).mkdir()
                 pending.append((target / entry.name, inner))
@@ -166,7 +172,8 @@ class FileWatch:
 def _is_users(name: str, module: object) -> bool:
     """Return whether a module was loaded from a file of the user's own code."""
     file = type(module) is type(sys) and vars(module).get("__file__")
-    if not isinstance(file, str) or file.startswith(LIBRARIES):  # quickly, for thousands
+    # Quickly, for thousands. Packages may also be those of another environment, or of the user's.
+    if not isinstance(file, str) or file.startswith(LIBRARIES) or "/site-packages/" in file:
         return False
     return os.path.isabs(file) and is_user_module(name)
 
