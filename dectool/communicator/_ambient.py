@@ -69,8 +69,12 @@ def get_timeout(default: float) -> float:
 
 
 def begin_pass(*, trains: bool) -> None:
-    """Call :attr:`ScriptRank.begin_pass`, if there is one."""
-    if script is not None and script.begin_pass is not None:
+    """Note that a script's rank may have entered or left its dry steps, or begins to train."""
+    if script is None:
+        return
+    if trains and (training := script.comm._operations.training) is not None:
+        training.holds_dry_values = False
+    if script.begin_pass is not None:
         script.begin_pass(trains)
 
 

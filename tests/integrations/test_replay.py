@@ -290,7 +290,7 @@ def test_every_collective_has_a_rule_while_its_root_is_lost():
     options = "-n", 3, "--compute", "constant:1", "--strategy", "allreduce", *faults
     output = call(*DECTOOL, SCRIPTS / "lost_root.py", *options)
     assert re.findall(r"among (.*)", output) == (
-        ["[0, 1, 2]"] * 2 + ["[1, 2]"] * 2 + ["[0, 1, 2]"] * 3
+        ["[0, 1, 2]"] * 2 + ["[1, 2]"] * 3 + ["[0, 1, 2]"] * 2
     )
     assert re.findall(r"dry (\d.*)", output) == ["1 ['']"] * 2 + ["2 ['a']"] * 2
     first, *others = re.findall(r"set-up (.*)", output)

@@ -65,10 +65,13 @@ class Reliable:
         name: Identifies the channels that :meth:`Membership.revoke` ends together.
         lives: For each rank of the whole run, the incarnation that sends. A receive ends with a
             :class:`Missing` once that one has ended or is cut off, even if the rank has restarted.
+        is_renewed: Whether the channel is of a view that has replaced its group's first, as every
+            view with a rank that has rejoined has.
     """
 
     name: Hashable = None
     lives: Mapping[int, int] | None = field(default=None, compare=False, repr=False)
+    is_renewed: bool = field(default=False, compare=False, repr=False)
 
 
 class Ticket(NamedTuple):

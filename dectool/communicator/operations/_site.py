@@ -34,6 +34,8 @@ class Training:
         loop: Set once the program has wrapped a model or an optimizer.
         position: Steps that a joiner would have to run dry; ``None`` if it could skip them.
         is_restoring: Whether the rank is a member, but runs dry up to the run's checkpoint.
+        holds_dry_values: Whether it has rejoined, but is still in the iteration of its last dry
+            step. That ends with its next training pass, iteration of ``comm.steps``, or step.
         has_left: Whether it has stopped while others go on, and is alone in collectives.
         is_unwinding: Whether the loop has raised ``StopRequested``.
         loaders: The rank's data loaders by the order of creation, whose positions follow a rejoin.
@@ -42,6 +44,7 @@ class Training:
     loop: Loop | None = None
     position: int | None = None
     is_restoring: bool = False
+    holds_dry_values: bool = False
     has_left: bool = False
     is_unwinding: bool = False
     loaders: list[weakref.ref[Any]] = field(default_factory=list)

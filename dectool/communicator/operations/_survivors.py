@@ -260,7 +260,8 @@ class _Collective(Generic[_T]):
                 fruitless = fruitless + 1 if lives == view.lives else 0
             if fruitless >= _MOST_FRUITLESS_ATTEMPTS and self._error is not None:
                 raise self._error  # the work needs a rank outside the group
-            view = group.view = _create_view(ops, lives, (self._context, self._number, attempt))
+            name = (self._context, self._number, attempt)
+            view = group.view = _create_view(ops, lives, name, is_renewed=True)
             outcome = self._attempt(ops, view, first=False)
         if outcome is None:
             ops.leave()  # the others have committed a result that this rank lacks
@@ -340,8 +341,8 @@ def _drop_gone(ops: Fallible, lives: dict[int, int]) -> Lives:
     return tuple(sorted(pair for pair in lives.items() if pair[0] not in gone))
 
 
-def _create_view(ops: Fallible, lives: Lives, name: Hashable) -> _View:
-    tag = Reliable(name, {ops.world(rank): life for rank, life in lives})
+def _create_view(ops: Fallible, lives: Lives, name: Hashable, *, is_renewed: bool = False) -> _View:
+    tag = Reliable(name, {ops.world(rank): life for rank, life in lives}, is_renewed)
     return _View(lives, tuple(rank for rank, _ in lives), tag)
 
 

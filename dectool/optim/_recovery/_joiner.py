@@ -183,6 +183,7 @@ class Joiner:
             self._check_setups(received)
             del received  # may hold a model, which must be freed before the state arrives
             self._request_state(joins=True)
+            self.restore_model(number)  # so that the last dry steps compute with the run's model
         if (state := self._received) is not None and number == state["after"][0]:
             if progress.positions[number] == state["after"][1]:
                 self._apply_state(state)
@@ -247,6 +248,7 @@ class Joiner:
         was_restoring = self.phase is Phase.RESTORING
         self._has_skipped_ahead = False
         self._enter(Phase.TRAINING)
+        self._training.holds_dry_values = not was_restoring  # else no rank has other values
         if self._ops.survivors is not None:
             if was_restoring:  # dry steps have not counted, and all ranks add the same
                 self._ops.advance(progress.total)

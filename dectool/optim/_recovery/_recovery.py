@@ -155,6 +155,7 @@ class Recovery:
         progress = self.progress
         checkpointer = self._checkpointer
         self._end_update()
+        self._training.holds_dry_values = False
         _ambient.begin_pass(trains=False)  # the step may have made the rank dry
         progress.count_step(number)
         if self._donor is not None:

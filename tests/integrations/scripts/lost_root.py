@@ -5,8 +5,11 @@ import os
 import torch
 import torch.distributed as dist
 
+import dectool
+
 dist.init_process_group("gloo")
 rank = dist.get_rank()
+comm = dectool.init()
 dist.broadcast_object_list(name := [os.getpid(), rank])
 dist.broadcast(seed := torch.tensor([os.getpid()]), 0)
 dist.scatter_object_list(shard := [None], None if rank else [(os.getpid(), k) for k in range(3)])
@@ -14,7 +17,9 @@ net = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
 optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
 mine = torch.tensor([rank + 1.0])
 for _ in range(7):
+    began_dry = comm.rejoining
     net(torch.ones(1)).sum().backward()
+    dist.all_reduce(in_pass := torch.tensor(1 << rank))
     optimizer.step()
     dist.all_reduce(mask := torch.tensor(1 << rank), dist.ReduceOp.BXOR)
     live = [k for k in range(3) if int(mask) >> k & 1]
@@ -31,9 +36,21 @@ for _ in range(7):
     dist.reduce(mine.clone(), 0)
     dist.reduce_scatter(share := torch.zeros(1), [mine * k for k in (1, 10, 100)])
     dist.all_to_all_single(traded := torch.ones(3), mine * torch.tensor([1, 10, 100]))
+    reduced = []
+    for op in ("AVG", "MIN", "PRODUCT"):
+        dist.all_reduce(y := mine + 1, getattr(dist.ReduceOp, op))
+        reduced.append(float(y))
+    dist.all_reduce(whole := torch.tensor(10 * rank + 1), dist.ReduceOp.AVG)
+    dist.all_gather(gathered := [mine * 0 for _ in range(3)], mine)
     if len(live) == 1:  # a dry step gets what the others got
         print("dry", int(x), word)
         continue
+    # A rank's values count exactly from its first real pass on.
+    assert (rank in live) != began_dry
+    assert began_dry or int(in_pass) >> rank & 1
+    assert reduced == ([3, 2, 24] if 0 in live else [3.5, 3, 12])
+    assert whole == (11 if 0 in live else 16)
+    assert torch.cat(gathered).tolist() == [k + 1 for k in filled]
     assert x == live[0] + 1
     assert word == ["a" * live[0]]
     assert part == (5 + rank if 0 in live else 0)

@@ -1,6 +1,16 @@
-"""Tells replay where a script calls a collective."""
+"""Tells replay where a script calls a collective, and keeps dry values out of its results.
+
+Invariant: until the iteration of its last dry step has ended, a rank counts as lost in the results
+of the script's collectives. Once it has rejoined, it receives those results like any member.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TypeVar, cast
+
+import numpy as np
+from torch import Tensor
 
 from dectool._replay._collectives import (
     CollectiveRecord,
@@ -8,9 +18,16 @@ from dectool._replay._collectives import (
     ScriptCall,
     warn_of_missing_values,
 )
-from dectool.communicator import Communicator
+from dectool.communicator import Communicator, Request, _surviving
+from dectool.communicator.operations._membership import Reliable
+from dectool.communicator.operations._survivors import RETURNS, Fallible
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import THROUGH, calling_line, innermost_line, read_marker
+
+_T = TypeVar("_T")
+
+Work = Callable[[Communicator, Sequence[int], Sequence[int]], _T]
+"""A repeatable collective, from the survivors, their ranks in the group, and the givers."""
 
 _COMBINING = ("allreduce", "reduce", "allgather", "all_gather", "gather", "alltoall", "all_to_all")
 """The beginnings of the names of the operations whose result has a part from each rank."""
@@ -30,6 +47,64 @@ def open_record(comm: Communicator, group: str, root: int) -> CollectiveRecord:
 def is_alone(comm: Communicator) -> bool:
     """Return whether the rank is dry and alone; where none may be lost, all replay together."""
     return comm._operations.rejoining and comm._operations.survives
+
+
+def can_rejoin(comm: Communicator) -> bool:
+    """Return whether a rank may rejoin a group; the same on all its members."""
+    ops = comm._operations
+    if not (isinstance(ops, Fallible) and ops.survives):
+        return False
+    return ops.can_shrink and not ops.hazards.isdisjoint(RETURNS)
+
+
+def with_givers(comm: Communicator, work: Work[_T]) -> Callable[[Communicator, Sequence[int]], _T]:
+    """Return a collective among the survivors that calls ``work(members, ranks, givers)``.
+
+    The *givers* are those of ``ranks`` whose values count: all that hold no dry values at the time
+    of this call, or all if there is no such rank.
+    """
+    if not can_rejoin(comm):
+        return lambda members, ranks: work(members, ranks, ranks)
+    flag = np.array([cast(Fallible, comm._operations).training.holds_dry_values], np.uint8)
+
+    def run(members: Communicator, ranks: Sequence[int]) -> _T:
+        # All members have the same view, so they agree on whether to spend a round of messages.
+        if not cast(Reliable, members._operations.context[0]).is_renewed:
+            return work(members, ranks, ranks)
+        others = [place for place in range(members.size) if place != members.rank]
+        flags = members.exchange(dict.fromkeys(others, flag), others) | {members.rank: flag}
+        givers = [rank for place, rank in enumerate(ranks) if not flags[place][0]]
+        return work(members, ranks, givers or ranks)
+
+    return run
+
+
+def start_among_survivors(
+    comm: Communicator, work: Callable[..., _T], inputs: Sequence[Tensor]
+) -> Request[_T]:
+    """Start ``work(members, ranks, givers, *inputs)``; its givers become ``comm.members``."""
+    kept = [x.detach().clone() for x in inputs]  # an attempt may be repeated
+    run = with_givers(
+        comm, lambda members, ranks, givers: (work(members, ranks, givers, *kept), givers)
+    )
+
+    def finish(outcome: tuple[_T, Sequence[int]]) -> _T:
+        result, givers = outcome
+        comm._members = tuple(givers)
+        return result
+
+    return _surviving.start(
+        comm,
+        lambda ops, _, ranks: run(comm._group(ops), ranks),
+        (),
+        finish,
+        blocking=any(x.is_cuda for x in kept),
+    )
+
+
+def find_sender(root: int, givers: Sequence[int]) -> int:
+    """Return the rank that sends for a root: the lowest giver, if the root is none."""
+    return root if root in givers else givers[0]
 
 
 def check_not_alone(comm: Communicator, operation: str, line: str) -> None:

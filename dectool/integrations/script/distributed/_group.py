@@ -18,13 +18,17 @@ from torch import Tensor
 
 from dectool._utils._tensors import find_tensors
 from dectool._utils._torch_compat import at_end_of_backward, in_backward_node, in_ddp_optimizer_hook
-from dectool.communicator import Communicator, Request, _stop, _surviving
+from dectool.communicator import Communicator, Request, _stop
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _clock, _state
 from dectool.integrations.script._lines import calling_line
-from dectool.integrations.script.distributed._dry_calls import check_not_alone, open_record
+from dectool.integrations.script.distributed import _dry_calls
 from dectool.integrations.script.distributed._messages import AnySource, open_mailboxes
-from dectool.integrations.script.distributed._reductions import BITWISE, parse_reduction
+from dectool.integrations.script.distributed._reductions import (
+    BITWISE,
+    parse_reduction,
+    reduce_givers,
+)
 from dectool.integrations.script.distributed._threads import is_helper
 from dectool.integrations.script.distributed._work import (
     AsyncOperation,
@@ -41,6 +45,7 @@ NAME = "dectool"
 _T = TypeVar("_T")
 _Tensors = Sequence[Tensor]
 _Lists = Sequence[_Tensors]
+_Ranks = Sequence[int]
 
 
 def _operation(
@@ -71,7 +76,7 @@ def _operation(
         elif _clock.active is not None:
             _clock.active.settle()
         rank.count_call(site := (name, calling_line()), group.comm, args)
-        check_not_alone(group.comm, *site)
+        _dry_calls.check_not_alone(group.comm, *site)
         with count_time(site), torch.no_grad():
             work = ScriptWork(method(group, *args, **named), site, group)
         if collective:
@@ -137,46 +142,31 @@ class ScriptProcessGroup(dist.ProcessGroup):
         return SimpleNamespace(supports_coalescing=False, supports_splitting=False)
 
     def _start(self, work: Callable[..., _T], *inputs: Tensor) -> Request[_T]:
-        """Start ``work(members, ranks, *inputs)`` among the survivors; a dry rank is alone."""
-        kept = [x.detach().clone() for x in inputs]  # an attempt may be repeated
-        return _surviving.start(
-            self.comm,
-            lambda ops, _, ranks: work(self.comm._group(ops), ranks, *kept),
-            (),
-            lambda result: result,
-            blocking=any(x.is_cuda for x in kept),
-        )
+        """Start ``work(members, ranks, givers, *inputs)``; see :func:`start_among_survivors`."""
+        return _dry_calls.start_among_survivors(self.comm, work, inputs)
 
-    def run_among_survivors(
-        self, name: str, work: Callable[[Communicator, Sequence[int]], _T]
-    ) -> _T:
-        """Return ``work(members, ranks)``, which is counted as one call of an operation."""
+    def run_among_survivors(self, name: str, work: _dry_calls.Work[_T]) -> _T:
+        """Return ``work(members, ranks, givers)``, which is counted as one call of an operation."""
         finish_collectives(lambda other: other.group is self)
         if _clock.active is not None:
             _clock.active.settle()
         _state.current().count_call(site := (name, calling_line()), self.comm)
-        check_not_alone(self.comm, *site)
+        _dry_calls.check_not_alone(self.comm, *site)
         with count_time(site):
-            return cast(_T, self.comm._among_survivors(name, work))
+            run = _dry_calls.with_givers(self.comm, work)
+            return cast(_T, self.comm._among_survivors(name, run))
 
     def _start_reduction(self, x: Tensor, op: str, *, scatter: bool) -> Request[Tensor]:
         """Start to reduce the survivors' tensors; for a bitwise operator, only to collect them."""
         comm = self.comm
         is_bitwise = op in BITWISE
-        if not (scatter or is_bitwise):
+        if not (scatter or is_bitwise or _dry_calls.can_rejoin(comm)):
             return comm.iallreduce(x, op)
         if not comm._operations.survives:
             if not scatter:
                 return comm.iallgather(x)
             return comm.ialltoall(x) if is_bitwise else comm.ireduce_scatter(x, op)
-
-        def work(members: Communicator, ranks: Sequence[int], x: Tensor) -> Any:
-            if not scatter:
-                return members.allgather(x)
-            rows = x if len(ranks) == comm.size else x[list(ranks)]
-            return members.alltoall(rows) if is_bitwise else members.reduce_scatter(rows, op)
-
-        return self._start(work, x)
+        return self._start(functools.partial(reduce_givers, op=op, scatter=scatter), x)
 
     def _reduce(
         self, outputs: _Tensors, inputs: _Tensors, opts: object, *, scatter: bool = False
@@ -243,14 +233,15 @@ class ScriptProcessGroup(dist.ProcessGroup):
         root = getattr(opts, "rootRank", opts)
         if not comm._operations.survives:
             return AsyncOperation(tensors, [comm.ibroadcast(x.detach(), root) for x in tensors])
-        record = open_record(comm, self._name, root)
+        record = _dry_calls.open_record(comm, self._name, root)
         if (recorded := record.read_like(tensors)) is not None:
             return AsyncOperation(tensors, [], lambda _: recorded)
         if comm.rank == root:  # a rank that joins late may come here before the others are done
             record.write(tensors)
 
-        def work(members: Communicator, ranks: Sequence[int], *values: Tensor) -> _Tensors:
-            return [members.broadcast(x, ranks.index(root) if root in ranks else 0) for x in values]
+        def work(members: Communicator, ranks: _Ranks, givers: _Ranks, *values: Tensor) -> _Tensors:
+            source = ranks.index(_dry_calls.find_sender(root, givers))
+            return [members.broadcast(x, source) for x in values]
 
         def finish(results: _Lists) -> _Tensors:
             record.write(results[0])
@@ -265,10 +256,10 @@ class ScriptProcessGroup(dist.ProcessGroup):
             # FSDP1 frees its input by resizing it, which NumPy's view would make impossible.
             return comm.iallgather(x.clone() if x.is_cpu else x)
 
-        def gather(members: Communicator, ranks: Sequence[int], x: Tensor) -> Any:
-            if len(ranks) == comm.size:  # an index would make the host wait for the GPU
+        def gather(members: Communicator, ranks: _Ranks, givers: _Ranks, x: Tensor) -> Any:
+            if len(givers) == comm.size:  # an index would make the host wait for the GPU
                 return members.allgather(x)
-            rows = [ranks.index(rank) if rank in ranks else 0 for rank in range(comm.size)]
+            rows = [ranks.index(_dry_calls.find_sender(k, givers)) for k in range(comm.size)]
             return members.allgather(x)[rows]
 
         return self._start(gather, x)
@@ -360,14 +351,14 @@ class ScriptProcessGroup(dist.ProcessGroup):
         others = {dest: x.detach() for dest, x in sends.items() if dest != me}
         own = {me: sends[me].clone()} if me in senders else {}
 
-        def work(members: Communicator, ranks: Sequence[int], *values: Tensor) -> dict[int, Tensor]:
+        def work(members: Communicator, ranks: _Ranks, givers: _Ranks, *values: Tensor) -> Any:
             places = {rank: k for k, rank in enumerate(ranks) if rank != me}
             live = {places[k]: x for k, x in zip(others, values, strict=True) if k in places}
             received = members.exchange(live, [places[k] for k in senders if k in places])
-            return {ranks[k]: x for k, x in received.items()}
+            parts = own | {ranks[k]: x for k, x in received.items()}
+            return {rank: x for rank, x in parts.items() if rank in givers}
 
-        def finish(results: list[dict[int, Tensor]]) -> list[Tensor]:
-            received = own | results[0]
+        def finish(received: dict[int, Tensor]) -> list[Tensor]:
             return [
                 received[k]
                 if k in received
@@ -378,10 +369,11 @@ class ScriptProcessGroup(dist.ProcessGroup):
             ]
 
         if self.comm._operations.survives:
-            return AsyncOperation(outputs, [self._start(work, *others.values())], finish)
+            request = self._start(work, *others.values())
+            return AsyncOperation(outputs, [request], lambda results: finish(results[0]))
         direct = self._mailboxes[is_helper()].direct
         request = direct.iexchange(others, [source for source in senders if source != me])
-        return AsyncOperation(outputs, [request], finish)
+        return AsyncOperation(outputs, [request], lambda results: finish(own | results[0]))
 
     @_operation
     def gather(self, outputs: _Lists, inputs: _Tensors, opts: dist.GatherOptions) -> AsyncOperation:
@@ -412,7 +404,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
     ) -> AsyncOperation:
         """Send the k-th tensor of the root's list to rank k; a lost root gives zeros."""
         comm = self.comm
-        record = open_record(self.comm, self._name, opts.rootRank)
+        record = _dry_calls.open_record(self.comm, self._name, opts.rootRank)
         sends = dict(enumerate(inputs[0])) if comm.rank == opts.rootRank else {}
         if (recorded := record.read_like(outputs, comm.rank)) is not None:
             return AsyncOperation(outputs, [], lambda _: recorded)

@@ -19,8 +19,10 @@ from dectool._replay._collectives import from_bytes, to_bytes
 from dectool._utils._unpickling import unpickle
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
-from dectool.integrations.script.distributed._dry_calls import is_alone, open_record
+from dectool.integrations.script.distributed._dry_calls import find_sender, is_alone, open_record
 from dectool.integrations.script.distributed._group import ScriptProcessGroup
+
+_Ranks = Sequence[int]
 
 Arguments = Mapping[str, Any]
 """The arguments of PyTorch's function, by name."""
@@ -56,8 +58,8 @@ def _broadcast(group: ScriptProcessGroup, arguments: Arguments) -> None:
     me = group.comm.rank
     encode = functools.cache(lambda: _encode(list(objects)))
 
-    def work(members: Communicator, ranks: Sequence[int]) -> tuple[int, Tensor]:
-        source = ranks.index(root) if root in ranks else 0
+    def work(members: Communicator, ranks: _Ranks, givers: _Ranks) -> tuple[int, Tensor]:
+        source = ranks.index(find_sender(root, givers))
         sends = ranks[source] == me
         size = members.broadcast(torch.tensor([len(encode()) if sends else 0]), source)
         data = encode() if sends else torch.empty(int(size), dtype=torch.uint8)
@@ -88,8 +90,8 @@ def _scatter(group: ScriptProcessGroup, arguments: Arguments) -> None:
     record = open_record(comm, group.group_name, root)
     encode = functools.cache(lambda: [*map(_encode, inputs)])
 
-    def work(members: Communicator, ranks: Sequence[int]) -> tuple[Tensor, bool]:
-        source = ranks.index(root) if root in ranks else 0
+    def work(members: Communicator, ranks: _Ranks, givers: _Ranks) -> tuple[Tensor, bool]:
+        source = ranks.index(find_sender(root, givers))
         if source != members.rank:
             return members.exchange({}, [source])[source], False
         members.exchange({k: encode()[rank] for k, rank in enumerate(ranks) if k != source}, [])
@@ -113,11 +115,12 @@ def _collect(
     encoded = _encode(value)
     me = group.comm.rank
 
-    def work(members: Communicator, ranks: Sequence[int]) -> dict[int, Tensor]:
+    def work(members: Communicator, ranks: _Ranks, givers: _Ranks) -> dict[int, Tensor]:
         others = [k for k in range(members.size) if k != members.rank]
         sends = {k: encoded for k in others if root in (None, ranks[k])}
         got = members.exchange(sends, others if root in (None, me) else [])
-        return {ranks[k]: x for k, x in got.items()} | {me: encoded}
+        parts = {ranks[k]: x for k, x in got.items()} | {me: encoded}
+        return {rank: x for rank, x in parts.items() if rank in givers}
 
     gathered = group.run_among_survivors("allgather" if root is None else "gather", work)
     for rank in range(group.comm.size if root in (None, me) else 0):

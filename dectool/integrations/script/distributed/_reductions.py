@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from dectool.communicator import Communicator
 from dectool.errors import UnsupportedOperation
 
 _OPERATORS = {"SUM": "sum", "AVG": "mean", "MAX": "max", "MIN": "min", "PRODUCT": "prod"}
@@ -25,3 +27,44 @@ def parse_reduction(opts: object) -> tuple[str, float | Tensor | None]:
     if op == dist.ReduceOp.RedOpType.PREMUL_SUM:  # type: ignore[attr-defined]
         return "sum", op.__getstate__()[1]
     raise UnsupportedOperation(f"the reduction {op} is not supported; scale first, and use SUM")
+
+
+def reduce_givers(
+    members: Communicator,
+    ranks: Sequence[int],
+    givers: Sequence[int],
+    x: Tensor,
+    *,
+    op: str,
+    scatter: bool,
+) -> Any:
+    """Reduce the tensors of some survivors for all; for a bitwise operator, only stack them.
+
+    Args:
+        members: The survivors.
+        ranks: Their ranks in the group.
+        givers: Those of ``ranks`` whose tensors count.
+        x: This rank's tensor; with ``scatter``, a row for each rank of the group.
+        op: A result of :func:`parse_reduction`.
+        scatter: Whether each rank gets only the reduction of its row.
+    """
+    if scatter and len(ranks) < len(x):
+        x = x[list(ranks)]
+    places = [ranks.index(rank) for rank in givers]
+    if op in BITWISE:
+        rows = members.alltoall(x) if scatter else members.allgather(x)
+        return rows if len(givers) == len(ranks) else rows[places]
+    reduce = members.reduce_scatter if scatter else members.allreduce
+    if len(givers) == len(ranks):
+        return reduce(x, op)
+    # The other ranks pass a value that leaves the result as it is.
+    if op in ("max", "min"):
+        neutral = members.broadcast(x, places[0])
+    else:
+        neutral = torch.full_like(x, op == "prod")
+    x = x if members.rank in places else neutral
+    if op != "mean":
+        return reduce(x, op)
+    # A sum may overflow in half precision.
+    total = reduce(x.to(torch.promote_types(x.dtype, torch.float32)), "sum")
+    return (total / len(givers)).to(x.dtype)
