@@ -42,6 +42,7 @@ class MembershipService:
         revoked: Time from which receives under a tag fail [s].
         tickets: Each incarnation that was admitted after the start, with its ticket.
         donors: The incarnation that sends its state to one that it has admitted.
+        offering: The ranks that have ended a step at this instant, and could admit another.
         units: For a rank that does not fail alone, the ranks that fail together.
         most_trained: The highest :attr:`Incarnation.trained` so far.
     """
@@ -55,6 +56,7 @@ class MembershipService:
         self.revoked: dict[Reliable, float] = {}
         self.tickets: list[tuple[Incarnation, Ticket]] = []
         self.donors: dict[Incarnation, Incarnation] = {}
+        self.offering: set[int] = set()
         self.units: dict[int, Sequence[int]] = {}
         self._requests: dict[Incarnation, _Request] = {}
         self._paused: dict[Incarnation, Receipt] = {}

@@ -210,11 +210,25 @@ class FaultyOperations(SimOperations, Fallible):
         self._world_engine.account.event(life.rank, "rejoin", self.task.clock)
 
     def has_requests(self) -> bool:
-        """Return whether a rank can join after this step."""
+        """Return whether a rank can join after this step, and no lower rank has admitted it."""
         if self.hazards.isdisjoint(RETURNS):
             return False
-        self._world_engine.catch_up(self.task)
-        return bool(self._world_engine.membership.admissible(self._life, self.task.clock))
+        engine = self._world_engine
+        service = engine.membership
+        engine.catch_up(self.task)
+        if not service.admissible(self._life, self.task.clock):
+            return False
+        # Members' local states differ, so a replay of an elastic run needs that run's donor: of
+        # the ranks that end a step at the same time, the lowest goes first.
+        service.offering.add(self.me)
+        try:
+            engine.give_way(self.task)
+            while min(service.offering) < self.me:
+                engine.give_way(self.task)
+        finally:
+            service.offering.discard(self.me)
+        engine.catch_up(self.task)
+        return bool(service.admissible(self._life, self.task.clock))
 
     def admit(self, ticket: Ticket, state: Message) -> None:
         """Send this rank's state to those that can join after this step."""
