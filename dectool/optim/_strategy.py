@@ -314,7 +314,11 @@ class PendingAllReduce:
     Attributes:
         value: This rank's value.
         count: Number of ranks in the mean, once it is complete.
+        is_copy: Whether the mean has come from another rank, so that sending the values of all
+            ranks again may give another.
     """
+
+    is_copy = False
 
     def __init__(
         self, r: Replica, value: Buckets, out: Buckets | None = None, **options: Any
@@ -346,14 +350,17 @@ class PendingAllReduce:
     @classmethod
     def of_finished(cls, value: Buckets, mean: Buckets, count: int, flat: bool) -> Self:
         """Return a copy of another rank's mean; ``flat`` arrays are not laid out like the model."""
-        if flat:
-            value, mean = (_flat.as_buckets([*map(_flat.read, array)]) for array in (value, mean))
         pending = cls.__new__(cls)
-        pending.value = value
-        pending._mean = mean
-        pending.count = count
-        pending._out = None if flat else mean
+        pending.value = _flat.as_buckets([*map(_flat.read, value)]) if flat else value
+        pending.take_result(value, mean, count, flat)
         return pending
+
+    def take_result(self, value: Buckets, mean: Buckets, count: int, flat: bool) -> None:
+        """Replace the complete mean by that of a rank's :meth:`finished`; keep the own value."""
+        self._mean = _flat.as_buckets([*map(_flat.read, mean)]) if flat else mean
+        self.count = count
+        self._out = None if flat else mean
+        self.is_copy = True
 
 
 def averages_gradients(strategy: Strategy) -> bool:
@@ -386,13 +393,21 @@ def has_state(strategy: Strategy, r: Replica, s: State) -> bool:
     return stateful
 
 
+def find_flights(s: State) -> dict[str, PendingAllReduce | PendingGather]:
+    """Return the exchanges that a state has in flight, by the dotted names of their fields."""
+    flights: dict[str, PendingAllReduce | PendingGather] = {}
+    for name, value in s.items():
+        if isinstance(value, (PendingAllReduce, PendingGather)):
+            flights[name] = value
+        elif isinstance(value, State):
+            flights |= {f"{name}.{inner}": flight for inner, flight in find_flights(value).items()}
+    return flights
+
+
 def finish(s: State) -> None:
     """Wait for the messages that a state has in flight."""
-    for value in s.values():
-        if isinstance(value, (PendingAllReduce, PendingGather)):
-            value.wait()
-        elif isinstance(value, State):
-            finish(value)
+    for flight in find_flights(s).values():
+        flight.wait()
 
 
 def _fields(strategy: Strategy, s: Mapping[str, Any], *kinds: Kind) -> list[str]:

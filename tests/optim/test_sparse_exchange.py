@@ -122,6 +122,46 @@ def test_a_joiner_replaces_the_message_of_its_peer_by_the_mean():
     assert all(model == start == values[0][1] for model, start in values)
 
 
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        DELAYED,
+        optim.EagerDiLoCo(3),
+        optim.StreamingDiLoCo(6, fragments=2, delay=2),
+        optim.PerNode(optim.EagerDiLoCo(3)),
+    ],
+    ids=lambda strategy: strategy.name,
+)
+def test_a_resume_does_not_count_the_message_that_a_joiner_has_from_its_donor(strategy, tmp_path):
+    def program(comm, start, saves_at):
+        x, optimizer, step = wrap(comm, strategy)
+        if start:
+            optim.load(tmp_path / str(start), optimizer)
+        for k in comm.steps(12, start=start):
+            if k == saves_at:
+                optim.save(tmp_path / str(k), optimizer)
+            step()
+        return x.tolist()
+
+    fault = sim.Crash(2, at=sim.Steps(3), restart_after=sim.Steps(3))
+    expected = run(program, 0, 7, faults=[fault], missing="self")
+    assert run(program, 7, None) == expected
+
+
+def test_the_lowest_rank_is_the_donor_as_in_an_elastic_run():
+    def program(comm):
+        x, _, step = wrap(comm, optim.DiLoCo(4))
+        models = {}
+        for k in comm.steps(8):
+            step()
+            models[k] = x.tolist()
+        return models
+
+    models = run(program, faults=[sim.Crash(0, at=2.5, restart_after=3.0)], missing="self")
+    k = min(models[0])
+    assert models[0][k] == models[1][k] != models[2][k]
+
+
 def test_rounding_to_half_precision_is_no_progress_in_a_delay():
     def program(comm):
         x, optimizer, step = wrap(comm, DELAYED, torch.bfloat16)

@@ -22,8 +22,16 @@ from dectool.optim._engine._overlap import Overlap
 from dectool.optim._params._collectives import allreduce_survivors, run_among_survivors
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._pipeline._deferred import DeferredAverage
+from dectool.optim._recovery._founding import share_state
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import Strategy, check_kinds, finish, has_state, start_from_mean
+from dectool.optim._strategy import (
+    Strategy,
+    check_kinds,
+    find_flights,
+    finish,
+    has_state,
+    start_from_mean,
+)
 
 
 @final
@@ -210,6 +218,10 @@ class Lifecycle:
             ),
             "windows": _serialization.encode(windows, "windows"),
         }
+        # A rank that has rejoined holds its donor's message, which would count twice if sent again.
+        flights = find_flights(self.state).items()
+        if results := {name: flight.finished() for name, flight in flights if flight.is_copy}:
+            encoded["results"] = _serialization.encode(results, "strategy", copy=copy)
         return {
             "format": _serialization.find_format(encoded),
             "strategy": _serialization.identity(self._strategy),
@@ -286,11 +298,12 @@ class Lifecycle:
         """Make loaded state the strategy's, resharded or reanchored as needed; collective."""
         r = self._r
         strategy = self._strategy
-        is_from_other_rank, weights_replaced, has_stepped = self._any_rank(
+        is_from_other_rank, weights_replaced, has_stepped, has_results = self._any_rank(
             "optimizer state",
             (saved["rank"], saved["world_size"]) != (r.comm.rank, r.comm.size),
             saved.get("weights_replaced", False),
             saved["step"] > 0,
+            "results" in saved,
         )
         finish(self.state)
         r.parameters.take_back()
@@ -316,5 +329,17 @@ class Lifecycle:
             run_among_survivors(r.comm, lambda group: group.barrier())
             r.select_graph(r.k)
             self.state = strategy.restored(r, state)
+            if has_results:
+                self._restore_results(saved.get("results"))
         if weights_replaced:
             self.state = strategy.reanchored(r, self.state)
+
+    def _restore_results(self, saved: Any) -> None:
+        """Give the exchanges that were sent again the results that a rank has saved; collective."""
+        r = self._r
+        shared = run_among_survivors(r.comm, lambda group: share_state(group, saved))
+        results = _serialization.decode(shared or {}, r, to_host=self._strategy._state_on_host)
+        for name, flight in find_flights(self.state).items():
+            if name in results:
+                flight.wait()
+                flight.take_result(**results[name])

@@ -45,13 +45,19 @@ class PendingGather:
 
     Attributes:
         value: This rank's message.
+        inserted: The message that completes those of :meth:`wait`: ``value``, or the message of
+            the rank whose result this is a copy of.
+        is_copy: Whether the result has come from another rank, so that sending the values of all
+            ranks again may give another.
     """
+
+    is_copy = False
 
     def __init__(self, comm: Communicator, value: Parts) -> None:
         survives = comm._operations.survives
         if survives:  # a collective of device arrays among the survivors would block
             value = [[part if part.is_meta else part.cpu() for part in parts] for parts in value]
-        self.value = value
+        self.value = self.inserted = value
         self._comm = comm
         self._result: tuple[Parts, int] | None = None
         self._survives = survives
@@ -65,7 +71,7 @@ class PendingGather:
             self._request = comm.ineighbor_allgather(value, graph, missing="error")
 
     def wait(self) -> tuple[Parts, int]:
-        """Return the messages of the other members, and the place of ``value`` among them.
+        """Return the messages of the other members, and the place of ``inserted`` among them.
 
         Each array has a new leading axis over those members.
         """
@@ -78,15 +84,21 @@ class PendingGather:
     def finished(self) -> dict[str, Any]:
         """Wait, and return the arguments of :meth:`of_finished`."""
         others, place = self.wait()
-        return {"value": self.value, "others": others, "place": place}
+        return {"value": self.value, "others": others, "place": place, "inserted": self.inserted}
 
     @classmethod
-    def of_finished(cls, value: Parts, others: Parts, place: int) -> Self:
+    def of_finished(cls, value: Parts, others: Parts, place: int, inserted: Parts) -> Self:
         """Return a copy of another rank's gather."""
         pending = cls.__new__(cls)
         pending.value = value
-        pending._result = others, place
+        pending.take_result(value, others, place, inserted)
         return pending
+
+    def take_result(self, value: Parts, others: Parts, place: int, inserted: Parts) -> None:
+        """Replace the complete result by that of a rank's :meth:`finished`; keep the own value."""
+        self._result = others, place
+        self.inserted = inserted
+        self.is_copy = True
 
 
 def _gather_others(ops: Operations, buffers: Sequence[Buffer], layout: Layout) -> list[Buffer]:

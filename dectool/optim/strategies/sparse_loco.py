@@ -233,17 +233,21 @@ class SparseLoCo(Periodic[_SparseState]):
         others, place = gather.wait()
         r.comm._clock.spend("decompress", (len(others[0][0]) if others else 0) * r.x.nbytes)
         tensors = _tensors(r, r.x, s.start)
-        for (p, model, start), sent, rows in zip(tensors, gather.value, others, strict=True):
+        parts = zip(tensors, gather.value, gather.inserted, others, strict=True)
+        for (p, model, start), sent, inserted, rows in parts:
             if p.is_meta:
                 continue
             messages = [*zip(*(part.to(p.device) for part in rows), strict=True)]
-            messages.insert(place, tuple(part.to(p.device) for part in sent))
+            messages.insert(place, tuple(part.to(p.device) for part in inserted))
             q = [self._decode(p, *message) for message in messages]
             with on_device_of(p, start) as flat:
                 anchor = view_like(flat, p)
                 x = view_like(model, p)
                 if keeps_progress:
-                    progress = x - self._predict(anchor, q[place]).to(p.dtype).to(anchor.dtype)
+                    own = q[place]
+                    if sent is not inserted:
+                        own = self._decode(p, *(part.to(p.device) for part in sent))
+                    progress = x - self._predict(anchor, own).to(p.dtype).to(anchor.dtype)
                 for indices, values in self._terms_of_mean(q, anchor):
                     _subtract(anchor, indices, self.lr * values)
                 if keeps_progress:
