@@ -21,7 +21,7 @@ from dectool.optim._engine._first_batch import warn_of_ddp
 from dectool.optim._engine._fsdp import ShardOptimizer, check_strategy, is_sharded
 from dectool.optim._engine._lifecycle import Lifecycle
 from dectool.optim._engine._model import ModelTensors
-from dectool.optim._engine._registry import register
+from dectool.optim._engine._registry import get_registry, register
 from dectool.optim._engine._step import FoundInf, StrategyStepper
 from dectool.optim._engine._workers import find_workers
 from dectool.optim._params._collectives import allreduce_survivors
@@ -128,6 +128,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         # As for an unpickled optimizer: PyTorch adds its attributes other than state and groups.
         self.__setstate__({"_inner": optimizer})
         self._comm = comm
+        get_registry(comm).advice = "call optimizer.register(name=...) with it"
         strategy = as_strategy(strategy)
         loaded = _plain_optimizers.loaded.pop(optimizer, None)
         self._model = model

@@ -116,6 +116,8 @@ def test_either_worker_loses_a_process_and_rejoins(tmp_path, monkeypatch, strate
     options += ["--backend", "elastic:gossip_timeout=60,collective_timeout=60"]
     output = call(*DECTOOL, SCRIPTS / "rejoining_shards.py", *options, "--", tmp_path, "3,0")
     assert sorted(re.findall(r"rank (\d) has rejoined", output)) == [*"0123"]
+    assert "DDP" not in output
+    assert "the optimizer of an FSDP model" in " ".join(output.split())
     step, weights, _, lr = torch.load(tmp_path / "0.pt")
     for rank in range(4):
         found = torch.load(tmp_path / f"{rank}.pt")

@@ -27,6 +27,7 @@ from dectool.optim._ddp._module import WrappedModule, find_modules
 from dectool.optim._engine import _dcp, _plain_optimizers as plain
 from dectool.optim._engine._checks import describe_tensor
 from dectool.optim._engine._fsdp import check_strategy, local
+from dectool.optim._engine._registry import get_registry
 from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._engine._wrapping import find_innermost
 from dectool.optim._params._collectives import (
@@ -138,6 +139,10 @@ class ShardedTraining:
         subscribe_to_backward(self._follow_pass)
         if not strategy.only_averages_gradients:
             _watch_zero_grad()
+        get_registry(workers.peers).advice = (
+            "call optimizer.register(name=...) with it, for which the optimizer of an FSDP model "
+            "must be a dectool.optim.DistributedOptimizer (see docs/sharding.md)"
+        )
         get_recovery(workers.peers, strategy, workers)
 
     def watch(self, module: torch.nn.Module, *, divided: bool) -> None:

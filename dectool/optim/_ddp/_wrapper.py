@@ -23,7 +23,7 @@ from dectool.optim._ddp import _optimizer_hooks, _saved_state
 from dectool.optim._ddp._handle import OptimizerHandle
 from dectool.optim._ddp._module import WrappedModule
 from dectool.optim._engine import _dcp, _plain_optimizers
-from dectool.optim._engine._registry import register
+from dectool.optim._engine._registry import get_registry, register
 from dectool.optim._engine._step import StrategyStepper
 from dectool.optim._engine._wrapping import find_innermost
 from dectool.optim._optimizer import DistributedOptimizer
@@ -151,6 +151,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         _torch_compat.replace_join(DistributedDataParallel)
         self._comm = comm
         self._origin = _Origin(comm, comm.size)
+        get_registry(comm).advice = "call model.register(name=...) with it on the DDP wrapper"
         self._wrapped = WrappedModule(
             self.module,
             self._strategy,

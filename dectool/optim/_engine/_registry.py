@@ -82,6 +82,7 @@ class ObjectRegistry:
     Attributes:
         generators: The registered random generators, whose state belongs to this rank alone.
         lost: Names of copies of the model that cannot be restored.
+        advice: For warnings, how the program can register an object; its wrapper sets this.
     """
 
     def __init__(self) -> None:
@@ -89,10 +90,15 @@ class ObjectRegistry:
         self._model_copies: MutableMapping[str, Any] = weakref.WeakValueDictionary()
         self.generators: dict[str, Any] = {}
         self.lost: list[str] = []
+        self.advice: str | None = None
         # Loaded states of objects and generators that the program has not registered yet.
         self._unclaimed: dict[str, object] = {}
         self._unclaimed_generators: dict[str, object] = {}
         self._has_stepped: Callable[[], bool] = lambda: True
+
+    def explain_registering(self) -> str:
+        """Return an instruction to register "it", in the terms of what the program uses."""
+        return self.advice or "pass it to the register method of dectool's optimizer or wrapper"
 
     def add(self, objects: Mapping[str, object]) -> None:
         """Register objects; dectool's loaders and optimizers are part of the state anyway.

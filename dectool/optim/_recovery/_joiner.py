@@ -239,8 +239,8 @@ class Joiner:
         if lost:
             warnings.warn(
                 f"rank {progress.rank} continues without the run's value of "
-                f"{', '.join(name.rpartition(':')[2] for name in lost)}; on every rank, call "
-                f"optimizer.register(name=...) with it, or model.register on the DDP wrapper",
+                f"{', '.join(name.rpartition(':')[2] for name in lost)}; on every rank, "
+                f"{progress.registry.explain_registering()}",
                 RuntimeWarning,
                 stacklevel=1,
             )

@@ -23,6 +23,7 @@ from dectool.communicator.operations._membership import Reliable
 from dectool.communicator.operations._survivors import RETURNS, Fallible
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import THROUGH, calling_line, innermost_line, read_marker
+from dectool.optim._engine._registry import get_registry
 
 _T = TypeVar("_T")
 
@@ -119,4 +120,5 @@ def check_not_alone(comm: Communicator, operation: str, line: str) -> None:
     # A framework's counters are restored, but Accelerate only passes on the script's calls.
     is_frameworks = THROUGH in line and f"{THROUGH}accelerate" not in line
     if not is_frameworks and read_marker() is None:
-        warn_of_missing_values(rank.comm.rank, operation, line)
+        advice = get_registry(rank.comm).explain_registering()
+        warn_of_missing_values(rank.comm.rank, operation, line, advice)
