@@ -31,7 +31,8 @@ class Elastic(BaseCluster):
 
     Workers are real processes that need no MPI. With ``missing="self"``, one that is killed,
     freezes, raises or is cut off is left out, restarted, and rejoins. Other hosts need the same
-    secret in the environment variable ``DECTOOL_TOKEN``. See :doc:`/elastic` and :doc:`/clouds`.
+    secret in the environment variable ``DECTOOL_TOKEN``. See :doc:`/fault_tolerance` and
+    :doc:`/clouds`.
 
     As a context manager, it keeps the libraries loaded for the workers of later runs.
 

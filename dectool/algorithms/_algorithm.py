@@ -184,7 +184,7 @@ class Algorithm(abc.ABC):
     A subclass is a frozen dataclass of hyperparameters. ``init`` creates the initial state from a
     starting point, and ``step`` computes the next state. Write both for one rank: x has shape (d,),
     and ``grad`` is a :class:`dectool.problems.Oracle`. The state may hold arrays, numbers, lists
-    and dicts, which ``step`` may change in place. See :doc:`/custom`.
+    and dicts, which ``step`` may change in place. See :doc:`/custom_algorithms`.
 
     Attributes:
         needs: Conditions on the topology; ``solve`` raises if they are violated.

@@ -36,7 +36,7 @@ def sections() -> str:
 
 def fill(app: Any, name: str, source: list[str]) -> None:
     """Put the tables into their page."""
-    if name == "options":
+    if name == "reference/options":
         app.env.note_reread()  # the page depends on the code
         source[0] = source[0].replace("<!-- command options -->", sections())
 

@@ -43,7 +43,7 @@ class GPU(ComputeModel):
     An operator takes ``launch`` plus the larger of its FLOPs over the effective peak rate and its
     memory traffic over the effective bandwidth. The host issues operators ahead of the device,
     which waits for it if they are small. Compression and sums queue on the same device. See
-    :doc:`/gpu_model` for the sources of the defaults, and for the error.
+    :doc:`/reference/gpu_model` for the sources of the defaults, and for the error.
 
     As the ``compute`` of a run, it times the operators of :func:`dectool.optim.count_flops`, or a
     plain FLOP count at the fastest rate.

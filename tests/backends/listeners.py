@@ -6,7 +6,7 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-_PAGE = (Path(__file__).parents[2] / "docs/ports.md").read_text(encoding="utf-8")
+_PAGE = (Path(__file__).parents[2] / "docs/security.md").read_text(encoding="utf-8")
 _ROWS = re.findall(r"^\| ([\w ]+) \| [^|]+ \| ([^|]+) \| (\d+) \|", _PAGE, re.MULTILINE)
 TABLE = {name: (process, int(ports)) for name, process, ports in _ROWS}
 """By listener of the manual, the process that has it and its number of ports."""

@@ -1,4 +1,4 @@
-"""Each backend listens on the ports that ``docs/ports.md`` lists, and on no other interface."""
+"""Each backend listens on the ports that ``docs/security.md`` lists, and on no other interface."""
 
 import ast
 import os

@@ -23,7 +23,7 @@ finally:
 @pytest.mark.processes
 def test_cells_share_one_job(tmp_path, monkeypatch):
     pytest.importorskip("ipyparallel")
-    page = (Path(__file__).parents[2] / "docs/bluefog.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/bluefog.md").read_text()
     recipe = re.search(r"```ipython3\n(.*?)```", page, re.DOTALL)[1].replace("n=4", "n=2")
     monkeypatch.setitem(ENV, "IPYTHONDIR", str(tmp_path))
     monkeypatch.setitem(ENV, "PATH", f"{Path(sys.executable).parent}:{ENV['PATH']}")

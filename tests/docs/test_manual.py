@@ -25,14 +25,16 @@ def test_every_claim_is_listed_once():
 def test_every_environment_variable_is_listed():
     name = r"((?:DECTOOL|BLUEFOG|BAGUA)_[A-Z_]*[A-Z])"
     used = {found for file in sources() for found in re.findall(f'"{name}"', read(file))}
-    listed = set(re.findall(f"`{name}`", read("docs/environment.md")))
-    assert listed == used, "add or remove a row in docs/environment.md"
+    listed = set(re.findall(f"`{name}`", read("docs/reference/environment.md")))
+    assert listed == used, "add or remove a row in docs/reference/environment.md"
 
 
 def test_the_sidebar_has_every_page_once():
     groups = re.findall(r":caption: .+?\n\n(.*?)```", read("docs/index.md"), re.DOTALL)
-    listed = [page for group in groups for page in group.split() if "/" not in page]
+    generated = ("api/", "gallery/", "notebooks/")
+    listed = [page for group in groups for page in group.split() if not page.startswith(generated)]
     pages = {page.stem for page in (ROOT / "docs").glob("*.md")} - {"index"}
+    pages |= {f"reference/{page.stem}" for page in (ROOT / "docs/reference").glob("*.md")}
     assert sorted(listed) == sorted(pages), "add or remove a page in docs/index.md"
 
 

@@ -56,7 +56,7 @@ def list_ranks(output):
 
 
 def test_the_batch_script_is_one_job(slurm):
-    page = (ROOT / "docs/processes.md").read_text()
+    page = (ROOT / "docs/mpi.md").read_text()
     script = re.search(r"```bash\n(#!.*?)```", page, re.DOTALL)[1]
     status, output = slurm("sbatch", "--wait", text=script)
     assert status == 0, output

@@ -103,7 +103,7 @@ def solve(
             processes), "elastic" (the same without MPI), or an open :class:`dectool.Cluster`.
             Default: "stacked", or "sim" if ``network`` is a :class:`dectool.sim.Fabric`. If your
             algorithm does something that "stacked" cannot do for all ranks at once, it runs on
-            "sim", and a warning names the line; see :doc:`/custom`.
+            "sim", and a warning names the line; see :doc:`/custom_algorithms`.
         network: Model of the interconnect; default: messages arrive instantly. Not supported by
             "mpi", which uses the real network.
         compute: Model of the time per gradient or proximal evaluation; default: zero.
