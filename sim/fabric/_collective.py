@@ -41,7 +41,7 @@ _TREE_LOSS = 2.0
 class CollectiveTimes:
     """The measured times of one collective on one shape of cluster, for a :class:`Fabric`.
 
-    ``dectool calibrate`` writes these; see :doc:`/calibration`.
+    ``dectool calibrate`` writes these; see :doc:`/simulator`.
 
     Args:
         operation: "allreduce", "allgather", "reduce_scatter" or "alltoall".

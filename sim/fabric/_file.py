@@ -1,4 +1,4 @@
-"""The cluster file: the arguments of a fabric in TOML, as docs/simulator.md describes.
+"""The cluster file: the arguments of a fabric in TOML; see docs/reference/file_formats.md.
 
 A file of any earlier version must keep loading. New optional keys need no new version; a change
 of meaning needs one, with a migration in :func:`read` and a sample in tests/sim/clusters.

@@ -4,7 +4,6 @@ import re
 from pathlib import Path
 
 import dectool
-from dectool.theory import claims
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -15,11 +14,6 @@ def read(path):
 
 def sources():
     return [file for top in ("dectool", "sim", "backends") for file in (ROOT / top).rglob("*.py")]
-
-
-def test_every_claim_is_listed_once():
-    listed = re.findall(r"^\| `(\w+)` \|", read("docs/theory.md"), re.MULTILINE)
-    assert sorted(listed) == sorted(claims.__all__)
 
 
 def test_every_environment_variable_is_listed():

@@ -67,7 +67,9 @@ def test_files_saved_on_windows(encoding, tmp_path):
 
 
 def test_the_examples_of_the_manual_load(tmp_path):
-    page = (Path(__file__).parents[2] / "docs" / "simulator.md").read_text("utf-8")
+    docs = Path(__file__).parents[2] / "docs"
+    names = ("simulator.md", "reference/file_formats.md")
+    page = "".join((docs / name).read_text("utf-8") for name in names)
     for text, size in zip(re.findall("```toml(.*?)```", page, re.S), (128, 12, 2, 4), strict=True):
         (tmp_path / "c.toml").write_text(text)
         assert Fabric.load(tmp_path / "c.toml").size == size

@@ -115,7 +115,7 @@ def solve(
         channel: A function ``(x, source, dest, step)`` that returns what rank ``dest`` receives
             when ``source`` sends the array ``x``, such as an attack or noise. If it has a parameter
             ``rng``, it gets a seeded generator. It applies to every operation, and makes "stacked"
-            run on "sim"; see :doc:`/channels`.
+            run on "sim"; see :doc:`/fault_injection`.
         seed: Seed for all sources of randomness.
         x0: Initial iterates, of shape ``(n, *shape)``, or ``shape`` to use the same on all ranks;
             default: the problem's initial points, usually zeros. Without a problem, only a vector

@@ -26,7 +26,7 @@ def calibrate(
 
     Its links have the times of sends, and its ``collectives`` those of all-reduces.
     :meth:`~dectool.sim.Fabric.caveats` lists what is assumed or extrapolated, and
-    :meth:`~dectool.sim.Fabric.save` writes the cluster file. See :doc:`/calibration`.
+    :meth:`~dectool.sim.Fabric.save` writes the cluster file. See :doc:`/simulator`.
 
     Args:
         *logs: Outputs of nccl-tests and of iperf3, as text or JSON, from one cluster.
