@@ -49,7 +49,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     or cast the parameters, such as ``load_state_dict(assign=True)``, must come before wrapping.
 
     If FSDP2 shards the parameters, the ranks of its mesh form one worker, and the strategy runs
-    between the workers: ``AllReduce``, ``AWC``, ``LocalSGD``, ``DiLoCo`` or ``EagerDiLoCo``.
+    between the workers; see :doc:`/sharding`.
 
     If ``run`` was given a schedule, step k uses graph k. In a simulation each backward pass takes
     one computation of the compute model; that time passes when the gradients are used.
