@@ -31,7 +31,7 @@ _GROUP = "torch.distributed.ProcessGroup"
 OVERRIDDEN = [
     *(f"{_DDP}.{name}" for name in ("_set_static_graph", "_get_ddp_logging_data")),
     *(f"{_DDP}.{name}" for name in ("_register_builtin_comm_hook", "_active_ddp_module")),
-    f"{_DDP}._passing_sync_batchnorm_handle",
+    *(f"{_DDP}.{name}" for name in ("_passing_sync_batchnorm_handle", "_pre_forward")),
     "torch.distributed.Reducer._rebuild_buckets",
     *(f"{_GROUP}.{name}" for name in ("_device_types", "_get_backend", "_reduce_scatter_base")),
     *(f"{_GROUP}.{name}" for name in ("_start_coalescing", "_end_coalescing")),
