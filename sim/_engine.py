@@ -35,6 +35,17 @@ Carried = tuple[Key, int, Callable[[float], None], Callable[[str, float], None]]
 _COLLECTIVES = ("allreduce", "allgather", "reduce_scatter", "alltoall", "broadcast")
 
 
+def _name_collective(channel: Channel) -> str:
+    """Return the innermost collective that a channel belongs to; empty if there is none."""
+    names = [part for part in channel if type(part) is str and part.startswith(_COLLECTIVES)]
+    return names[-1] if names else ""
+
+
+def is_allreduce(channel: Channel) -> bool:
+    """Return whether the messages of a channel are the partial sums of an all-reduce."""
+    return _name_collective(channel).startswith("allreduce")
+
+
 class Engine(Scheduler):
     """Runs the programs of all ranks in virtual time and delivers their messages.
 
@@ -122,11 +133,10 @@ class Engine(Scheduler):
 
     def _on_wire(self, message: Message, key: Key) -> tuple[int, float]:
         """Return the size of a message [byte], and the factor by which its transfer is slowed."""
-        names = [part for part in key[2] if type(part) is str and part.startswith(_COLLECTIVES)]
-        if not names:
+        if not _name_collective(key[2]):
             return message.nbytes, 1.0
         nbytes, slowdown = message.nbytes, 1.0
-        if self.halves and message.layout is not None and names[-1].startswith("allreduce"):
+        if self.halves and message.layout is not None and is_allreduce(key[2]):
             nbytes = narrow_bytes(message.buffers, message.layout)
         if self._efficiency < 1.0:
             node_of = self.network._wiring.node_of  # type: ignore[attr-defined]

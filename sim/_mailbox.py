@@ -32,11 +32,16 @@ class Receipt(Pending):
         after: The next receipt with the same key.
         last: Tail of the key's list; set only on the head, and ``None`` for a single receipt.
         count: Length of the key's list; set only on the head, and unset for a single receipt.
+        origin: Where in the run's log it was created; unset without a log.
     """
 
-    __slots__ = ("after", "arrival", "content", "count", "key", "last", "overhead", "waiter")
+    __slots__ = (
+        *("after", "arrival", "content", "count", "key"),
+        *("last", "origin", "overhead", "waiter"),
+    )
 
     count: int
+    origin: tuple[Any, int]
 
     def __init__(
         self, key: Key, overhead: float, content: Any = MISSING, arrival: float = 0.0

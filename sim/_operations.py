@@ -12,7 +12,7 @@ from dectool.communicator.windows._cells import Opening, Store
 from dectool.compression import Compressor
 from dectool.sim._calibrated import Calibrated, CollectiveClock
 from dectool.sim._engine import Engine
-from dectool.sim._mailbox import MISSING, Receipt
+from dectool.sim._mailbox import MISSING, Key, Receipt
 from dectool.sim._mass import Mass
 from dectool.sim._task import Task
 from dectool.sim._window import SimStore, WindowParts
@@ -163,9 +163,13 @@ class SimOperations(Calibrated):
             out = [(me, world(dest), channel) for dest in plan.destinations]
             into = [(world(source), me, channel) for source in plan.sources]
             route = plan.route = (channel, out, into)
+        return self.trade_by_keys(message, route[1], route[2])
+
+    def trade_by_keys(self, message: Message, out: Sequence[Key], into: Sequence[Key]) -> list[Any]:
+        """Send a message under some keys; return those that arrive under others."""
         engine, task = self.engine, self.task
-        engine.post(task, message, route[1])
-        return engine.wait(task, engine.expect(route[2]))
+        engine.post(task, message, out)
+        return engine.wait(task, engine.expect(into))
 
     def wait(self, pending: Sequence[Pending]) -> list[Any]:
         """Block in virtual time until all are complete."""
@@ -177,7 +181,10 @@ class SimOperations(Calibrated):
 
     def background(self, work: Callable[[Self], Any]) -> Pending:
         """Run a blocking operation as a separate task."""
-        twin, number = self.twin()
+        return self.start_twin(*self.twin(), work)
+
+    def start_twin(self, twin: Self, number: int, work: Callable[[Self], Any]) -> Receipt:
+        """Start the task of a result of :meth:`twin`."""
 
         def run(task: Task) -> Any:
             twin.task, twin.clock = task, self.clock.of(task)

@@ -15,6 +15,8 @@ from dectool.sim.faults._engine import FaultyEngine
 from dectool.sim.faults._operations import FaultyOperations
 from dectool.sim.faults._plan import FaultPlan
 from dectool.sim.network import AlphaBeta
+from dectool.sim.retiming._log import Frame, take_requested_log
+from dectool.sim.retiming._recording import LoggingEngine, LoggingOperations
 from dectool.sim.stacked import ByRows, Clocks, RowsClock, unstack_tree
 from dectool.sim.trace import Trace
 
@@ -28,11 +30,20 @@ def run_sim(program: Callable[..., Any], args: Sequence[Any], settings: Settings
     observer = settings.observer
     engine: Engine
     kind: type[SimOperations]
+    log = take_requested_log()
     if settings.faults:
+        if log is not None:
+            log.refuse("what a fault does depends on the time at which it strikes")
         plan = FaultPlan(settings.faults, settings.size, settings.seed)
         limits = settings.detection, settings.min_workers
         engine = FaultyEngine(settings.size, network, compute, trace, observer, plan, *limits)
         kind = FaultyOperations
+    elif log is not None:
+        log.seed = settings.seed
+        log.programs = [Frame(log) for _ in range(settings.size)]
+        engine = LoggingEngine(settings.size, network, compute, trace, observer)
+        engine.log = log
+        kind = LoggingOperations
     else:
         engine = Engine(settings.size, network, compute, trace, observer)
         kind = SimOperations

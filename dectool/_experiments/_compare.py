@@ -342,7 +342,7 @@ def _study(
     else:
         given = {name: settings.pop(name) for name in _OF_SCRIPTS if name in settings}
         trainer, found = ScriptRunner.of(checked_options(subject, **given)), Printed(metrics)
-        metrics, more = found.names, {"read": found.read}
+        metrics, more = found.names, {"read": found.read, "find_timed_metric": found.find_timed}
         for name in (name for text in trainer.options.args for name in placeholders(text)):
             if name == "steps" and name not in sweep and steps is None:
                 raise ArgumentError(

@@ -877,6 +877,8 @@ class Communicator:
         degree = 1
         if self._topology is not None:
             degree = max(1, int(self._topology.out_degrees.max()))
+        if bucket_bytes == "auto" and network is None and self._clock.on_read is not None:
+            self._clock.on_read("the network's speed, for bucket_bytes='auto'")
         return Buckets(
             arrays,
             bucket_bytes,
@@ -1281,6 +1283,8 @@ class Communicator:
 
     def now(self) -> Any:
         """Time since the start [s]; with ``"stacked"``, an array of all ranks' times."""
+        if self._clock.on_read is not None:
+            self._clock.on_read("the clock")
         return self._clock.now()
 
     def elapse(self, seconds: Any) -> None:
@@ -1319,6 +1323,8 @@ class Communicator:
 
         Compressed values count with their compressed size; headers do not count.
         """
+        if self._clock.on_read is not None:
+            self._clock.on_read("the bytes sent")
         return self._clock.bytes_sent
 
     def rng(self, purpose: str, number: int | None = None, *, shared: bool = False) -> Any:

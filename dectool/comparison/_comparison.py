@@ -20,6 +20,7 @@ from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
 from dectool._utils._text import listing, nearest
 from dectool.comparison import _notebook, _report, _run
+from dectool.comparison._bandwidths import Bandwidths
 from dectool.comparison._ranking import Ranking, best_settings, bullet, sign_of
 from dectool.comparison._run import COSTS, REACHED, Run, from_json, to_json
 from dectool.errors import ArgumentError, DataError
@@ -46,9 +47,16 @@ class Comparison:
             metric, target, maximize, assumptions and command.
     """
 
+    _bandwidths = Bandwidths()  # without runs, so it stays empty
+
     def __init__(self, runs: Sequence[Run], about: Mapping[str, Any]) -> None:
         self.runs = tuple(runs)
         self.about = dict(about)
+
+    def _with_runs(self, runs: Sequence[Run]) -> Comparison:
+        comparison = Comparison(runs, self.about)
+        comparison._bandwidths = self._bandwidths
+        return comparison
 
     @property
     def _is_training(self) -> bool:
@@ -71,7 +79,9 @@ class Comparison:
         about = {**self.about, "assumptions": list(dict.fromkeys(notes))}
         for name in {"rounds", "links"} & other.about.keys():
             about[name] = {**other.about[name], **self.about.get(name, {})}
-        return Comparison([*self, *other], about)._with_target()
+        both = Comparison([*self, *other], about)
+        both._bandwidths = self._bandwidths | other._bandwidths
+        return both._with_target()
 
     def _with_target(self) -> Comparison:
         """Return the comparison with each training run's first record at the target."""
@@ -80,7 +90,7 @@ class Comparison:
         ranking = self.ranking()
         goal = ranking.metric, ranking.target, -1 if ranking.maximize else 1
         runs = [replace(run, reached=_run.first_reaching(run, *goal)) for run in self]
-        return Comparison(runs, self.about)
+        return self._with_runs(runs)
 
     def __str__(self) -> str:
         if not (self._is_training and any(run.records for run in self)):
@@ -147,7 +157,7 @@ class Comparison:
             if name not in known:
                 raise ArgumentError(f"no run has {column}={name!r}; available: {listing(known)}")
             runs = [run for run, value in zip(runs, values, strict=True) if value == name]
-        return Comparison(runs, self.about)
+        return self._with_runs(runs)
 
     def ranking(
         self,
@@ -175,7 +185,9 @@ class Comparison:
             target = usual if target is None else target
             maximize = self.about.get("maximize") if maximize is None else maximize
         runs = _run.with_sizes_apart(self.runs)
-        return Ranking(runs, metric or self._column(), target, baseline, maximize, self.about)
+        ranking = Ranking(runs, metric or self._column(), target, baseline, maximize, self.about)
+        ranking._bandwidths = self._bandwidths
+        return ranking
 
     def _select_best_runs(self) -> list[Run]:
         """Return the runs of each combination's best swept setting, by the default column."""
@@ -387,6 +399,11 @@ class Comparison:
             "about": self.about,
             "runs": [to_json(asdict(run)) for run in self.runs],
         }
+        if self._bandwidths.jobs:  # the logs are not saved, so their results must be
+            _ = self.ranking().verdict
+            self.ranking()._list_speedups()
+        if self._bandwidths.times:
+            content["bandwidths"] = self._bandwidths.to_json()
         text = json.dumps(content, allow_nan=False)
         with written_whole(path) as temporary:
             temporary.write_text(text, encoding="utf-8")
@@ -410,7 +427,9 @@ class Comparison:
             runs = [
                 Run(**{k: from_json(run[k]) for k in names & run.keys()}) for run in content["runs"]
             ]
-            return cls(runs, content["about"])
+            comparison = cls(runs, content["about"])
+            comparison._bandwidths = Bandwidths.from_json(content.get("bandwidths", {}))
+            return comparison
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             if isinstance(error, DataError):
                 raise

@@ -8,6 +8,7 @@ import textwrap
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from html import escape
 from statistics import median
 from typing import TYPE_CHECKING, Any, final
@@ -19,9 +20,10 @@ from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
 from dectool._utils._text import duration, format_size, format_table, listing, nearest
 from dectool.comparison import _run
+from dectool.comparison._bandwidths import Bandwidths, Speedups
 from dectool.comparison._run import CONTROL, Run
 from dectool.comparison._significance import NOISE, UNKNOWN, WORSE, judge, select_finite, welch
-from dectool.comparison._verdict import UNCLEAR, Judge, Verdict, has_learned
+from dectool.comparison._verdict import UNCLEAR, Judge, has_learned
 from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
@@ -105,9 +107,10 @@ class Ranking:
         baseline: Name of the baseline.
         target: The value to reach.
         decision: "switch", "do not switch" or "cannot tell"; the last also if networks disagree.
-        verdict: The decision in words, with its reason, what limits it and what to run next.
         notes: What limits the conclusions.
     """
+
+    _bandwidths = Bandwidths()
 
     def __init__(
         self,
@@ -142,21 +145,34 @@ class Ranking:
 
         self._rows = sorted(map(self._standing, best), key=order)
         self.notes = [*self._definitions(), *self._caveats(), *_failures(runs)]
-        verdicts = self._judge(about or {}) if runs[0].training else {}
-        decisions = {one.decision for one in verdicts.values()}
+        self._judges = self._create_judges(about or {}) if runs[0].training else {}
+        decisions = {judge.decide().decision for judge in self._judges.values()}
         self.decision = decisions.pop() if len(decisions) == 1 else UNCLEAR
-        named = len(verdicts) > 1
-        self.verdict = "\n".join(f"[{k}] " * named + str(one) for k, one in verdicts.items())
 
-    def _judge(self, about: Mapping[str, Any]) -> dict[str, Verdict]:
-        """Return the verdict of each network and compute model that has the baseline."""
-        verdicts, names = {}, _run.distinguishing(self._runs)
+    @cached_property
+    def verdict(self) -> str:
+        """The decision in words, with its reason, what limits it and what to run next."""
+        # Lazy, since it times runs at other bandwidths.
+        named = len(self._judges) > 1
+        lines = (f"[{k}] " * named + str(judge.explain()) for k, judge in self._judges.items())
+        return "\n".join(lines)
+
+    def _list_speedups(self) -> dict[str, Speedups]:
+        """Return the speedups against bandwidth of each place whose runs can be timed again."""
+        curves = {name: judge.list_speedups() for name, judge in self._judges.items()}
+        return {
+            name: speedups for name, speedups in curves.items() if any(speedups.curves.values())
+        }
+
+    def _create_judges(self, about: Mapping[str, Any]) -> dict[str, Judge]:
+        """Return the judge of each network and compute model that has the baseline."""
+        judges, names = {}, _run.distinguishing(self._runs)
         for base in (one for one in self if one.final_verdict == "baseline"):
             place = base.network, base.compute
             others = [s for s in self if (s.network, s.compute) == place and s is not base]
             name = ", ".join(getattr(base, one) for one in names)
-            verdicts[name] = Judge(self, base, others, about).decide()
-        return verdicts
+            judges[name] = Judge(self, base, others, about)
+        return judges
 
     def _has_learned(self, runs: Sequence[Run]) -> bool:
         return not runs[0].training or has_learned(runs, self.metric, self._sign)

@@ -16,6 +16,7 @@ import numpy as np
 from dectool._display._html import format_cell, format_html_table
 from dectool._utils._optional import require
 from dectool._utils._text import duration, format_size
+from dectool.comparison._bandwidths import state_assumption
 from dectool.comparison._ranking import Ranking
 from dectool.comparison._run import (
     COSTS,
@@ -157,7 +158,7 @@ def _choose_costs(comparison: Comparison) -> list[str]:
 
 
 def _figures(comparison: Comparison, ranking: Ranking) -> Iterator[str]:
-    from dectool.plotting._studies import draw_step_times
+    from dectool.plotting._studies import draw_speedups, draw_step_times
 
     metric, first = ranking.metric, comparison.runs[0]
 
@@ -176,6 +177,14 @@ def _figures(comparison: Comparison, ranking: Ranking) -> Iterator[str]:
     if times := _split_step_times(comparison, ranking):
         caption = "Time of a step. Communication is exposed where no computation hides it."
         yield _figure(partial(draw_step_times, times), caption, min(8.0, 1.3 + 0.4 * len(times)))
+    places = ranking._list_speedups()
+    for place, (baseline, rate, curves, doubt) in places.items():
+        caption = (
+            f"Speedup to the target against bandwidth{f' ({place})' * (len(places) > 1)}. Each "
+            "point is the same runs, timed again from their logs"
+            f"{f', {state_assumption(doubt)}' if doubt else ''}."
+        )
+        yield _figure(partial(draw_speedups, curves, rate, baseline), caption)
     for name in dict.fromkeys(name for run in comparison for name in run.settings):
         caption = f"Final {_name_metric(first, metric)} for each value of {name}."
         yield _figure(spell_axis(partial(comparison.plot_sweep, name, metric), metric), caption)

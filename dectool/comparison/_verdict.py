@@ -10,12 +10,14 @@ from __future__ import annotations
 import math
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from dectool._utils._text import digits, duration
+from dectool._utils._text import duration
 from dectool.comparison import _run
+from dectool.comparison._bandwidths import NoLogError, Speedups, format_bits, state_assumption
 from dectool.comparison._run import CONTROL, Run
 from dectool.comparison._significance import BETTER, LEVEL, NOISE, UNKNOWN, welch
 
@@ -80,6 +82,13 @@ class Judge:
         self._others = [one for one in others if one.strategy != CONTROL]
         self._name, self._seeds = _describe(base), len(base.runs)
         self._goal = f"{ranking._title} {ranking.target:.4g}"
+        self._best: Standing | None = None  # the strategy that the decision is about
+
+    def explain(self) -> Verdict:
+        """Return the verdict with the bandwidth at which it changes, which may take a while."""
+        verdict = self.decide()
+        crossing = self._best and self._find_crossing(self._best)
+        return verdict._replace(caveats=[*verdict.caveats, crossing]) if crossing else verdict
 
     def decide(self) -> Verdict:
         """Return the verdict."""
@@ -108,6 +117,7 @@ class Judge:
             verdict = self._judge_faster(best := proven or best)
         else:
             verdict = self._judge_slower(best)
+        self._best = best
         return verdict._replace(caveats=[*self._list_caveats(best)])
 
     def _count_settings(self, one: Standing) -> int:
@@ -261,8 +271,6 @@ class Judge:
         controls = (one for one in self._ranking if one.strategy == CONTROL)
         if any(one.time_to_target <= best.time_to_target < math.inf for one in controls):
             yield "Training without any communication reaches the target as soon."
-        if crossing := self._find_crossing(best):
-            yield crossing
 
     # -- other bandwidths --------------------------------------------------------------------------
 
@@ -270,8 +278,8 @@ class Judge:
         given = self._about.get("links", {}).get(one.network)
         return given and Links(*given)
 
-    def _retime(self, one: Standing, links: Links) -> Any:
-        """Return the time to the target [s] if bytes take each of ``_FACTORS`` longer."""
+    def _estimate_times(self, one: Standing, links: Links) -> Any:
+        """Estimate the time to the target [s] if bytes take each of ``_FACTORS`` longer."""
         exposed, computing = one.exposed * one.time, (1 - one.exposed) * one.time
         sending = one.bytes / links.ranks * links.per_byte
         if not links.is_flat:  # most bytes stay within nodes
@@ -284,22 +292,48 @@ class Judge:
 
     def _find_crossing(self, one: Standing) -> str:
         """Return at which bandwidth the winner changes, if the steps to the target stay."""
+        if math.isinf(one.time_to_target):
+            return ""
+        bandwidths = self._ranking._bandwidths
+        try:
+            factor = bandwidths.find_crossing(self._ranking, one, self._base)
+        except NoLogError:
+            return self._estimate_crossing(one)
+        if factor is None:
+            return ""
+        winner = self._name if one.time_to_target < self._base.time_to_target else _describe(one)
+        doubt = bandwidths.find_doubt([one, self._base])
+        basis = f", {state_assumption(doubt)}" if doubt else ""
+        return f"On {bandwidths.describe(one.network, factor)}, {winner} would win{basis}."
+
+    def list_speedups(self) -> Speedups:
+        """Return the speedup against bandwidth of each strategy that reaches the target."""
+        ranking = self._ranking
+        bandwidths = ranking._bandwidths
+        curves: dict[str, dict[float, float]] = {}
+        order = [*dict.fromkeys(run.algorithm for run in ranking._runs)]
+        for other in sorted(self._others, key=lambda other: order.index(other.strategy)):
+            curves[_describe(other)] = {}
+            if math.isfinite(other.time_to_target) and other.speedup > 0.0:
+                with suppress(NoLogError):
+                    curves[_describe(other)] = bandwidths.list_speedups(ranking, other, self._base)
+        doubt = bandwidths.find_doubt([self._base, *self._others])
+        return Speedups(self._name, bandwidths.rates.get(self._base.network), curves, doubt)
+
+    def _estimate_crossing(self, one: Standing) -> str:
+        """Do :meth:`_find_crossing` for runs without logs, from their bytes and exposed time."""
         links, timed = self._get_links(one), self._about.get("timed", ())
-        if not links or math.isinf(one.time_to_target):
+        if not links or one.strategy in timed or self._base.strategy in timed:
             return ""
-        if one.strategy in timed or self._base.strategy in timed:
-            return ""
-        wins = self._retime(one, links) < self._retime(self._base, links)
+        wins = self._estimate_times(one, links) < self._estimate_times(self._base, links)
         here = len(_FACTORS) // 2
         if not (links.per_byte and len(changes := np.flatnonzero(wins != wins[here]))):
             return ""
         factor = float(_FACTORS[changes[abs(changes - here).argmin()]])
         where = f"links {max(factor, 1 / factor):.2g} times as {'slow' if factor > 1 else 'fast'}"
         if links.is_flat:
-            rate = 8 / links.per_byte / factor
-            unit, scale = ("Gbit/s", 1e9) if rate >= 1e9 else ("Mbit/s", 1e6)
-            rounded = digits(float(f"{rate / scale:.2g}"))
-            where = f"links {'below' if factor > 1 else 'above'} {rounded} {unit}"
+            rate = format_bits(1 / links.per_byte / factor, 2)
+            where = f"links {'below' if factor > 1 else 'above'} {rate}"
         winner = self._name if wins[here] else _describe(one)
         return f"On {where}, {winner} would win (estimated from the same runs)."
 

@@ -16,10 +16,11 @@ from dectool._display._html import display, panel, picture_of
 from dectool._display._progress import progress_bar
 from dectool._io._archive import read_archive, write_archive
 from dectool.communicator import Communicator
+from dectool.communicator._timeline import Number
 from dectool.communicator.operations._site import find_loop
 from dectool.errors import ArgumentError
 from dectool.optim._checkpoint._together import LiveRanks
-from dectool.optim._params._timing import costs_of
+from dectool.optim._params._timing import Recorded, costs_of
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -91,6 +92,7 @@ class Record:
         self._name = name
         self._step = 0
         self._rows: list[_Row] = []
+        self._stamps: list[tuple[Number, Number]] = []  # of the rows, for a study to time again
         self._names: dict[str, None] = {}
         self._previous: list[str] = []
         self._initial: dict[str, float] = {}
@@ -135,7 +137,8 @@ class Record:
         if self._step % self._every == 0:
             means = self._pending()
             if not self._is_dry:
-                self._rows.append(self._row(self._step, self._spent().tolist(), means))
+                self._stamps.append(spent := self._costs.spent()[:2])
+                self._rows.append(self._row(self._step, self._total(spent).tolist(), means))
             self._advance(self._step, ", ".join(f"{k} {mean:.4g}" for k, mean in means.items()))
             self._sums = {}
             self._latest = {}
@@ -226,7 +229,10 @@ class Record:
 
     def _spent(self) -> _Array:
         """Return time [s] and bytes sent, including those before a resume."""
-        return self._offset + np.array(self._costs.spent()[:2], np.float64)
+        return self._total(self._costs.spent()[:2])
+
+    def _total(self, spent: tuple[Number, Number]) -> _Array:
+        return self._offset + np.array(spent, np.float64)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's records, for a checkpoint."""
@@ -251,6 +257,8 @@ class Record:
         self._latest = dict(state.get("latest", {}))
         self._dry_calls = state.get("dry_calls", 0)
         self._is_loaded = True
+        if (on_read := self._comm._clock.on_read) is not None:
+            on_read("the times of a saved Record")
         self._offset += np.array(state["spent"]) - self._spent()
 
     def curves(self) -> Curves:
@@ -260,14 +268,18 @@ class Record:
         ranks are left out, and the records of a restarted rank are aligned with the last ones.
         """
         self._bar.close()
-        spent = self._spent().tolist()
-        values, logged = self._comm._among_survivors("Record.curves", partial(self._gather, spent))
-        return Curves(values, self._name, logged)
+        gather = partial(self._gather, self._costs.spent()[:2])
+        values, logged, stamps = self._comm._among_survivors("Record.curves", gather)
+        curves = Curves(values, self._name, logged)
+        if (timings := self._costs.timings) is not None:
+            steps = sum(timing.steps for timing in timings)
+            self._costs.recorded.append(Recorded(curves, stamps, steps))
+        return curves
 
     def _gather(
-        self, spent: Sequence[float], members: Communicator, ranks: Sequence[int]
-    ) -> tuple[dict[str, _Array], dict[str, _Mask]]:
-        """Return each column's values, shape (ranks, records), and where they were logged."""
+        self, spent: tuple[Number, Number], members: Communicator, ranks: Sequence[int]
+    ) -> tuple[dict[str, _Array], dict[str, _Mask], list[tuple[Number, Number]]]:
+        """Return the columns, shape (ranks, records), where they were logged, and own stamps."""
         ends = bool(self._initial), bool(self._latest.keys() - self._sums.keys())
         summary = _LogSummary(self._is_late, len(self._rows), ends, [*self._names])
         gathered = LiveRanks(members, ranks).gather(summary)
@@ -279,13 +291,14 @@ class Record:
         names = list(dict.fromkeys(name for log in logs.values() for name in log.names))
         skipped = max(0, len(self._rows) - length) if self._is_late else 0
         rows = self._rows[skipped : skipped + length]
+        stamps = [(0.0, 0.0)] * has_initial + self._stamps[:length] + [spent] * has_final
         # An evaluation before the first step, or after the last whole record, gets its own.
         if has_initial:
             length += 1
             rows = [self._row(0, [0.0, 0.0], self._initial)] * (not self._is_late) + rows
         if has_final:
             length += 1
-            rows = [*rows, self._row(self._step, spent, self._pending())]
+            rows = [*rows, self._row(self._step, self._total(spent).tolist(), self._pending())]
         columns = [*_COSTS, *names]
         own = np.full((2, length, len(columns)), np.nan)  # values, and 1 where there is one
         places = [columns.index(name) for name in (*_COSTS, *self._names)]
@@ -297,7 +310,8 @@ class Record:
         table[list(ranks)] = members.allgather(own)
         values, logged = np.moveaxis(table, (1, 3), (0, 1))
         np.copyto(values[0], values[0, reference], where=logged[0] == 1.0)
-        return dict(zip(columns, values, strict=True)), dict(zip(columns, logged == 1, strict=True))
+        masks = dict(zip(columns, logged == 1, strict=True))
+        return dict(zip(columns, values, strict=True)), masks, stamps
 
 
 @final

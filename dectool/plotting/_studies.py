@@ -163,6 +163,41 @@ def draw_step_times(times: Mapping[str, tuple[float, float]], axes: Axes) -> Non
     axes.figure.legend(loc="outside lower right", ncols=2, frameon=False, fontsize="small")
 
 
+def draw_speedups(
+    curves: Mapping[str, Mapping[float, float]], rate: float | None, baseline: str, axes: Axes
+) -> None:
+    """Draw each strategy's speedup by the factor that divides the network's bandwidth.
+
+    The axis has the bandwidth if the network has one ``rate`` [byte/s], else multiples of its own.
+    """
+    from matplotlib.ticker import EngFormatter, LogLocator, NullFormatter
+
+    here = 1.0 if rate is None else 8 * rate
+    # Strategies without a curve keep their place, so that colors are those of the other figures.
+    key = _Legend(axes, {(name, ""): {} for name in (baseline, *curves)}, {})
+    axes.axhline(1.0, **{**key.look((baseline, "")), "marker": ""})
+    for name, speedups in filter(lambda item: item[1], curves.items()):
+        look = key.look((name, ""))
+        along = [here / factor for factor in speedups]
+        axes.plot(along, [*speedups.values()], **{**look, "marker": look["marker"] or "."})
+    axes.axvline(here, color=INK, linewidth=0.6, zorder=1)
+    place: dict[str, Any] = {"xycoords": ("data", "axes fraction"), "va": "top"}
+    axes.annotate(" this network", (here, 0.98), color=INK, fontsize="small", **place)
+    axes.set(xscale="log", yscale="log", ylabel="speedup to the target")
+    if rate is None:
+        axes.set_xlabel("bandwidth, as a multiple of this network's")
+        axes.xaxis.set_major_formatter("{x:g}")
+    else:
+        axes.set_xlabel("bandwidth [bit/s]")
+        axes.xaxis.set_major_formatter(EngFormatter())
+    axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+    axes.yaxis.set_major_formatter("{x:g}")
+    axes.yaxis.set_minor_formatter(NullFormatter())
+    if (limits := axes.get_ylim())[1] < 4 * limits[0]:  # too few ticks
+        axes.set_yscale("linear")
+    key.draw()
+
+
 def _ys(line: Any) -> list[float]:
     return [value for value in line.get_xydata()[:, 1].tolist() if np.isfinite(value)]
 

@@ -16,13 +16,14 @@ from dataclasses import dataclass, replace
 from functools import partial
 from importlib import metadata
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import cloudpickle
 
 from dectool._display._progress import _in_notebook, progress_bar
 from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.studies._executor import on_executor
+from dectool._experiments.studies._families import Families, Retiming
 from dectool._experiments.studies._fingerprint import fingerprint, move_path
 from dectool._io._atomic import written_whole
 from dectool._utils._cores import simulation_cores
@@ -49,11 +50,13 @@ class Trial(NamedTuple):
         job: Takes the run's empty directory, or ``None`` if nothing is stored. The code and the
             values that it refers to are the key under which its outcome is stored.
         detail: What tells it from other runs with the same names, for the name of its directory.
+        retiming: Set if it may be timed from another run's log. It is then not stored itself.
     """
 
     run: Run
     job: Callable[[Path | None], Outcome]
     detail: str = ""
+    retiming: Retiming | None = None
 
 
 @dataclass(frozen=True)
@@ -106,33 +109,54 @@ class Execution:
                 for trial, place in zip(trials, places, strict=True)
             ]
             digests: dict[str, str] = {}
-            reasons = Counter[str]()
+            reasons: dict[int, str] = {}
+            families = Families(trials)
             for number, place in enumerate(places):
                 if isinstance(stored := place and _load(place, digests), Mapping):
                     runs[number] = finish(names[number], stored)
+                    families.add(number, stored, names[number].directory)
                 elif isinstance(stored, str):
-                    reasons[stored] += 1
-            for reason, count in reasons.items() if self.progress else ():
+                    reasons[number] = stored
+            for number in reasons:
+                families.search(number, _load_namesakes(cast(Path, places[number]), digests))
+            repeated = Counter(why for k, why in reasons.items() if not families.has_source(k))
+            for reason, count in repeated.items() if self.progress else ():
                 runs_are = "1 stored run is" if count == 1 else f"{count} stored runs are"
                 print(f"{runs_are} repeated: {reason}", file=sys.stderr, flush=True)
-            missing = [number for number in range(len(trials)) if number not in runs]
-            jobs = [partial(_start, trials[number].job, places[number]) for number in missing]
             stack.enter_context(UsersTraceback())
             tell = stack.enter_context(_progress(self.progress, len(runs), trials))
             workers = workers or stack.enter_context(closing(WorkerPool("compare")))
-            for index, result in stack.enter_context(closing(self._results(jobs, parts, workers))):
-                number = missing[index]
-                try:
-                    outcome = result()
-                except Exception as error:
-                    if failed is None:
-                        raise
-                    runs[number] = failed(names[number], error)
-                else:
-                    if (place := places[number]) is not None:
-                        _save(place, outcome)
-                    runs[number] = finish(names[number], outcome)
-                tell(len(runs), runs[number], trials[number].detail)
+            while missing := [number for number in range(len(trials)) if number not in runs]:
+                turns = families.select_next(missing)
+                jobs = [
+                    partial(_start, trials[k].job, places[k]) if source is None else source.job
+                    for k, source in turns
+                ]
+                results = stack.enter_context(closing(self._results(jobs, parts, workers)))
+                for index, result in results:
+                    number, source = turns[index]
+                    detail = trials[number].detail
+                    try:
+                        outcome = result()
+                    except Exception as error:
+                        if failed is None:
+                            raise
+                        runs[number] = failed(names[number], error)
+                        families.give_up(number)
+                    else:
+                        if source is None:
+                            place = places[number]
+                            outcome = families.label(number, outcome, is_stored=bool(place))
+                            if place is not None:
+                                _save(place, outcome)
+                            families.add(number, outcome, names[number].directory)
+                        elif families.is_refused(number, outcome):
+                            continue
+                        else:
+                            names[number] = replace(names[number], directory=source.directory)
+                            detail = ", ".join(filter(None, [detail, "timed again"]))
+                        runs[number] = finish(names[number], outcome)
+                    tell(len(runs), runs[number], detail)
         return [runs[number] for number in range(len(trials))]
 
     def _results(
@@ -238,6 +262,13 @@ def _find_place(root: Path, trial: Trial) -> Path:
 def _list_namesakes(place: Path) -> Iterator[Path]:
     """Yield the results of runs with the same label, whatever their keys."""
     return place.parent.glob(f"{place.name[:-12]}{'?' * 12}/result.json")
+
+
+def _load_namesakes(place: Path, digests: dict[str, str]) -> Iterator[tuple[Outcome, str]]:
+    """Yield the valid outcome and the directory of each run with the same label."""
+    for file in sorted(_list_namesakes(place)):
+        if isinstance(stored := _load(file.parent, digests), Mapping):
+            yield stored, f"runs/{file.parent.name}"
 
 
 def digest(path: str) -> str:

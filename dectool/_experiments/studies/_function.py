@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from contextlib import nullcontext
 from dataclasses import dataclass
 from numbers import Integral, Real
 from pathlib import Path
@@ -15,14 +16,18 @@ import torch
 from dectool import optim
 from dectool._experiments.studies._execution import Outcome
 from dectool._experiments.studies._logs import RankLog, curves_of, records_of, since_start
+from dectool._experiments.studies._retiming import Stamps, evaluate_tapes, store_timing
 from dectool._experiments.studies._training import Trainable
 from dectool._runtime._run import run
 from dectool.backends._jobs._forkserver import preload_libraries
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.communicator import Communicator
+from dectool.communicator._timeline import Tape
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError
 from dectool.optim._params._timing import Spent, costs_of
+from dectool.sim.retiming._log import logging_run
+from dectool.sim.retiming._recording import LoggingClock
 
 
 @final
@@ -56,21 +61,48 @@ class TrainingFunction(Trainable):
         threads = torch.get_num_threads()
         torch.set_num_threads(1)
         try:
-            result = run(_follow, args=(self.train, strategy, dict(values)), **settings)
+            is_logged = settings.get("backend", "sim") == "sim"
+            with logging_run(has_processes=False) if is_logged else nullcontext() as log:
+                result = run(_follow, args=(self.train, strategy, dict(values)), **settings)
         finally:
             torch.set_num_threads(threads)
         ranks = [one for one in result.values if one is not None]
         logs = [log for log, _ in ranks]
         curves = next((curves for _, curves in ranks if curves is not None), None)
         if curves is None and any(log.values for log in logs):
-            return {"records": records_of(curves_of(logs, ""))}
-        if curves is None or not len(curves):
+            records = records_of(curves_of(logs, ""))
+        elif curves is not None and len(curves):
+            records = _with_marks(records_of(curves), logs)
+        else:
             which = "any rank" + " that never crashed" * (len(ranks) < len(result.values))
             raise ArgumentError(
                 f"train returned no losses on {which}; return record.curves() of an optim.Record, "
                 "or yield the loss after each step"
             )
-        return {"records": _with_marks(records_of(curves), logs)}
+        if log is None:
+            return {"records": records}
+        tapes = {rank: own.tape for rank, own in enumerate(logs) if own.tape is not None}
+        marks = np.array([len(own.marks) for own in logs])
+        timing = store_timing(log, tapes, settings)
+        return {"records": records, "timing": timing, "marks": marks, "recorded": bool(curves)}
+
+    @staticmethod
+    def retime(
+        outcome: Outcome, settings: Mapping[str, Any], known: Stamps | None = None
+    ) -> Outcome:
+        """Return an outcome with the time, bytes and exposed communication of other settings."""
+        records = outcome["records"]
+        outputs = evaluate_tapes(outcome, settings, known)
+        parts = [np.split(own, [3 * n]) for own, n in zip(outputs, outcome["marks"], strict=True)]
+        steps = {"": dict.fromkeys(map(int, records["step"]), 0.0)}
+        logs = [RankLog(marks.reshape(-1, 3), steps) for marks, _ in parts]
+        if outcome["recorded"]:
+            time, sent = np.array([rows.reshape(-1, 2).T for _, rows in parts]).swapaxes(0, 1)
+            totals = {"step": records["step"], "time": time.max(axis=0), "bytes": sent.sum(axis=0)}
+            costs = _with_marks(totals, logs)
+        else:
+            costs = records_of(curves_of(logs, ""))
+        return {**outcome, "records": {**records, **{name: costs[name] for name in COSTS[1:]}}}
 
 
 def _with_marks(records: dict[str, Any], logs: list[RankLog]) -> dict[str, Any]:
@@ -122,7 +154,31 @@ def _follow(
     for step, metrics in pairs:
         for name, value in metrics.items():
             logged.setdefault(name, {})[max(0, int(step))] = value
-    return None if is_late else (RankLog(np.array(marks(), np.float64), logged, first), curves)
+    if is_late:
+        return None
+    tape = _export_tape(comm, marks(), result, first)
+    return RankLog(np.array(marks(), np.float64), logged, first, tape), curves
+
+
+def _export_tape(comm: Communicator, marks: list[Spent], result: Any, first: int) -> Tape | None:
+    """Return the tape of a rank's marks and records, if the run is logged."""
+    clock = comm._clock
+    if not isinstance(clock, LoggingClock) or clock.timeline is None:
+        return None
+    costs = costs_of(comm)
+    numbers = [number for mark in marks for number in mark]
+    if first:
+        clock.log.refuse("it has resumed")
+    if costs.recorded:
+        # They have the times, so nothing may follow but to return them.
+        curves, rows, steps = costs.recorded[0]
+        is_last = len(costs.recorded) == 1 and steps == sum(t.steps for t in costs.timings or ())
+        if not (is_last and (result is None or result is curves)):
+            clock.log.refuse("the function goes on after record.curves(), which has the times")
+        numbers += [number for row in rows for number in row]
+    elif isinstance(result, optim.Curves):
+        clock.log.refuse("the function returns curves that no Record has made")
+    return clock.timeline.export(numbers)
 
 
 def _by_step(result: Any, steps: int, skipped: int) -> Iterable[tuple[Any, Any]]:

@@ -10,6 +10,7 @@ import numpy as np
 from dectool.comparison._run import COSTS
 
 if TYPE_CHECKING:
+    from dectool.communicator._timeline import Tape
     from dectool.optim import Curves
 
 
@@ -21,11 +22,14 @@ class RankLog(NamedTuple):
             each step; shape (steps + 1, 3).
         values: The values of each metric, by the number of steps taken.
         first: The steps before the first mark, in a run that has resumed.
+        tape: If the run is logged, how the marks, flattened, follow from the rank's stamps. The
+            time and bytes of each record of an ``optim.Record`` come after them.
     """
 
     marks: Any
     values: Mapping[str, Mapping[int, float]]
     first: int = 0
+    tape: Tape | None = None
 
 
 def since_start(logs: Sequence[RankLog]) -> list[Any]:

@@ -6,9 +6,9 @@ import abc
 import itertools
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -19,13 +19,19 @@ import numpy as np
 from dectool import optim
 from dectool._experiments.studies._arguments import format_swept
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
-from dectool._utils._text import nearest
+from dectool._experiments.studies._families import Retiming
+from dectool._experiments.studies._retiming import Stamps, find_obstacle
+from dectool._utils._text import duration, listing, nearest
 from dectool.algorithms import State
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.comparison import Comparison, Run, _run
+from dectool.comparison._bandwidths import Bandwidths
+from dectool.comparison._ranking import best_settings, sign_of
 from dectool.errors import ArgumentError, DectoolError
 from dectool.optim._traits import ASYNCHRONY, OTHER
 from dectool.optim.strategies._from_algorithm import as_strategy
+from dectool.sim.retiming._bandwidth import get_bandwidth, slow_down
+from dectool.sim.retiming._replay import NeedsNewRun
 
 _HELD_OUT = re.compile(r"val|test|held", re.IGNORECASE)
 
@@ -66,6 +72,22 @@ class Trainable(abc.ABC):
 
         Returns:
             The "records", and any "warnings", one per line.
+        """
+
+    @staticmethod
+    @abc.abstractmethod
+    def retime(
+        outcome: Outcome, settings: Mapping[str, Any], known: Stamps | None = None
+    ) -> Outcome:
+        """Return the outcome that :meth:`run` would have with another network or compute model.
+
+        Args:
+            outcome: That of a run, which may be a stored one. Its doubt is not checked.
+            settings: Arguments of :func:`dectool.run`.
+            known: Earlier replays, to which this one is added.
+
+        Raises:
+            NeedsNewRun: The run cannot be timed again with these settings.
         """
 
 
@@ -116,6 +138,10 @@ def _measure(job: Callable[[Path | None], Outcome], directory: Path | None) -> O
     raise ArgumentError("train did not use its second argument, the strategy; wrap the optimizer")
 
 
+def _read_records(outcome: Outcome) -> Mapping[str, Any]:
+    return {"records": outcome["records"]}
+
+
 @dataclass
 class Study:
     """Trains with each strategy in each place, once per seed.
@@ -130,6 +156,7 @@ class Study:
         keep_going: Whether a run may fail, as long as one does not.
         steps: The value of the trainer's ``steps``, if it takes that.
         equal_time: Whether ``steps`` is that of the baseline, whose time the others get.
+        find_timed_metric: Returns the name of a metric of an outcome that depends on the clock.
     """
 
     trainer: Trainable
@@ -137,12 +164,11 @@ class Study:
     seeds: Sequence[int]
     execution: Execution
     metrics: Sequence[str] = ()
-    read: Callable[[Outcome], Mapping[str, Any]] = field(
-        default=lambda x: {"records": x["records"]}
-    )
+    read: Callable[[Outcome], Mapping[str, Any]] = _read_records
     keep_going: bool = True
     steps: int | None = None
     equal_time: bool = False
+    find_timed_metric: Callable[[Outcome], str] | None = None
 
     def _trial(
         self, entry: StrategyEntry, place: RunEnvironment, seed: int, steps: int | None = None
@@ -157,12 +183,55 @@ class Study:
         run = Run(entry.name, *names, seed, "", settings=swept, training=True)
         detail = "" if self.steps is None else f"steps={values['steps']}"
         strategy = self.trainer.select_strategy(entry, settings.get("backend"))
-        return Trial(run, partial(self.trainer.run, strategy, values, settings), detail)
+        retiming = None
+        if settings.get("backend", "sim") in ("sim", "sim-processes"):
+            shared = {k: v for k, v in settings.items() if k not in ("network", "compute")}
+            retiming = Retiming(
+                (self.trainer, strategy, values, shared),
+                lambda outcome: find_obstacle(outcome, settings) or self._find_doubt(outcome),
+                partial(_try_retiming, self.trainer.retime, _select_models(settings)),
+            )
+        return Trial(run, partial(self.trainer.run, strategy, values, settings), detail, retiming)
+
+    def _find_doubt(self, outcome: Outcome) -> str:
+        """Return why the values of a run with a log may differ on another network, or nothing."""
+        if doubt := outcome["timing"]["doubt"]:
+            return str(doubt)
+        metric = self.find_timed_metric and self.find_timed_metric(outcome)
+        return f"the metric {metric} is printed where the clock has a say" if metric else ""
+
+    def retime(self, outcome: Outcome, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the records of a stored run on the "network" and "compute" of some settings.
+
+        Bytes are not scaled, and a doubt about the run is not checked.
+
+        Raises:
+            NeedsNewRun: The run cannot be timed again with these settings.
+        """
+        records: Mapping[str, Any] = self.read(self.trainer.retime(outcome, settings))["records"]
+        return records
+
+    def _collect_bandwidths(
+        self, finished: Sequence[tuple[Run, Outcome]], places: Sequence[RunEnvironment]
+    ) -> Bandwidths:
+        """Return what times the runs at other bandwidths."""
+        bandwidths = Bandwidths()
+        models = {place.names[1:]: _select_models(place.settings) for place in places}
+        known: Stamps = {}
+        for run, outcome in finished:
+            settings = models[run.network, run.compute]
+            network = settings["network"]
+            if slow_down(network, 1.0) and not find_obstacle(outcome, settings):
+                retime = partial(self.trainer.retime, outcome, known=known)
+                job = partial(_time_slower, retime, self.read, settings)
+                bandwidths.add(run, job, self._find_doubt(outcome))
+                bandwidths.rates[run.network] = get_bandwidth(network)
+        return bandwidths
 
     def model_bytes(self, place: RunEnvironment) -> int:
         """Return the size of the trained parameters [byte], from the start of one run."""
         entry = StrategyEntry("model size", _Measure(), self.entries[0].values)
-        run, job, _ = self._trial(entry, place, 0)
+        run, job, *_ = self._trial(entry, place, 0)
         found: list[int] = []
 
         def finish(run: Run, outcome: Outcome) -> Run:
@@ -182,6 +251,7 @@ class Study:
         """
         scales = {place.names[1:]: place.scale for place in places}
         errors, warnings, unseen = list[Exception](), dict[str, None](), list(self.metrics)
+        outcomes: dict[int, Outcome] = {}  # by the id of the run
 
         def finish(run: Run, outcome: Outcome) -> Run:
             run = replace(run, **self.read(outcome))
@@ -193,6 +263,7 @@ class Study:
             unseen[:] = [name for name in unseen if name not in records]
             if unseen and run.status == "completed":
                 raise ArgumentError(_lacks(run, unseen[0]))
+            outcomes[id(run)] = outcome
             return run
 
         def failed(run: Run, error: Exception) -> Run:
@@ -218,21 +289,28 @@ class Study:
             return [done[key] for key in trials]
 
         with closing(self.trainer.create_workers(places[0].settings)) as workers:
-            steps = self._equalize(train(self.seeds[:1], {}), places) if self.equal_time else {}
-            runs = train(self.seeds, steps)
+            probes = train(self.seeds[:1], {}) if self.equal_time else []
+            runs = train(self.seeds, self._equalize(probes, places) if probes else {})
         if all(run.status == "failed" for run in runs):
             errors[0].add_note(f"all {len(runs)} runs have failed")
             raise errors[0]
         first = {key: k for k, key in enumerate(dict.fromkeys(run.key for run in runs))}
         runs.sort(key=lambda run: first[run.key])
+        finished = [(run, outcomes[id(run)]) for run in runs if id(run) in outcomes]
+        metric = self._choose_metric(runs)
+        notes = [*_describe_retiming(finished)]
+        if any(all(probe is not run for run in runs) for probe in probes):
+            notes += _describe_probes(probes, metric, sign_of(metric, about.get("maximize")))
         about = {
             **about,
             "problem": self.trainer.name,
-            "metric": self._choose_metric(runs),
-            "assumptions": [*about.get("assumptions", ()), *_one_per_kind(warnings)],
+            "metric": metric,
+            "assumptions": [*about.get("assumptions", ()), *notes, *_one_per_kind(warnings)],
             **_describe_strategies(self.entries, any(p.settings.get("faults") for p in places)),
         }
-        return Comparison(runs, about)._with_target()
+        comparison = Comparison(runs, about)
+        comparison._bandwidths = self._collect_bandwidths(finished, places)
+        return comparison._with_target()
 
     def _choose_metric(self, runs: Sequence[Run]) -> str:
         names = (name for run in runs for name in run.records or () if name not in _run.COSTS)
@@ -268,6 +346,63 @@ class Study:
                     count, taken = _fit_steps(run, budget, length, metric), _run.final(run, "step")
                     found[run.key] = _convert_steps(count, taken, self.steps or 1)
         return found
+
+
+def _select_models(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of :func:`dectool.run` that a replay reads."""
+    return {name: settings.get(name) for name in ("network", "compute", "ranks_per_node")}
+
+
+def _try_retiming(
+    retime: Callable[..., Outcome], settings: Mapping[str, Any], outcome: Outcome
+) -> Outcome:
+    try:
+        return {**retime(outcome, settings), "trained_again": "", "is_retimed": True}
+    except NeedsNewRun as error:
+        return {"obstacle": str(error)}
+
+
+def _time_slower(
+    retime: Callable[..., Outcome],
+    read: Callable[[Outcome], Mapping[str, Any]],
+    settings: Mapping[str, Any],
+    factor: float,
+) -> Any:
+    """Return a run's column "time" [s] if its network's bandwidth is divided by a factor."""
+    network = slow_down(settings["network"], factor)
+    return read(retime({**settings, "network": network}))["records"]["time"]
+
+
+def _describe_retiming(finished: Sequence[tuple[Run, Outcome]]) -> Iterator[str]:
+    """Yield notes on the runs that were timed from another's log, and those that could not be."""
+    if retimed := [run for run, outcome in finished if outcome.get("is_retimed")]:
+        printed = " Their output is that of the run that trained." * any(r.output for r in retimed)
+        yield (
+            f"Timed again from the log of a run on another network or compute model: "
+            f"{len(retimed)} of {len(finished)} runs.{printed}"
+        )
+    strategies: dict[str, dict[str, None]] = {}
+    for run, outcome in finished:
+        if reason := outcome.get("trained_again"):
+            strategies.setdefault(reason, {})[run.algorithm] = None
+    for reason, names in strategies.items():
+        yield f"Trained again, not timed from a log: {listing([*names])}, since {reason}."
+
+
+def _describe_probes(probes: Sequence[Run], metric: str, sign: int) -> Iterator[str]:
+    """Yield for each place the results of the runs that have measured the strategies' pace."""
+    results: dict[str, list[str]] = {}
+    names = [name for name in _run.distinguishing(probes) if name != "topology"]
+    for (run,) in best_settings(probes, metric, sign):
+        if run.status == "completed" and math.isfinite(value := _run.final(run, metric)):
+            place = "".join(f" on {getattr(run, name)}" for name in names)
+            result = f"{run.algorithm} {value:.4g} after {duration(_run.final(run, 'time'))}"
+            results.setdefault(place, []).append(result)
+    for place, texts in results.items():
+        yield (
+            f"With equal steps{place}, the final {_run.spell(metric)} of seed {probes[0].seed} "
+            f"is: {'; '.join(texts)}."
+        )
 
 
 def _describe_strategies(entries: Sequence[StrategyEntry], faults: bool) -> dict[str, Any]:

@@ -56,6 +56,9 @@ class Clock(abc.ABC):
     timeline: Timeline | None = None
     """What supplies the values of :meth:`stamp` later, on a clock that defers them."""
 
+    on_read: Callable[[str], None] | None = None
+    """Is told what a program reads that depends on the network, if the run is logged."""
+
     def __init__(self, seed: int, rank: int) -> None:
         self.seed = seed
         self._me = rank
@@ -77,6 +80,10 @@ class Clock(abc.ABC):
     @abc.abstractmethod
     def compute(self, flops: float | None) -> None:
         """Advance by one computation, according to the run's compute model."""
+
+    def elapse_share(self, drawn: Any, share: float) -> None:
+        """Advance by a share of the seconds that :meth:`draw` has returned."""
+        self.elapse(drawn * share)
 
     def draw(self, flops: float | None) -> Any:
         """Return the seconds of one modeled computation, whose time passes by :meth:`elapse`.

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, cast, final
 from dectool._utils._script_patches import CLOCKS
 from dectool.communicator import _stop
 from dectool.errors import ArgumentError
+from dectool.integrations.script import _readings
 from dectool.integrations.script._lines import package
 from dectool.sim.processes._stopwatch import Stopwatch
 
@@ -98,6 +99,8 @@ class ScriptClock:
 
     def read(self) -> float:
         """Return the time since the start [s]."""
+        if _readings.active is not None:
+            _readings.active.note_reading()
         if not self.is_programs_thread():
             return self.peek()
         self.settle()
@@ -120,6 +123,8 @@ class ScriptClock:
             return
         self.settle()
         place = (caller.f_code, caller.f_lasti) if caller else (None, 0)
+        if _readings.active is not None:
+            _readings.active.note_sleep(*place)
         if caller and self._sleep == (*place, self.clock.latest) and _has_helpers():
             with self.stopwatch.paused():  # it may be polling for their result
                 _real["sleep"](min(seconds, _MAX_REAL_SLEEP))

@@ -139,7 +139,11 @@ class CurveRecorder:
         numbered = enumerate(self._losses, self._first + 1)
         losses = {k: float(loss) for k, loss in numbered if loss is not None}
         marks = np.array(self._marks, np.float64)
-        return RankLog(marks, {"loss": losses} if losses else {}, self._first)
+        timeline = self._rank.comm._clock.timeline
+        tape = None
+        if timeline is not None and timeline.keeps_tape:
+            tape = timeline.export(number for mark in self._marks for number in mark)
+        return RankLog(marks, {"loss": losses} if losses else {}, self._first, tape)
 
     def output(self) -> dict[int, str]:
         """Return what was printed, by the number of steps taken until then."""

@@ -107,6 +107,7 @@ class Observed(NamedTuple):
         models: By rank, the digests of the models: its own, and in an elastic run everyone's.
         step_count: Its steps, with those of a loaded checkpoint, if ranks must have equal counts.
         trial: In a run of a check, its record.
+        readings: In a simulated study, what it has done with the time.
     """
 
     report: RankReport
@@ -126,6 +127,7 @@ class Observed(NamedTuple):
     models: Mapping[int, Sequence[ModelDigests]] = {}
     step_count: int | None = None
     trial: Any = None
+    readings: Any = None
 
 
 def findings(ranks: Sequence[Observed | None], *, in_study: bool = False) -> Iterator[str]:

@@ -15,7 +15,7 @@ from typing import Any, final
 
 from dectool._utils import _torch_compat
 from dectool.communicator._timeline import Number, maximum
-from dectool.integrations.script import _clock
+from dectool.integrations.script import _clock, _readings
 from dectool.integrations.script._children import CallOnLoad
 from dectool.integrations.script._stopping import run_loader_worker
 from dectool.sim.processes._stopwatch import own_time
@@ -109,6 +109,8 @@ def _fetch(iterator: object, fetch: Callable[[], object], *, restart: bool) -> o
     outstanding = _torch_compat.outstanding_batches(iterator)
     ready = schedule.ready_at(outstanding, measured=stopwatch.times_host)
     if schedule.takes_time:
+        if _readings.active is not None:
+            _readings.active.note_loader()
         stopwatch.owed += max(0.0, float(ready) - clock.clock.peek())
     if stopwatch.times_host:
         stopwatch.owed += time.thread_time() - began  # to unpickle the batch

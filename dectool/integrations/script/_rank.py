@@ -25,7 +25,15 @@ from dectool.communicator import Communicator, _ambient, _stop, when_imported
 from dectool.communicator._step_counts import get_counter
 from dectool.compat import install
 from dectool.errors import BackendError, ContractError, DectoolError
-from dectool.integrations.script import _children, _clock, _file_calls, _mpi4py, _source, _state
+from dectool.integrations.script import (
+    _children,
+    _clock,
+    _file_calls,
+    _mpi4py,
+    _readings,
+    _source,
+    _state,
+)
 from dectool.integrations.script._findings import Observed, Replicas
 from dectool.integrations.script._lines import explain, is_in_source, locate_warnings
 from dectool.integrations.script._report import CallSite, RankReport
@@ -204,6 +212,8 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     if options.simulated:
         clock = cast("RemoteClock", comm._clock)
         clock.run_ahead(cast(str, directory))
+        if options.isolation is not None:
+            _readings.start(clock)
         _clock.start(clock, measured=options.measured)
         if options.gpus:
             from dectool.integrations.script.gpu._runtime import properties
@@ -309,6 +319,7 @@ def _with_log(observed: Observed) -> Observed:
     read, written = _workspace.active.files() if _workspace.active else ((), ())
     log = _curve.active.log()
     output = _curve.active.output()
+    observed = observed._replace(readings=_readings.active and _readings.active.judge())
     return observed._replace(log=log, output=output, read=read, written=written)
 
 

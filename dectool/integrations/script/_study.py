@@ -19,6 +19,7 @@ import numpy as np
 from dectool._experiments.studies._arguments import filled, placeholders
 from dectool._experiments.studies._execution import Outcome, digest
 from dectool._experiments.studies._logs import RankLog, curves_of, records_of
+from dectool._experiments.studies._retiming import Stamps, evaluate_tapes, store_timing
 from dectool._experiments.studies._training import StrategyEntry, Trainable
 from dectool._utils._processes import start_method
 from dectool._utils._text import listing
@@ -26,10 +27,12 @@ from dectool.backends._jobs._workers import WorkerPool, call_in_new_process, rec
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError, ContractError
 from dectool.integrations.script import _source
+from dectool.integrations.script._findings import Observed
 from dectool.integrations.script._launch import SIMULATED, launch, list_gpus
 from dectool.integrations.script._state import Options, RunIsolation
 from dectool.integrations.script._workspace import mirror_directory
 from dectool.optim._parsing import is_plain_ddp
+from dectool.sim.retiming._log import RunLog, logging_run
 
 _NUMBER = re.compile(
     r"[-+]?(([1-9]\d{0,2}(,\d{3})+(?!\d)|\d+)\.?\d*|\.\d+)(e[-+]?\d+)?|(?<![a-z])[-+]?(nan|inf)",
@@ -127,6 +130,14 @@ class ScriptRunner(Trainable):
                         error.add_note(f"the last line of rank 0 was: {lines[-1][-200:]}")
                 raise
 
+    @staticmethod
+    def retime(
+        outcome: Outcome, settings: Mapping[str, Any], known: Stamps | None = None
+    ) -> Outcome:
+        """Return an outcome with the marks of other settings; its output stays as it was."""
+        pairs = zip(outcome["logs"].items(), evaluate_tapes(outcome, settings, known), strict=True)
+        return {**outcome, "logs": {rank: {**log, "marks": marks} for (rank, log), marks in pairs}}
+
     def _options(
         self, strategy: Any, values: Mapping[str, Any], seed: int, run: Path, work: Path
     ) -> Options:
@@ -167,12 +178,9 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
     start = time.time()
     n = settings.pop("n")
     backend = settings.pop("backend")
-    with record_runtime_warnings() as texts:
-        ranks = [
-            observed
-            for observed in launch(options, n, backend, settings, last=True)._observed
-            if observed
-        ]
+    with record_runtime_warnings() as texts, logging_run(has_processes=True) as log:
+        everyone = launch(options, n, backend, settings, last=True)._observed
+    ranks = [observed for observed in everyone if observed]
     warned = [" ".join(text.split()) for text in texts]
     if not (ranks := [observed for observed in ranks if observed.log is not None]):
         raise ContractError("the script took no optimizer step after a backward pass")
@@ -196,12 +204,37 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
         }
         for rank, observed in enumerate(ranks)
     }
-    return {"logs": logs, "inputs": inputs, "warnings": "\n".join(warned)}
+    timing = _store_timing(log, everyone, settings)
+    return {"logs": logs, "inputs": inputs, "warnings": "\n".join(warned), "timing": timing}
+
+
+def _store_timing(
+    log: RunLog, ranks: Sequence[Observed | None], settings: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the entry "timing" of an outcome, with the patterns of the "printed" times."""
+    tapes = {}
+    readings = [observed.readings for observed in ranks if observed and observed.readings]
+    for own in readings:
+        log.refuse(own.obstacle)
+    for rank, observed in enumerate(ranks):
+        if observed and observed.log is not None:
+            tapes[rank] = observed.log.tape
+            if observed.log.tape is None:
+                log.refuse("its ranks have kept no record of their costs")
+    doubt = next((own.doubt for own in readings if own.doubt), "")
+    if log.takes_turns and not doubt:  # a sleep has its doubt
+        log.refuse("the script uses a store")
+    printed = dict.fromkeys((pattern for own in readings for pattern in own.printed), True)
+    return {**store_timing(log, tapes, settings, doubt), "printed": printed}
 
 
 def _is_older(path: str, moment: float) -> bool:
     """Return whether a file has not been modified since a time; a missing one has not."""
     return not os.path.exists(path) or not moment < os.path.getmtime(path) <= time.time()
+
+
+def _to_plain(text: str) -> str:
+    return _COLORS.sub("", text).replace("\r", "\n")
 
 
 def _shorten(text: str) -> str:
@@ -248,6 +281,20 @@ class Metrics:
         """The names of the metrics."""
         return list(self._groups)
 
+    def find_timed(self, outcome: Outcome) -> str:
+        """Return the name of a metric that is found where a run has printed a time, or nothing."""
+        timed = [re.compile(pattern, re.MULTILINE) for pattern in outcome["timing"]["printed"]]
+        for log in outcome["logs"].values() if timed and self._groups else ():
+            for plain in map(_to_plain, log["output"].values()):
+                is_timed = np.zeros(len(plain), bool)
+                for match in (match for pattern in timed for match in pattern.finditer(plain)):
+                    for group in range(1, len(match.groups()) + 1):
+                        is_timed[slice(*match.span(group))] = True
+                for name, (pattern, group) in self._groups.items():
+                    if any(is_timed[slice(*m.span(group))].any() for m in pattern.finditer(plain)):
+                        return name
+        return ""
+
     def read(self, outcome: Outcome) -> dict[str, Any]:
         """Return the records and the output of a run."""
         logs = []
@@ -255,7 +302,7 @@ class Metrics:
             losses = {int(step): loss for step, loss in log["loss"].reshape(-1, 2)}
             values = {"loss": losses} if losses else {}
             for step, text in log["output"].items():
-                plain = _COLORS.sub("", text).replace("\r", "\n")
+                plain = _to_plain(text)
                 for name, (pattern, group) in self._groups.items():
                     for match in pattern.finditer(plain):
                         if number := _NUMBER.search(match[group] or ""):

@@ -336,5 +336,5 @@ class BackwardPasses:
         else:
             if backward.seconds is None:
                 backward.seconds = clock.draw(self._flops)
-            clock.elapse(backward.seconds * (until - backward.share))
+            clock.elapse_share(backward.seconds, until - backward.share)
         backward.share = until

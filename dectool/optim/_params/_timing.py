@@ -34,12 +34,27 @@ class DryStep(NamedTuple):
     position: int
 
 
+class Recorded(NamedTuple):
+    """The result of a call of ``Record.curves``.
+
+    Attributes:
+        curves: What it has returned.
+        costs: This rank's time [s] and bytes sent in each of their records.
+        steps: The optimizer steps until then.
+    """
+
+    curves: object
+    costs: list[tuple[Number, Number]]
+    steps: int
+
+
 @final
 class Costs:
     """What a rank has spent on training, without evaluation and the dry steps of a resumed run.
 
     Attributes:
         timings: Those of the rank's optimizers, if a comparison follows them; else ``None``.
+        recorded: In a comparison, the curves that the rank has got, and so could act on.
         last_dry_step: Each dry step puts a new object here, so ``is`` tells whether there was one
             since a reader has last looked. ``comm.rejoining`` does not: in a run that resumes, it
             is false before the first dry step's ``optimizer.step()`` and after the last one's.
@@ -51,6 +66,7 @@ class Costs:
         self._bytes: Number = 0.0
         self._paused: Stamp | None = None
         self.timings: list[Timing] | None = None
+        self.recorded: list[Recorded] = []
         self.last_dry_step: DryStep | None = None
 
     def spent(self) -> Spent:

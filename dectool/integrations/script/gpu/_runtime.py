@@ -20,7 +20,7 @@ import torch
 from dectool._utils._memory import resident_bytes
 from dectool._utils._script_patches import GPU_QUERIES, GPU_RUNTIME
 from dectool.errors import ArgumentError
-from dectool.integrations.script import _clock, _state
+from dectool.integrations.script import _clock, _readings, _state
 from dectool.integrations.script._lines import serve_by_caller
 from dectool.integrations.script.distributed import finish_collectives
 from dectool.integrations.script.gpu._patching import answer, is_outside, replace
@@ -131,6 +131,8 @@ class Event:
         """Return the time from this event to another [ms]."""
         if self._time is None or end_event._time is None:
             raise ArgumentError("both events must be recorded before calculating elapsed time")
+        if _readings.active is not None:
+            _readings.active.note_reading()
         return 1e3 * (end_event._time - self._time)
 
     def query(self) -> bool:

@@ -1,0 +1,123 @@
+"""Notes where a script reads the simulated clock, and decides whether it may act on that.
+
+The simulator's log cannot see these readings, as a rank's process predicts its own clock.
+"""
+
+from __future__ import annotations
+
+import itertools
+import linecache
+import os
+import sys
+from collections.abc import Sequence
+from types import CodeType
+from typing import NamedTuple, final
+
+from dectool.communicator import Clock
+from dectool.integrations.script._flow import find_printed
+
+_PASSING = ("dectool.communicator.", "dectool.sim.", "dectool.integrations.script._clock")
+"""Modules through which a reading passes on its way to the reader."""
+
+_TIME_OF_DAY = r"(\d+:\d\d:\d\d\S*)"
+_OWN_COLUMNS = r"(?:time|bytes_sent)\W+(\S+)"
+
+_HARMLESS = {
+    # The time also decides whether a bar is redrawn, and so which other values it shows.
+    "tqdm": r"^(.*\[[\d:]+[<,].*)",
+    "rich.progress": r"(.+)",
+    "rich.live": r"(.+)",
+    "rich": _TIME_OF_DAY,
+    "logging": _TIME_OF_DAY,
+    "dectool.integrations.transformers": _OWN_COLUMNS,
+    "dectool.integrations.lightning": _OWN_COLUMNS,
+    "dectool.integrations.script": "",
+    **dict.fromkeys(("tensorboard", "tensorboardX", "torch", "gzip", "tarfile", "zipfile"), ""),
+}
+"""Modules that only show or store the time, each with a pattern of where it is in the output."""
+
+
+class Readings(NamedTuple):
+    """What a rank has done with the time.
+
+    Attributes:
+        obstacle: Why its calls depend on the network; empty if they do not.
+        doubt: What it does that may make them depend on it; empty if nothing.
+        printed: Regular expressions whose groups cover the times in its output.
+    """
+
+    obstacle: str = ""
+    doubt: str = ""
+    printed: Sequence[str] = ()
+
+
+@final
+class ClockWatch:
+    """The places at which a rank's code has read the clock, or waited by it."""
+
+    def __init__(self) -> None:
+        self._places: dict[tuple[CodeType, int], tuple[str, str]] = {}
+        self._obstacle = ""
+        self._doubt = ""
+
+    def note_reading(self, what: str = "the clock") -> None:
+        """Note the caller's caller; it is judged later, when that takes no simulated time."""
+        frame = sys._getframe(1)
+        while frame.f_back and (module := str(frame.f_globals.get("__name__"))):
+            is_event = frame.f_code.co_name == "elapsed_time" and module.startswith("dectool.")
+            if not (is_event or module.startswith(_PASSING)):
+                break
+            frame = frame.f_back
+        self._places[frame.f_code, frame.f_lasti] = str(frame.f_globals.get("__name__")), what
+
+    def note_sleep(self, code: CodeType | None, position: int) -> None:
+        """Note a sleep at an instruction; one without code is dectool's, which polls."""
+        if code is None:
+            self._obstacle = "the script uses a store, spawns its ranks or receives from any rank"
+        elif not self._doubt:
+            self._doubt = f"{_locate(code, position)[0]} sleeps, and may be polling"
+
+    def note_loader(self) -> None:
+        """Note that the rank waits for a loader's workers, which go on while it communicates."""
+        self._doubt = self._doubt or "the wait for a DataLoader's workers may depend on the network"
+
+    def judge(self) -> Readings:
+        """Return what follows from everything that was noted."""
+        obstacle = self._obstacle
+        doubts = []
+        printed: list[str] = []
+        for (code, position), (module, what) in list(self._places.items()):
+            line, end = _locate(code, position)
+            known = (p for name, p in _HARMLESS.items() if f"{module}.".startswith(f"{name}."))
+            if (pattern := next(known, None)) is not None:
+                printed.append(pattern)
+            elif module.startswith("dectool.") or what not in ("the clock", "the bytes sent"):
+                obstacle = f"{line} reads {what}"
+            else:
+                source = "".join(linecache.getlines(code.co_filename))
+                patterns = find_printed(source, end, is_main=module == "__main__")
+                if patterns is None:
+                    doubts.append(f"{line} reads {what}, and may act on it")
+                printed += patterns or ()
+        doubt = next(iter(doubts), self._doubt)
+        return Readings(obstacle, doubt, [*dict.fromkeys(filter(None, printed))])
+
+
+def _locate(code: CodeType, position: int) -> tuple[str, tuple[int, int]]:
+    """Return an instruction's place, as "train.py:12", and the line and column of its end."""
+    positions = itertools.islice(code.co_positions(), position // 2, None)
+    line, end_line, _, end_column = next(positions, (None, None, None, None))
+    return f"{os.path.basename(code.co_filename)}:{line}", (end_line or 0, end_column or 0)
+
+
+active: ClockWatch | None = None
+"""Set when a simulated script of a study starts."""
+
+
+def start(clock: Clock) -> None:
+    """Watch the readers of a rank's clock, and record dectool's own arithmetic on its stamps."""
+    global active
+    active = ClockWatch()
+    clock.on_read = active.note_reading
+    if clock.timeline is not None:
+        clock.timeline.keeps_tape = True
