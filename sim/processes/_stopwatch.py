@@ -70,6 +70,13 @@ class Stopwatch:
         self.script, self.measured = True, measured
         self.resume()
 
+    def switch_to(self, read: Callable[[], float]) -> None:
+        """Measure by another time [s], while paused."""
+        self.read = read
+        # The host's time until here varies from run to run, and would change how later sums round.
+        self.owed = 0.0
+        self._total = 0.0
+
     @property
     def times_host(self) -> bool:
         """Whether the processor's time counts."""

@@ -125,8 +125,7 @@ def start(model: ComputeModel, comm: Communicator) -> Meter:
     counter = _OperatorTimer(model, comm)
     stopwatch = comm._clock.stopwatch  # type: ignore[attr-defined]
     with stopwatch.paused():
-        stopwatch.read = lambda: float(counter.seconds)
-        stopwatch.owed = 0.0  # the host's time until here, which varies from run to run
+        stopwatch.switch_to(lambda: float(counter.seconds))
     subscribe_to_steps(before=counter.begin_step, after=counter.end_step)
     stopwatch.read_pace = lambda: float(counter._factor)
     meter = Meter(counter.add)
