@@ -167,7 +167,24 @@ def _name(run: Run) -> str:
 
 
 def _find_root(function: Callable[[float], float], low: float, high: float) -> float:
-    """Return where a function changes its sign, in few evaluations if it is piecewise linear."""
-    from scipy.optimize import brentq
+    """Return where a function changes its sign, in few evaluations if it is piecewise linear.
 
-    return float(brentq(function, low, high, rtol=_PRECISION, maxiter=_MOST_ITERATIONS, disp=False))
+    This is the Illinois variant of regula falsi; SciPy's solvers take longer to import.
+
+    Example:
+        >>> round(_find_root(lambda x: max(x - 5.0, 1.0) - 3.0, 1.0, 1000.0), 6)
+        8.0
+    """
+    kept, at_kept = low, function(low)
+    latest, at_latest = high, function(high)
+    negligible = 1e-9 * min(abs(at_kept), abs(at_latest))
+    for _ in range(_MOST_ITERATIONS):
+        if abs(at_latest) <= negligible or abs(latest - kept) <= _PRECISION * latest:
+            break
+        guess = (kept * at_latest - latest * at_kept) / (at_latest - at_kept)
+        if ((value := function(guess)) < 0.0) == (at_latest < 0.0):
+            at_kept /= 2
+        else:
+            kept, at_kept = latest, at_latest
+        latest, at_latest = guess, value
+    return latest

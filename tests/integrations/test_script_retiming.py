@@ -13,6 +13,7 @@ from dectool import sim
 from dectool._experiments.studies._execution import _load
 from dectool._experiments.studies._families import Families
 from dectool.integrations.script._flow import find_printed
+from dectool.sim.retiming._bandwidth import slow_down
 from tests.integrations.launch import written
 
 pytest.importorskip("torch")
@@ -44,8 +45,11 @@ for step in range(1, 10):
             logging.warning(f"step {step}: val loss {total.item():.5f}, took {elapsed:.4f} s")
     MORE
 """
-PARTS = 8
 LOADS = "step > 1 or [*torch.utils.data.DataLoader([1], num_workers=1)]"
+STRATEGIES = {name: case.strategy for name, case in SYNCHRONOUS.items()} | {
+    text: text for text in ("fp16", "ddp:compressor=minmax8", "diloco:2,compressor=topk:0.1")
+}
+PARTS = 13
 VAL_LOSS = r"val loss ([\d.]+)"
 LINKS = {"slow": sim.AlphaBeta(1e-3, 1e4), "fast": sim.AlphaBeta(1e-4, 1e6)}
 
@@ -56,20 +60,23 @@ def count_trainings(comparison):
 
 @pytest.mark.rotating
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("timer", ["passes", "operators"])
+@pytest.mark.parametrize("timer", ["passes", "operators", "calibrated"])
 @pytest.mark.parametrize("part", range(PARTS))
 def test_a_script_timed_again_equals_the_full_simulation(part, timer, tmp_path, monkeypatch):
     """Every run trains, and the log of each must give the costs of those on the other networks."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(Families, "has_source", lambda self, number: False)
     script = written(tmp_path, SCRIPT.replace("MORE", ""))
-    loggp, ethernet, sites, _ = list_networks(2, 2)
+    loggp, ethernet, sites, calibrated = list_networks(2, 2)
     networks, compute = {"loggp": loggp, "ethernet": ethernet, "sites": sites}, sim.Constant(0.01)
     if timer == "operators":
         compute = sim.GPU.preset("v100")
         networks["loggp"] = ethernet.replace(overhead=1e-5, nic="100Gbps")
-    names = [*SYNCHRONOUS][part::PARTS]
-    strategies = {name: SYNCHRONOUS[name].strategy for name in names}
+    elif timer == "calibrated":
+        compute = sim.LogNormal(0.01, 0.3)
+        networks = {f"{factor}": slow_down(calibrated, factor) for factor in (0.01, 1.0, 30.0)}
+    names = [*STRATEGIES][part::PARTS]
+    strategies = {name: STRATEGIES[name] for name in names}
     options = {"ranks_per_node": 2, "compute": compute, "topology": dectool.topology.ring(4)}
     comparison = compare(strategies, script, networks=networks, directory="study", **options)
     for name in names:

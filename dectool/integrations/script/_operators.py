@@ -19,6 +19,7 @@ from dectool._utils._script_patches import COMPILED_CODE, LOADER_OPERATORS
 from dectool._utils._training_events import StepArguments, subscribe_to_steps
 from dectool._utils._work import Operator
 from dectool.communicator import Communicator
+from dectool.integrations.script import _readings
 from dectool.sim import ComputeModel
 from dectool.sim.compute import ComputeTimes
 
@@ -84,6 +85,7 @@ class _OperatorTimer:
     def __init__(self, model: ComputeModel, comm: Communicator) -> None:
         self._times = ComputeTimes(model, comm.size, comm._clock.seed)
         self._rank = comm.rank
+        self._peer = comm._clock.peer  # type: ignore[attr-defined]
         self._gpu = model.gpu(comm.rank)
         self._steps = 0
         self._depth = 0
@@ -94,6 +96,8 @@ class _OperatorTimer:
 
     def add(self, operator: Operator) -> None:
         """Add the modeled time of an operator."""
+        if _readings.active is not None and self._peer.conversation() != self._peer.main:
+            _readings.active.note_background_operator()
         if self._gpu is None:
             self.seconds += self._factor * operator.flops
             return

@@ -81,6 +81,10 @@ class ClockWatch:
         """Note that the rank waits for a loader's workers, which go on while it communicates."""
         self._doubt = self._doubt or "the wait for a DataLoader's workers may depend on the network"
 
+    def note_background_operator(self) -> None:
+        """Note an operator whose time depends on its place among the program's operators."""
+        self._doubt = self._doubt or "a background operation runs PyTorch's operators on the GPU"
+
     def judge(self) -> Readings:
         """Return what follows from everything that was noted."""
         obstacle = self._obstacle
