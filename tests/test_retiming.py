@@ -15,6 +15,7 @@ from dectool._experiments.studies._fingerprint import fingerprint
 from dectool.comparison._bandwidths import FACTORS
 from dectool.sim.retiming._bandwidth import get_bandwidth, slow_down
 from dectool.sim.retiming._log import logging_run
+from dectool.sim.retiming._replay import replay
 
 torch = pytest.importorskip("torch")
 from dectool import optim  # noqa: E402
@@ -248,6 +249,26 @@ def test_steps_that_repeat_add_no_entries_to_a_log():
         return len(log.finish().entries)
 
     assert count_entries(3) == count_entries(9)
+
+
+def test_a_replay_keeps_the_order_of_simultaneous_messages():
+    """Two messages of 1 s reach rank 0 at once; that of the rank that gives way is second."""
+    network = sim.LogGP(L=0.0, G=0.125)
+
+    def program(comm):
+        ops = comm._operations
+        if comm.rank == 1:
+            ops.engine.give_way(ops.task)
+        if comm.rank:
+            comm.send(np.zeros(9, np.uint8), 0)
+        else:
+            comm.recv(1)
+            comm.irecv(2)
+        return float(comm._clock.stamp().time)
+
+    with logging_run(has_processes=False) as log:
+        assert dectool.run(program, 3, network=network).values[0] == 2.0
+    assert replay(log.finish(), network, None, 0)[0][0, 0] == 2.0
 
 
 @pytest.mark.slow

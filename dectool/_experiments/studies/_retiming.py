@@ -6,8 +6,10 @@ The entry "timing" of an outcome has only texts and numbers:
 - "doubt": why that may be wrong. Rows of a study then need a new run, but an estimate that states
   its assumption does not.
 - "format", "log": the simulator's log; "tapes": how each rank's costs follow from its stamps.
+- "seed", "size": those of the run.
 - "placement": what the ranks have seen of the network.
 - "compute": for a script, the key of its compute model, whose times are logged as they were.
+- "printed": for a script, as keys, the patterns of the times in its output.
 """
 
 from __future__ import annotations
@@ -31,6 +33,9 @@ from dectool.sim.retiming._replay import NeedsNewRun, replay
 
 Stamps = dict[str, list[Any]]
 """Results of replays by their key. Seeds often have the same log, and then share a replay."""
+
+_SHARED = 8
+"""Uses of a node of a tape above which it counts as the same in every step."""
 
 
 def store_timing(
@@ -111,8 +116,11 @@ def _describe_placement(size: int, settings: Mapping[str, Any], is_script: bool)
 def _encode(tape: Tape) -> str:
     """Return a tape as a compressed archive, in Base64."""
     content = io.BytesIO()
-    # Steps repeat the same operations on the latest nodes, so differences compress well.
-    nodes = np.diff(tape.nodes.T, prepend=0).astype(np.int32)
+    # For steps to repeat byte by byte, an operand is given by its distance, unless many share it.
+    nodes = tape.nodes.copy()
+    operands = tape.nodes[:, 1:]
+    is_shared = np.bincount(operands.ravel())[operands] > _SHARED
+    nodes[:, 1:] = np.where(is_shared, ~operands, np.arange(len(nodes))[:, None] - operands)
     outputs = np.diff(tape.outputs, prepend=0).astype(np.int32)
     np.savez_compressed(content, nodes=nodes, constants=tape.constants, outputs=outputs)
     return base64.b64encode(content.getvalue()).decode()
@@ -120,5 +128,7 @@ def _encode(tape: Tape) -> str:
 
 def _decode(text: str) -> Tape:
     with np.load(io.BytesIO(base64.b64decode(text)), allow_pickle=False) as arrays:
-        nodes = arrays["nodes"].cumsum(axis=1).T
+        nodes = arrays["nodes"]
+        coded = nodes[:, 1:]
+        nodes[:, 1:] = np.where(coded < 0, ~coded, np.arange(len(nodes))[:, None] - coded)
         return Tape(nodes, arrays["constants"], arrays["outputs"].cumsum())
