@@ -11,6 +11,7 @@ import pytest
 
 import dectool
 from dectool import sim, topology
+from dectool._experiments.studies._execution import Execution, _load
 from dectool._experiments.studies._fingerprint import fingerprint
 from dectool.comparison._bandwidths import FACTORS
 from dectool.sim.retiming._bandwidth import get_bandwidth, slow_down
@@ -20,6 +21,7 @@ from dectool.sim.retiming._replay import replay
 torch = pytest.importorskip("torch")
 from dectool import optim  # noqa: E402
 from dectool._experiments.studies._function import TrainingFunction  # noqa: E402
+from dectool._experiments.studies._training import Study  # noqa: E402
 from dectool.optim._params import _spans  # noqa: E402
 from dectool.optim._traits import ASYNCHRONY  # noqa: E402
 from dectool.testing.strategies import builtin_cases  # noqa: E402
@@ -179,6 +181,11 @@ def test_a_study_over_several_networks_trains_once(trainings, tmp_path):
     np.testing.assert_allclose(later.records["exposed"], [1, 2])
     assert trainings == networks[:1]
     assert {run.directory for run in comparison} == {later.directory}
+
+    trainer = Study(TrainingFunction(descends), [], [0], Execution())
+    stored = _load(tmp_path / later.directory, {})
+    records = trainer.retime(stored, {"network": networks[0], "compute": sim.Constant(2.0)})
+    np.testing.assert_allclose(records["time"], [12, 24])
 
 
 @pytest.mark.slow
