@@ -64,6 +64,7 @@ def test_a_rejoin_equals_its_replay_in_the_simulator(elastic, strategy, caplog):
     assert_equal(real.values, replay.values)
 
 
+@pytest.mark.rotating
 def test_ranks_that_gather_sparse_messages_end_equal_after_a_rejoin(elastic):
     strategy = optim.SparseLoCo(4, keep=4)
     real = run(elastic(), programs.train, strategy, 80, {(0, 6): KILL}, True, n=3)
@@ -82,6 +83,7 @@ def test_a_gossiping_rank_rejoins_with_a_trained_model(elastic, strategy):
     assert len({value["lr"] for value in real.values}) == 1
 
 
+@pytest.mark.rotating
 def test_a_wrapped_model_catches_up_without_computing(elastic):
     real = run(elastic(), programs.train, optim.AllReduce(), 160, {(1, 100): KILL}, True, "wrapper")
     assert_equal(real.values, real.values[:1] * 4)
