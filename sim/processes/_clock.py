@@ -8,6 +8,7 @@ it needs the values of other ranks, or reads a clock that is unknown.
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, ClassVar, Self, cast, final
@@ -56,6 +57,7 @@ class RemoteClock(CollectiveClock):
         self._has_faults = bool(settings.faults)
         self._is_program = True
         self._times = ComputeTimes(settings.compute, settings.size, settings.seed)
+        self._draw_all = functools.lru_cache(1)(self._times.drawn)  # each is needed twice
         self._draws: int | None = None  # their number, if this process makes them
         self._lookahead = Lookahead()
 
@@ -269,8 +271,10 @@ class RemoteClock(CollectiveClock):
         return self._compute_duration(self._draws - 1, flops)
 
     def _compute_duration(self, number: int, flops: float | None) -> float:
-        times = self._times
-        return 0.0 if times.model is None else float(times.all_ranks(number, flops)[self._rank])
+        model = self._times.model
+        if model is None:
+            return 0.0
+        return float(model.seconds(self._draw_all(number), flops)[self._rank])
 
     def spend(self, what: str, nbytes: int, compressor: str = "") -> None:
         """Advance the clock by the modeled time of a codec."""

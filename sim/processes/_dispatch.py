@@ -192,7 +192,7 @@ class SimulatorPeer(Endpoint):
 
     def _enqueue(self, conversation: int, kind: str, content: Any, state: ClockState) -> None:
         file = io.BytesIO()
-        self._dump((conversation, kind, content), file)
+        self._dump([(conversation, kind, content)], file)
         pickle.dump((tuple(state), self.stamps, self._take_released()), file)
         self.stamps.clear()
         self.outbox.append((file.getvalue(), self._overlaps))
@@ -206,8 +206,10 @@ class SimulatorPeer(Endpoint):
             header = message.header
             self._overlaps = header.overlaps
             self.output.copy(header.output)
-            failure = self._execute_told(message)
-            kind, content = self._load(message.file) if header.has_last else ("", None)
+            records = self._open(message.file)
+            failure = self._execute_told(records, header.told)
+            kind, content = records.load() if header.has_last else ("", None)
+            del records  # which keeps all that it has loaded
             self._release(message)
             if failure is not None and kind != "call":
                 raise failure
@@ -218,11 +220,11 @@ class SimulatorPeer(Endpoint):
             elif kind:
                 return kind, content
 
-    def _execute_told(self, message: _Received) -> Exception | None:
+    def _execute_told(self, records: pickle.Unpickler, count: int) -> Exception | None:
         """Execute the told calls of a message up to the first that fails; return its exception."""
         failure = None
-        for _ in range(message.header.told):
-            key, function, args = self._load(message.file)
+        for _ in range(count):
+            key, function, args = records.load()
             result = None
             try:
                 result = None if failure else function(*args)

@@ -17,7 +17,7 @@ import threading
 import time
 import traceback
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple, final
 
@@ -185,15 +185,18 @@ class Endpoint(abc.ABC):
             raise error
         return error
 
-    def _dump(self, value: Any, file: io.BytesIO) -> None:
+    def _dump(self, records: Sequence[Any], file: io.BytesIO) -> None:
+        """Write the records of a message, which share the functions and classes that they name."""
         pickler = cloudpickle.Pickler(file, pickle.HIGHEST_PROTOCOL)
         pickler.persistent_id = self._key_of
-        pickler.dump(value)
+        for record in records:
+            pickler.dump(record)
 
-    def _load(self, file: io.BytesIO) -> Any:
+    def _open(self, file: io.BytesIO) -> pickle.Unpickler:
+        """Return what loads the records of a message, one at a time."""
         unpickler = create_unpickler(file, "parent or child")
         unpickler.persistent_load = self._object_of  # type: ignore[method-assign]
-        return unpickler.load()
+        return unpickler
 
     def _take_released(self) -> list[int]:
         released, self.released = self.released, []
@@ -358,8 +361,7 @@ class RankPeer(Endpoint):
     ) -> None:
         body = io.BytesIO()
         told = self._told.get(conversation, [])
-        for record in told if last is None else [*told, last]:
-            self._dump(record, body)
+        self._dump(told if last is None else [*told, last], body)
         # Only now, so that they survive a last record that cannot be pickled.
         self._told.pop(conversation, None)
         # A task's messages are executed out of order with the program's, unless they end the run.
@@ -401,7 +403,7 @@ class RankPeer(Endpoint):
             file = io.BytesIO(self.connection.recv_bytes())
         except (EOFError, OSError):
             raise ConnectionClosed from None
-        turn = _Turn(*self._load(file))
+        turn = _Turn(*self._open(file).load())
         state, stamps, released = create_unpickler(file, "parent or child").load()
         # During a background task, the simulator may be behind what the program has told it.
         if turn.conversation == self.main or not self.runs_ahead:

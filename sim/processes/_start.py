@@ -292,6 +292,7 @@ class _RankProxy:
         self._all, self._unused = processes, unused
         self._size, self._available = size, available
         self._exchange = Exchange()
+        self._checked_at = time.perf_counter()
 
     def __call__(self, comm: Communicator) -> Any:
         process, ops = next(self._unused, None), cast(SimOperations, comm._operations)
@@ -304,12 +305,11 @@ class _RankProxy:
         ops.engine.process_state.ignore_torch()
         if ops.rank == 1:  # the others are about to set up together, as rank 0 has
             _check_memory(self._size, self._all[0].own_bytes(), self._available)
-        peer, checked = process.peer, time.perf_counter()
+        peer = process.peer
 
         def describe() -> ClockState:
-            nonlocal checked
-            if time.perf_counter() > checked + 0.1:  # later ranks will need what this one does
-                checked = time.perf_counter()
+            if time.perf_counter() > self._checked_at + 0.1:  # all will need what this rank does
+                self._checked_at = time.perf_counter()
                 _check_memory(self._size, process.own_bytes(), self._available)
             return describe_clock(ops)
 
