@@ -64,9 +64,8 @@ class SharedFile:
 
     def allocate(self, nbytes: int) -> Block:
         """Return a block of at least some bytes; only what is written takes memory."""
-        # Eight sizes per power of two, so that messages of varying size find blocks to reuse.
-        unit = max(_SMALLEST, 1 << max(0, nbytes.bit_length() - 4))
-        size = max(1, -(-nbytes // unit)) * unit
+        # Few sizes, so that messages of varying size find blocks to reuse.
+        size = max(_SMALLEST, 1 << (nbytes - 1).bit_length())
         unused = self._unused[size]
         if unused:
             return Block(unused.pop(), unused)
