@@ -116,6 +116,8 @@ def test_a_script_that_stops_by_the_clock_is_not_timed_again(tmp_path, monkeypat
         ("the metric took is printed where", {"metric": [VAL_LOSS, r"took (\S+)"]}),
         (r"script.py:22 sleeps", {"more": "time.sleep(0.01)"}),
         ("DataLoader's workers", {"more": LOADS, "computes": [None]}),
+        ("time that logging reads", {"more": "logging.root.addFilter(lambda r: r.created)"}),
+        ("reads the clock, and may", {"more": "def info(seconds): pass"}),
         ("uses a store", {"more": "dist.distributed_c10d._get_default_store().add('k', 1)"}),
         ("tests whether", {"more": "dist.all_reduce(x.clone(), async_op=True).is_completed()"}),
         ("time sums", {"networks": [sim.AlphaBeta(), sim.AlphaBeta(codec=sim.Codec(1e6))]}),

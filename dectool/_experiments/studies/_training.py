@@ -377,6 +377,8 @@ def _describe_retiming(finished: Sequence[tuple[Run, Outcome]]) -> Iterator[str]
     """Yield notes on the runs that were timed from another's log, and those that could not be."""
     if retimed := [run for run, outcome in finished if outcome.get("is_retimed")]:
         printed = " Their output is that of the run that trained." * any(r.output for r in retimed)
+        if any(outcome["timing"].get("printed") for _, outcome in finished if "timing" in outcome):
+            printed += " This assumes that the script only displays the times that it reads."
         yield (
             f"Timed again from the log of a run on another network or compute model: "
             f"{len(retimed)} of {len(finished)} runs.{printed}"

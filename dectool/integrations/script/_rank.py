@@ -319,7 +319,9 @@ def _with_log(observed: Observed) -> Observed:
     read, written = _workspace.active.files() if _workspace.active else ((), ())
     log = _curve.active.log()
     output = _curve.active.output()
-    observed = observed._replace(readings=_readings.active and _readings.active.judge())
+    if _readings.active is not None:
+        files = {path for path in (*read, _state.current().options.target) if path.endswith(".py")}
+        observed = observed._replace(readings=_readings.active.judge(files))
     return observed._replace(log=log, output=output, read=read, written=written)
 
 

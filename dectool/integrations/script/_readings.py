@@ -8,8 +8,9 @@ from __future__ import annotations
 import itertools
 import linecache
 import os
+import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from types import CodeType
 from typing import NamedTuple, final
 
@@ -35,6 +36,14 @@ _HARMLESS = {
     **dict.fromkeys(("tensorboard", "tensorboardX", "torch", "gzip", "tarfile", "zipfile"), ""),
 }
 """Modules that only show or store the time, each with a pattern of where it is in the output."""
+
+_OWN_DISPLAYS = r"def (debug|info|warning|error|critical|add_scalar|set_postfix|set_description)"
+_READ_BACK = {
+    "tqdm": r"format_dict|last_print_|\.start_t\b|class \w+\(.*tqdm\)",
+    "rich": r"\.(elapsed|speed|time_remaining|finished_time)\b",
+    "logging": r"\.(created|relativeCreated|msecs)\b|class \w+\(.*(Handler|Filter)\)|addFilter",
+}
+"""For each of those modules, code by which a script gets at the time that it has read."""
 
 
 class Readings(NamedTuple):
@@ -85,8 +94,9 @@ class ClockWatch:
         """Note an operator whose time depends on its place among the program's operators."""
         self._doubt = self._doubt or "a background operation runs PyTorch's operators on the GPU"
 
-    def judge(self) -> Readings:
-        """Return what follows from everything that was noted."""
+    def judge(self, files: Iterable[str]) -> Readings:
+        """Return what follows from everything that was noted, given the script's own modules."""
+        sources = {file: "".join(linecache.getlines(file)) for file in sorted(files)}
         obstacle = self._obstacle
         doubts = []
         printed: list[str] = []
@@ -95,16 +105,29 @@ class ClockWatch:
             known = (p for name, p in _HARMLESS.items() if f"{module}.".startswith(f"{name}."))
             if (pattern := next(known, None)) is not None:
                 printed.append(pattern)
+                library = module.partition(".")[0]
+                if place := _search(_READ_BACK.get(library), sources):
+                    doubts.append(f"{place} may act on the time that {library} reads")
             elif module.startswith("dectool.") or what not in ("the clock", "the bytes sent"):
                 obstacle = f"{line} reads {what}"
             else:
                 source = "".join(linecache.getlines(code.co_filename))
                 patterns = find_printed(source, end, is_main=module == "__main__")
-                if patterns is None:
+                # A method that is named like a logger's may be the script's own.
+                if patterns is None or _search(_OWN_DISPLAYS, sources):
                     doubts.append(f"{line} reads {what}, and may act on it")
                 printed += patterns or ()
         doubt = next(iter(doubts), self._doubt)
         return Readings(obstacle, doubt, [*dict.fromkeys(filter(None, printed))])
+
+
+def _search(pattern: str | None, sources: Mapping[str, str]) -> str:
+    """Return the first line of some files that matches a pattern, as "train.py:12", or nothing."""
+    for file, source in sources.items():
+        if pattern is not None and (match := re.search(pattern, source)):
+            line = source.count("\n", 0, match.start()) + 1
+            return f"{os.path.basename(file)}:{line}"
+    return ""
 
 
 def _locate(code: CodeType, position: int) -> tuple[str, tuple[int, int]]:
