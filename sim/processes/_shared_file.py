@@ -9,19 +9,24 @@ memory is an error and not a signal.
 from __future__ import annotations
 
 import fcntl
+import mmap
 import os
+import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, final
 
 import numpy as np
 
 from dectool.errors import BackendError
 
-_SMALLEST = 256
-"""Size of the smallest block [byte]."""
+_SMALLEST = mmap.ALLOCATIONGRANULARITY
+"""Size of the smallest block, which aligns all of them with pages [byte]."""
+
+_LARGE = 1 << 20
+"""Size from which the memory of an unused block is worth giving back [byte]."""
 
 
 def create_file() -> int:
@@ -69,11 +74,20 @@ class SharedFile:
         unused = self._unused[size]
         if unused:
             return Block(unused.pop(), unused)
+        if size >= _LARGE:  # the sizes have changed, as after the first broadcast of a model
+            self._release_unused()
         with self.lock(0):  # the first bytes belong to no block
             offset = max(_SMALLEST, os.fstat(self._descriptor).st_size)
             with _explain_errors():
                 os.ftruncate(self._descriptor, offset + size)
         return Block(offset, unused)
+
+    def _release_unused(self) -> None:
+        """Give the memory of large, unused blocks back to the system, where that is possible."""
+        for size, offsets in self._unused.items():
+            for offset in offsets if size >= _LARGE and sys.platform == "linux" else ():
+                with suppress(OSError), mmap.mmap(self._descriptor, size, offset=offset) as block:
+                    block.madvise(mmap.MADV_REMOVE)
 
     def write(self, offset: int, array: np.ndarray[Any, Any]) -> None:
         """Copy an array to a position [byte]."""

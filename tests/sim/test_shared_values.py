@@ -1,6 +1,7 @@
 """Collectives that ranks compute in shared memory, from the formulas of their rounds."""
 
 import os
+import sys
 from contextlib import contextmanager
 from functools import partial
 
@@ -21,7 +22,7 @@ from dectool.sim.processes._values import SharedBuffer, read_message, write_mess
 def shared_file():
     descriptor = create_file()
     try:
-        yield SharedFile(descriptor), lambda: os.fstat(descriptor).st_size
+        yield SharedFile(descriptor), lambda: os.fstat(descriptor)
     finally:
         os.close(descriptor)
 
@@ -85,9 +86,18 @@ def test_a_message_keeps_its_memory_until_its_parcel_is_dropped():
         sizes = set()
         for _ in range(3):
             write_message(file, Message([np.ones_like(array) for array in arrays], None))
-            sizes.add(measure())
+            sizes.add(measure().st_size)
         message = read_message(file, kept)
     assert len(sizes) == 1
     assert (kept.nbytes, message.sequence) == (8001, 7)
     for received, sent in zip(message.buffers, arrays, strict=True):
         np.testing.assert_array_equal(received, sent, strict=True)
+
+
+def test_the_memory_of_a_size_that_is_no_longer_used_is_given_back():
+    with shared_file() as (file, measure):
+        write_message(file, Message([np.ones(4 << 20, np.uint8)], None))
+        kept = write_message(file, Message([np.ones(1 << 20, np.uint8)], None))
+        write_message(file, Message([np.ones(2 << 20, np.uint8)], None))
+        assert read_message(file, kept).buffers[0].all()
+        assert measure().st_blocks * 512 < (4 if sys.platform == "linux" else 8) << 20

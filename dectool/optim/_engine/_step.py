@@ -447,8 +447,14 @@ class StrategyStepper:
             if not self.r.parameters.is_converted():
                 self.r.parameters.take_back()
             x = self.r.position()
-            deviation = x - allreduce_survivors(self.r.comm, x)
-            return sum(float(flat.abs().double().square().sum()) for flat in deviation.flats)
+            mean = allreduce_survivors(self.r.comm, x)
+            # In parts, since the squares in float64 would take several copies of the model.
+            parts = (
+                pair
+                for own, shared in zip(x.flats, mean.flats, strict=True)
+                for pair in zip(own.split(1 << 22), shared.split(1 << 22), strict=True)
+            )
+            return sum(float((own - shared).abs().double().square().sum()) for own, shared in parts)
 
     # -- saving and loading ----------------------------------------------------------------------
 
