@@ -12,7 +12,7 @@ from typing import Any
 from dectool._display._tracebacks import shell
 
 _Advance = Callable[..., None]
-"""Takes the step reached, and what to say of it if anything."""
+"""Takes the step reached and what to say of it; by name, a new ``total`` and the time ``left``."""
 
 _DELAY = 0.5
 """Seconds before a notebook shows a bar: a short run leaves no trace in its cell."""
@@ -37,7 +37,7 @@ def progress_bar(
     """
     notebook = _in_notebook()
     if not (notebook or sys.stderr.isatty() if show is None else show):
-        return nullcontext(lambda step, note="": None)
+        return nullcontext(lambda step, note="", total=None, left=None: None)
     return (_notebook_bar if notebook else _terminal_bar)(label, total, unit)
 
 
@@ -49,18 +49,24 @@ def _in_notebook() -> bool:
 @contextmanager
 def _terminal_bar(label: str, total: int, unit: str) -> Iterator[_Advance]:
     from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+    from rich.progress import BarColumn, Progress, Task, TextColumn, TimeRemainingColumn
+    from rich.text import Text
+
+    class TimeLeft(TimeRemainingColumn):
+        def render(self, task: Task) -> Text:
+            left = task.fields["left"]
+            return super().render(task) if left is None else Text(left, "progress.remaining")
 
     columns = (
         TextColumn("{task.description}", markup=False),
         BarColumn(),
         TextColumn(f"{{task.completed}}/{{task.total}} {unit}"),
-        TimeRemainingColumn(),
+        TimeLeft(),
     )
     with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
-        task = progress.add_task(label, total=total)
-        yield lambda step, note="": progress.update(
-            task, completed=step, description=f"{label} {note}".rstrip()
+        task = progress.add_task(label, total=total, left=None)
+        yield lambda step, note="", total=None, left=None: progress.update(
+            task, total=total, completed=step, description=f"{label} {note}".rstrip(), left=left
         )
 
 
@@ -75,20 +81,16 @@ def _notebook_bar(label: str, total: int, unit: str) -> Iterator[_Advance]:
     drawn = began + _DELAY - _PERIOD
     name: str | None = None
 
-    def advance(step: int, note: str = "") -> None:
+    def advance(step: int, note: str = "", total: int = total, left: str | None = None) -> None:
         nonlocal first, drawn, name
         now = time.monotonic()
         first = first or (now, step)
         if now - drawn < _PERIOD:
             return
         drawn = now
-        picture = _picture(
-            f"{label} {note}".rstrip(),
-            step,
-            total,
-            unit,
-            _left(now - first[0], step - first[1], total - step),
-        )
+        if left is None:
+            left = _left(now - first[0], step - first[1], total - step)
+        picture = _picture(f"{label} {note}".rstrip(), step, total, unit, left)
         if name is None:
             name = f"dectool-{id(first)}"
             screen.display(picture, raw=True, display_id=name)
@@ -106,11 +108,11 @@ def _left(seconds: float, done: int, remaining: int) -> str:
     if not done:
         return ""
     left = round(seconds / done * remaining)
-    return f", {left // 60}:{left % 60:02} left"
+    return f"{left // 60}:{left % 60:02} left"
 
 
 def _picture(label: str, step: int, total: int, unit: str, left: str) -> dict[str, Any]:
     """Return a bar as a notebook takes it: for the browser, and as text for all others."""
-    count = f"{step}/{total} {unit}{left}"
+    count = ", ".join(filter(None, [f"{step}/{total} {unit}", left]))
     bar = f'<progress value="{step}" max="{total}" style="vertical-align: middle"></progress>'
     return {"text/plain": f"{label}: {count}", "text/html": f"{escape(label)} {bar} {count}"}

@@ -63,7 +63,7 @@ def test_a_study_moves_with_its_project_and_says_why_it_repeats_a_run(project, m
 
     assert "repeated" not in study()
     monkeypatch.chdir(moved := project.rename(project.with_name("moved")))
-    assert "1 of them already stored" in study()
+    assert study() == "[1/1] 1 stored\n"
     (moved / "data/start.txt").write_text("7")
     assert "1 stored run is repeated: data/start.txt has changed" in study()
 

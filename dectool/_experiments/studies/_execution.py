@@ -8,11 +8,10 @@ import json
 import os
 import re
 import shutil
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import metadata
 from pathlib import Path
@@ -20,11 +19,11 @@ from typing import Any, NamedTuple, cast
 
 import cloudpickle
 
-from dectool._display._progress import _in_notebook, progress_bar
 from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.studies._executor import on_executor
 from dectool._experiments.studies._families import Families, Retiming
 from dectool._experiments.studies._fingerprint import fingerprint, move_path
+from dectool._experiments.studies._progress import StudyProgress
 from dectool._io._atomic import written_whole
 from dectool._utils._cores import simulation_cores
 from dectool.backends._jobs._workers import Job, Results, WorkerPool
@@ -67,6 +66,7 @@ class Execution:
     executor: Any = None
     progress: bool | None = None
     directory: str | os.PathLike[str] | None = None
+    _shared: StudyProgress | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         """Check the number of processes."""
@@ -78,6 +78,20 @@ class Execution:
                 f"processes={processes} and executor are mutually exclusive; the executor sets the "
                 "number of workers, so omit processes"
             )
+
+    @contextmanager
+    def show_progress(self) -> Iterator[Execution]:
+        """Yield an execution whose calls of :meth:`run` share one progress bar."""
+        if self._shared is not None:
+            yield self
+            return
+        with closing(StudyProgress(self.progress)) as progress:
+            yield replace(self, _shared=progress)
+
+    def expect(self, count: int) -> None:
+        """Set the number of runs that the shared bar expects in all, finished ones included."""
+        if self._shared is not None:
+            self._shared.expect(count)
 
     def run(
         self,
@@ -91,13 +105,16 @@ class Execution:
 
         Args:
             trials: What to run.
-            finish: Completes a run with its outcome, which may be a stored one.
+            finish: Completes a run with its outcome, which may be a stored one, as soon as it ends.
             parts: What the jobs consist of, by the name of its argument, for error messages.
             failed: Completes a run whose job has raised an exception; default: raise it.
             workers: The processes to use, if any are needed; default: new ones.
         """
         runs: dict[int, Run] = {}
         with ExitStack() as stack:
+            progress = self._shared
+            if progress is None or self.progress is False:
+                progress = stack.enter_context(closing(StudyProgress(self.progress)))
             places: list[Path | None] = [None] * len(trials)
             if self.directory is not None:
                 root = stack.enter_context(
@@ -120,11 +137,12 @@ class Execution:
             for number in reasons:
                 families.search(number, _load_namesakes(cast(Path, places[number]), digests))
             repeated = Counter(why for k, why in reasons.items() if not families.has_source(k))
-            for reason, count in repeated.items() if self.progress else ():
+            for reason, count in repeated.items():
                 runs_are = "1 stored run is" if count == 1 else f"{count} stored runs are"
-                print(f"{runs_are} repeated: {reason}", file=sys.stderr, flush=True)
+                progress.say(f"{runs_are} repeated: {reason}")
             stack.enter_context(UsersTraceback())
-            tell = stack.enter_context(_progress(self.progress, len(runs), trials))
+            is_training = any(trial.run.training for trial in trials)
+            progress.plan(len(trials), len(runs), is_training=is_training)
             workers = workers or stack.enter_context(closing(WorkerPool("compare")))
             while missing := [number for number in range(len(trials)) if number not in runs]:
                 turns = families.select_next(missing)
@@ -132,6 +150,7 @@ class Execution:
                     partial(_start, trials[k].job, places[k]) if source is None else source.job
                     for k, source in turns
                 ]
+                progress.start(self._count_workers(len(jobs)))
                 results = stack.enter_context(closing(self._results(jobs, parts, workers)))
                 for index, result in results:
                     number, source = turns[index]
@@ -156,14 +175,18 @@ class Execution:
                             names[number] = replace(names[number], directory=source.directory)
                             detail = ", ".join(filter(None, [detail, "timed again"]))
                         runs[number] = finish(names[number], outcome)
-                    tell(len(runs), runs[number], detail)
+                    progress.finish(runs[number], detail)
         return [runs[number] for number in range(len(trials))]
+
+    def _count_workers(self, jobs: int) -> int:
+        """Return how many of some jobs run at a time; an executor is taken to run one."""
+        return 1 if self.executor is not None else min(self.processes or simulation_cores(), jobs)
 
     def _results(
         self, jobs: Sequence[Job], parts: Mapping[str, Any], workers: WorkerPool
     ) -> Results:
         pack = partial(_pickle_jobs, parts)
-        count = min(self.processes or simulation_cores(), len(jobs))
+        count = self._count_workers(len(jobs))
         if self.executor is not None:
             yield from on_executor(jobs, self.executor, pack)
         elif count > 1 or workers.is_single_use:
@@ -178,28 +201,6 @@ def _start(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome
         shutil.rmtree(place, ignore_errors=True)
         place.mkdir(parents=True)
     return job(place)
-
-
-@contextmanager
-def _progress(
-    show: bool | None, stored: int, trials: Sequence[Trial]
-) -> Iterator[Callable[[int, Run, str], None]]:
-    """Yield a function that reports a finished run: on a bar, or for training in a log."""
-    total = len(trials)
-    if show and trials[0].run.training and not (sys.stderr.isatty() or _in_notebook()):
-        say = partial(print, file=sys.stderr, flush=True)
-        say(f"{total} runs, {stored} of them already stored")
-
-        def report(done: int, run: Run, detail: str) -> None:
-            name = f"{label(run)}, {detail}" if detail else label(run)
-            say(f"[{done}/{total}] {name}: {run.status} {run.error}".strip())
-
-        yield report
-        return
-    with progress_bar(show, "compare", total, unit="runs") as advance:
-        if stored:
-            advance(stored)
-        yield lambda done, run, detail: advance(done)
 
 
 def _pickle_jobs(parts: Mapping[str, Any], value: Any) -> bytes:
