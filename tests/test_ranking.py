@@ -46,8 +46,8 @@ STUDY = Comparison(
 
 
 def test_each_strategy_stands_at_its_best_setting_against_the_baselines_worst_seed():
-    ranking = STUDY.ranking()
-    assert ranking.target == 2.1
+    assert (STUDY.ranking().target, STUDY.ranking()["fast"].speedup) == (2.1, 10.0)
+    ranking = STUDY.ranking(target=2.1)
     assert [one.strategy for one in ranking][:3] == ["fast", "ddp", "equal"]
     assert (ranking["ddp"].settings, ranking["fast"].settings) == ({"lr": 0.1}, {"lr": 0.3})
     fast, poor = ranking["fast"], ranking["poor"]

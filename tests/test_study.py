@@ -241,7 +241,11 @@ def test_at_equal_time_each_strategy_takes_the_steps_that_fit(tmp_path):
     ends = {run.algorithm: (run.row()["step"], run.row()["time"]) for run in comparison}
     assert [steps for steps, _ in ends.values()] == [16, 32, 48]
     assert [time for _, time in ends.values()] == pytest.approx([24] * 3, rel=1e-3)
-    assert len([*tmp_path.glob("runs/*/result.json")]) == 3 * 3 + 2
+    # Both others show their pace in 16 steps, and local SGD then ends as well with all seeds.
+    assert len([*tmp_path.glob("runs/*/result.json")]) == 3 * 3 + 1 + 3
+    words = "with the same steps=16 it ends as well as AllReduce, 2 times sooner"
+    saved = dectool.Comparison.load(comparison.save(tmp_path / "comparison.json"))
+    assert words in comparison.ranking().verdict == saved.ranking().verdict
     assert str(compare(*arguments, **options)) == str(comparison)
     same = compare(*arguments, **options, equal="steps")
     assert {run.row()["step"] for run in same} == {16}

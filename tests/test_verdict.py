@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from scipy import stats
 
 from dectool import Comparison
 from tests.test_ranking import STUDY, runs
@@ -23,13 +24,13 @@ def rank(*others, base=BASE, **about):
 
 
 def test_a_speedup_is_split_into_steps_and_their_pace():
-    ranking = rank(runs("fast", [1.0, 1.1, 0.9], 2.0), command=COMMAND)
+    ranking = rank(runs("fast", [1.0, 1.1, 0.9], 2.0, lr=0.3), command=COMMAND, target=2.1)
     assert ranking.decision == "switch"
     assert ranking.verdict.splitlines() == [
-        "Switch to fast: it reaches val 2.1 in 16 s, 6.25 times sooner (6.25 to 6.25 over 3 "
-        "seeds) than ddp (best lr=0.3), with 0.8 times the steps, each 5 times as fast.",
-        "Next: confirm it on your cluster (add --hosts): dectool compare t.py -n 4 --seeds 3 -o s "
-        "--sweep lr=0.3 --backend mpi -- --seeds 1 --lr '{lr}'",
+        "Switch to fast (best lr=0.3): it reaches val 2.1 in 16 s, 6.25 times sooner (6.25 to "
+        "6.25 over 3 seeds) than ddp (best lr=0.3), with 0.8 times the steps, each 5 times as "
+        "fast.",
+        "Next: dectool run t.py -n 4 --backend mpi --strategy fast -- --seeds 1 --lr 0.3",
     ]
 
 
@@ -40,16 +41,22 @@ def test_a_dip_through_the_target_counts_only_if_the_lead_lasts(seconds, decisio
         values[2] = 2.0  # and from step 8, against step 10 of 10 s each
         return replace(run, records={**run.records, "val": values})
 
-    ranking = rank(map(dip, runs("other", [1.0, 1.1, 0.9], seconds)))
+    ranking = rank(map(dip, runs("other", [1.0, 1.1, 0.9], seconds)), target=2.1)
     assert ranking.decision == decision
     words = "stays there only from 104 s (ddp (best lr=0.3): 100 s)"
     assert (words in ranking.verdict) == (decision == "cannot tell")
 
 
 def test_the_command_for_the_cluster_has_no_option_of_simulated_faults():
-    command = "dectool compare t.py -n 4 --fault crash:1,at=9steps --detection 1s --missing self"
+    command = (
+        "dectool compare --cuda-is-cpu t.py -n4 --fault crash:1,at=9steps --detection 1s -o s "
+        "--missing self --gpu=a100 --topology torus:2x2 -- --seed {seed} {{step}}"
+    )
     verdict = rank(runs("fast", [1.0, 1.1, 0.9], 2.0), command=command).verdict
-    assert verdict.endswith("dectool compare t.py -n 4 --sweep lr=0.3 --backend mpi")
+    assert verdict.endswith(
+        "Next: dectool run t.py -n 4 --backend mpi --strategy fast --topology torus:2x2 -- "
+        "--seed 0 '{step}'"
+    )
 
 
 @pytest.mark.parametrize("option", ["--strategy ", "--strategy="])
@@ -69,7 +76,7 @@ def test_the_verdict_and_its_command_name_the_swept_values(option):
     assert "had only 2 rounds" in verdict
     assert "{outer}" not in verdict
     assert verdict.endswith(
-        f"--strategy ddp {option}diloco:30,lr=0.7 --sweep lr=0.3,0.1 --backend mpi -- --lr '{{lr}}'"
+        "dectool run t.py -n 4 --backend mpi --strategy diloco:30,lr=0.7 -- --lr 0.1"
     )
 
 
@@ -108,9 +115,96 @@ def test_the_verdict_comes_first_everywhere(tmp_path):
         (runs("big", [1.0, 1.1, 0.9]), {"extrapolated": "gpt2"}, "switch", "those of gpt2"),
     ],
 )
-def test_decisions(other, about, decision, words):
+def test_decisions_with_a_target(other, about, decision, words):
+    ranking = rank(other, target=2.1, **about)
+    assert (ranking.decision, words in ranking.verdict) == (decision, True), ranking.verdict
+
+
+@pytest.mark.parametrize(
+    ("other", "about", "decision", "words"),
+    [
+        # Its worst seed is worse than the baseline's, by a tenth of the margin.
+        (runs("same", [2.01, 2.12, 1.9], 4.0), {}, "switch", "as well as ddp (best lr=0.3), 2.5 t"),
+        (runs("same", [2.01, 2.12, 1.9], 4.0), {"margin": 0.02}, "cannot tell", "may end worse"),
+        (runs("same", [2.0, 2.1, 1.9], 9.8), {}, "do not switch", "0.98 times as long"),
+        (runs("unpaired", [2.2, 1.8, 2.0]), {}, "cannot tell", "seeds=6"),
+        (runs("short", [3.0, 3.1, 3.2]), {}, "cannot tell", "A longer run may end as well"),
+        (runs("short", [3.0, 3.1, 3.2]), {"margin": 1.5}, "switch", "+1.1 +- 0.29, margin 1.5"),
+        (runs("short", [3.0, 3.1, 3.2]), {"equal": "time"}, "do not switch", "ends worse"),
+        (runs("good", [1.0, 1.1, 0.9], 10.0), {}, "switch", "better than ddp (best lr=0.3) in"),
+        (runs("nan", [1.0, 1.1, math.inf]), {}, "do not switch", "nan diverges"),
+        (runs("outer", [3.0, 3.1, 3.2], 10.0), {"rounds": {"outer": 5}}, "cannot tell", "500 st"),
+        (runs("fast", [2.0, 2.1, 1.9]), {"without_network": ["net"]}, "cannot tell", "no network"),
+        (runs("fast", [2.0, 2.1, 1.9]), {"rests_on": ["a", "b"]}, "switch", "assumes a and b."),
+    ],
+)
+def test_decisions_on_whole_runs(other, about, decision, words):
     ranking = rank(other, **about)
     assert (ranking.decision, words in ranking.verdict) == (decision, True), ranking.verdict
+
+
+def test_the_bound_is_that_of_a_paired_one_sided_t_test():
+    finals = [2.03, 2.18, 1.91]
+    bound = stats.ttest_rel(finals, [2.0, 2.1, 1.9], alternative="less").confidence_interval().high
+    standing = rank(runs("fast", finals))["fast"]
+    assert standing.difference + standing.uncertainty == pytest.approx(bound)
+    decisions = [rank(runs("fast", finals), margin=k * bound).decision for k in (0.99, 1.01)]
+    assert decisions == ["cannot tell", "switch"]
+
+
+def test_the_default_margin_has_the_spread_of_the_seeds_and_two_floors():
+    assert rank().margin == 0.2
+    assert rank(base=runs("ddp", [2.0, 2.0001, 2.0002])).margin == 0.02
+    counted = bent("ddp", [1.0] * 3, [5.0, 3.0, 2.0, 1.5, 1.2, 1.1, 1.1, 1.0, 1.0])
+    assert rank(base=counted).margin == 0.15
+
+
+@pytest.mark.parametrize(
+    ("metric", "final", "maximize"),
+    [
+        ("mAP", 9.0, True),
+        ("fid_score", 1.0, False),
+        ("reward", 5.0, True),
+        ("wer", 5.0, False),
+        ("val_loss", 9.0, False),
+        ("val_acc", 1.0, True),
+    ],
+)
+def test_better_is_where_training_moves_a_metric_unless_training_fails(metric, final, maximize):
+    base = runs("ddp", [final] * 2, metric=metric)
+    assert rank(base=base, metric=metric).maximize == maximize
+
+
+def test_the_short_answer_names_a_longer_run_in_the_scripts_own_option():
+    longer = [replace(run, length=8) for run in runs("local", [2.0, 2.1, 1.9], 4.0)]
+    ranking = rank(
+        longer,
+        base=runs("ddp", [2.0, 2.1, 1.9], 10.0),
+        command="dectool compare t.py --network 1Gbps",
+        ranks=4,
+        length={"option": "--epochs", "value": 6},
+        arguments={"8": ["--epochs", "8"]},
+        rests_on=["4 ranks at 1 Gbit/s"],
+        script={"labels": {"val": "Val"}},
+    )
+    assert ranking._summarize().splitlines() == [
+        "Switch to local: with --epochs 8 instead of 6 it ends as well as ddp, 2.5 times sooner "
+        "(Val +0 +- 0,",
+        "margin 0.2). This assumes 4 ranks at 1 Gbit/s. The baseline is untuned: no learning rate "
+        "was swept.",
+        "",
+        "strategy  epochs  time   speedup  Val    against the baseline",
+        "local     8       40 s   2.5x     2.000  as good (+0 +- 0)",
+        "ddp       6       100 s  1x       2.000",
+        "",
+        "Use it: dectool run t.py -n 4 --backend mpi --strategy local -- --epochs 8",
+    ]
+
+
+@pytest.mark.parametrize(("seconds", "count"), [(10.0, 1), (1.0, 0)])
+def test_a_baseline_that_hardly_waits_leaves_nothing_to_gain(seconds, count):
+    text = " ".join(rank(base=runs("ddp", [2.0], seconds))._summarize().split())
+    assert text.count("nothing can be gained") == count
 
 
 def bent(name, finals, values, seconds=1.0):
@@ -127,7 +221,7 @@ NOISY = [5.0, 3.0, 2.05, 2.15, 2.0, 2.12, 2.05, 2.2, 2.11]
 
 @pytest.mark.parametrize("equal", ["time", "steps"])
 def test_a_curve_that_dips_through_the_target_and_ends_worse_has_missed_it(equal):
-    ranking = rank(bent("dip", [3.0, 3.1, 2.9], DIP), equal=equal)
+    ranking = rank(bent("dip", [3.0, 3.1, 2.9], DIP), equal=equal, target=2.1)
     assert ranking.verdict.startswith("Do not switch from ddp")
     assert "dip meets val 2.1 for a while, but ends at 3." in ranking.verdict
     assert (ranking[0].strategy, ranking["dip"].times) == ("ddp", (math.inf,) * 3)
@@ -135,13 +229,13 @@ def test_a_curve_that_dips_through_the_target_and_ends_worse_has_missed_it(equal
 
 
 def test_a_noisy_curve_counts_from_its_first_value_at_the_target():
-    ranking = rank(bent("noisy", [2.0, 2.05, 1.95], NOISY))
+    ranking = rank(bent("noisy", [2.0, 2.05, 1.95], NOISY), target=2.1)
     assert (ranking.decision, ranking["noisy"].times) == ("switch", (3.0,) * 3)
 
 
 @pytest.mark.parametrize(("seconds", "decision"), [(1.0, "cannot tell"), (20.0, "do not switch")])
 def test_a_noisy_last_value_does_not_reject_a_strategy_with_faster_steps(seconds, decision):
-    assert rank(bent("noisy", [2.0, 2.12, 2.15], NOISY, seconds)).decision == decision
+    assert rank(bent("noisy", [2.0, 2.12, 2.15], NOISY, seconds), target=2.1).decision == decision
 
 
 def test_one_seed_and_an_untuned_baseline_decide_nothing():

@@ -6,7 +6,7 @@ import inspect
 import itertools
 import math
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from numbers import Real
 from typing import TYPE_CHECKING, Any
@@ -27,8 +27,9 @@ from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import DETECTION, run
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
-from dectool._utils._text import duration as format_duration, format_rate, listing, nearest
+from dectool._utils._text import listing, nearest
 from dectool.comparison import Comparison as Comparison
+from dectool.comparison._ranking import check_margin
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.metrics import Metrics
 from dectool.problems import Problem
@@ -37,13 +38,16 @@ from dectool.topology import Schedule, Topology
 if TYPE_CHECKING:
     import numpy as np
 
-    from dectool._experiments.studies._training import RunEnvironment, Study
+    from dectool._experiments.studies._training import Study
     from dectool.sim import ComputeModel, Fault, NetworkModel
 
 Graph = Topology | Schedule | Callable[..., Topology | Schedule]
 
 _OF_SCRIPTS = ("args", "module", "cuda_is_cpu", "compat", "ranks_per_worker", "worker_topology")
 _OF_PROCESSES = ("timeout", "env", "hosts", "launcher")
+
+_SEEDS = 3
+"""Seeds with which a study starts if it chooses its runs."""
 
 
 def compare(
@@ -56,7 +60,7 @@ def compare(
     duration: float | None = None,
     networks: Mapping[str, NetworkModel | None] | Sequence[NetworkModel | None] = (None,),
     computes: Mapping[str, ComputeModel | None] | Sequence[ComputeModel | None] = (None,),
-    seeds: Sequence[int] | int = (0,),
+    seeds: Sequence[int] | int | None = (0,),
     sweep: Mapping[str, Sequence[Any]] | None = None,
     metric: str | Sequence[str] | None = None,
     target: float | None = None,
@@ -89,6 +93,7 @@ def compare(
     processes: int | None = None,
     progress: bool | None = None,
     executor: Any = None,
+    margin: float | None = None,
     **settings: Any,
 ) -> Comparison:
     r"""Run every combination of method, swept value, topology, network, compute model and seed.
@@ -110,14 +115,17 @@ def compare(
             be a function of ``n`` and optionally ``seed``, such as ``topology.ring``.
         steps: Number of steps per run; a problem needs this or ``duration``. For training, it
             replaces ``{steps}`` in a script's ``args``, or is the function's argument ``steps``.
-        equal: For training with ``steps``: "time" (the default) gives each strategy the steps that
-            fit into the baseline's time, which one more run of each setting measures; "steps" gives
-            all the same.
+        equal: For training with ``steps``: "time" gives each strategy the steps that fit into
+            the baseline's time, which one more run of each setting measures; "steps" gives all the
+            same. Default: "time", unless ``seeds`` is ``None`` and there is no ``target``.
         duration: Time per run [s], for asynchronous algorithms; see :func:`dectool.solve`.
         networks: Network models, as a list or a mapping; default: messages arrive instantly.
         computes: Compute-time models, as a list or a mapping; default: gradients take no time, and
             the work of a script takes its measured time.
         seeds: Random seeds; each combination runs once per seed. For training, also their number.
+            ``None`` lets a study of training choose its runs: 3 seeds at your own length, then
+            longer runs and up to 8 seeds where they can change the verdict. With ``equal`` or
+            ``target``, it means 3 seeds.
         sweep: Values to try, by name: a hyperparameter of the algorithms, an argument of ``train``,
             or ``{name}`` in a strategy or in the ``args`` of a script. ``train`` and ``args`` may
             also take the ``seed``. For a problem, "n" is the number of ranks; figures and rankings
@@ -125,8 +133,10 @@ def compare(
         metric: For a function, the metric to rank by; default: the first whose name has "val" or
             "test", else "loss". For a script, regular expressions that find metrics in its output,
             such as ``r"val loss (\S+)"``; the first is ranked, by default the training loss.
-        target: The value of the metric to reach; default: the baseline's final value.
-        maximize: Whether higher values of the metric are better; default: judged by its name.
+        target: A value of the metric, to compare the times at which it is reached. Default: compare
+            whole runs that end as well as the baseline's.
+        maximize: Whether higher values of the metric are better; default: if training raises the
+            baseline's.
         control: Whether to train also without any communication.
         as_model: A model as for :func:`dectool.plan`, such as "llama-3-8b", whose compute time and
             traffic are charged to the one that is trained.
@@ -173,6 +183,8 @@ def compare(
         executor: Any ``concurrent.futures`` executor to submit the runs to, for example on multiple
             machines: ``mpi4py.futures.MPIPoolExecutor()``, a Dask client's ``get_executor()``,
             submitit or joblib's loky. Its workers need dectool. Default: processes on this machine.
+        margin: By how much a strategy may end worse than the baseline and count as equal, in the
+            metric's units; default: derived from the baseline's runs, and stated in the verdict.
         **settings: ``topology``, ``network`` or ``compute`` for a single one. For a problem,
             ``seed``, ``timeout``, ``env``, ``hosts`` and ``launcher``. For training, other
             arguments of :func:`dectool.run` and :func:`dectool.run_script`, such as ``n``,
@@ -184,7 +196,8 @@ def compare(
     Raises:
         ArgumentError: An argument is invalid, or cannot be sent to another process.
         BackendError: A process died while it ran an algorithm.
-        Exception: That of the first training run, if all have failed.
+        Exception: That of the baseline's first training run, if it fails in all its settings.
+        KeyboardInterrupt: For training, its attribute ``comparison`` has the finished runs, if any.
 
     Example:
         >>> import dectool
@@ -219,7 +232,7 @@ def compare(
         "checkpoint": checkpoint,
         "checkpoint_every": checkpoint_every,
     }
-    judging = {"metric": metric, "target": target, "maximize": maximize}
+    judging = {"metric": metric, "target": target, "maximize": maximize, "margin": margin}
     large = {"as_model": as_model, "batch": batch, "recipe": recipe or None}
     if equal is not None or _is_training(problem, duration if steps is None else steps):
         unchecked = None if check else False
@@ -230,13 +243,19 @@ def compare(
         for name, graph in places["topologies"].items():
             _refuse("a problem", {f"topologies[{name!r}]": graph if callable(graph) else None})
         require("torch", extra="torch", purpose="a comparison of training")
+        if margin is not None:
+            judging["margin"] = check_margin(margin)
+        is_adaptive = seeds is None and equal is None and target is None
+        seeds = _SEEDS if seeds is None else seeds
         if type(seeds) is int and seeds > 0:
             seeds = range(seeds)
         settings = {**settings, **common, "backend": backend or "sim"}
         swept = check_sweep(sweep)
         study = _study(algorithms, problem, swept, metric, control, places, settings, steps)
-        study = _with_steps(study, steps, equal, swept)
-        study = replace(study, seeds=check_seeds(seeds), execution=execution)
+        study = _with_steps(study, steps, "steps" if is_adaptive else equal, swept)
+        study = replace(
+            study, seeds=check_seeds(seeds), execution=execution, is_adaptive=is_adaptive
+        )
         with UsersTraceback():
             return _train(study, places, settings, judging, large)
     from dectool._experiments.studies._algorithms import compare_algorithms
@@ -248,6 +267,7 @@ def compare(
             "a comparison on a problem needs steps= and topologies=; a training function needs two "
             "arguments, as in train(comm, strategy)"
         )
+    seeds = (0,) if seeds is None else seeds
     if "seed" in settings and seeds != (0,):
         raise ArgumentError("seed= and seeds= are mutually exclusive; omit one of them")
     seeds = [settings.pop("seed")] if "seed" in settings else seeds
@@ -383,6 +403,16 @@ def _with_steps(study: Study, steps: int | None, equal: str | None, sweep: Sweep
     return replace(study, steps=check_int("steps", steps, 1), equal_time=equal != "steps")
 
 
+def _find_steps_option(args: Sequence[str]) -> str:
+    """Return the option of a script whose value is ``{steps}``; "steps" if none is."""
+    for before, text in itertools.pairwise(["", *args]):
+        if text == "{steps}" and before.startswith("-"):
+            return before
+        if text.endswith("={steps}"):
+            return text.removesuffix("={steps}")
+    return "steps"
+
+
 def _train(
     study: Study,
     places: Mapping[str, Mapping[str, Any]],
@@ -391,6 +421,7 @@ def _train(
     large: Mapping[str, Any],
 ) -> Comparison:
     """Train in all places, and note what their times rest on."""
+    from dectool._experiments.studies._assumptions import list_assumptions, list_premises
     from dectool._experiments.studies._function import TrainingFunction
     from dectool._experiments.studies._training import RunEnvironment
     from dectool.backends import backend_of
@@ -426,7 +457,7 @@ def _train(
             place, note = _training.as_model(as_model, batch, recipe, place, study)
             notes.append(note)
         found.append(place)
-        notes += _assumptions(
+        notes += list_assumptions(
             place, simulated=simulated, is_script=is_script, large=as_model is not None
         )
     if is_script:
@@ -438,11 +469,17 @@ def _train(
                 "Printed metrics are those of the model that the script evaluates: usually one "
                 "rank's, not the mean of all."
             )
-    about = {"backend": backend, **judging, "links": links}
+    about = {"backend": backend, **judging, "links": links, "ranks": settings["n"]}
+    if simulated:
+        about["rests_on"] = list_premises(found, is_script=is_script, large=as_model is not None)
+        about["without_network"] = [name for name in places["networks"] if name not in links]
     if as_model is not None:
         about["extrapolated"] = str(as_model) if isinstance(as_model, str) else "the large model"
     if study.steps is not None:
         about["equal"] = "time" if study.equal_time else "steps"
+        arguments = getattr(study.trainer, "options", None)
+        option = _find_steps_option(arguments.args) if arguments else "steps"
+        about["length"] = {"option": option, "value": study.steps}
     if study.equal_time:
         notes.append(
             f"Equal time: the baseline takes {study.steps} steps, and each other strategy as many "
@@ -450,37 +487,3 @@ def _train(
         )
     about["assumptions"] = list(dict.fromkeys(notes))
     return study.run(found, about)
-
-
-def _assumptions(
-    place: RunEnvironment, *, simulated: bool, is_script: bool, large: bool
-) -> Iterator[str]:
-    settings, (_, network, compute) = place.settings, place.names
-    if not simulated:
-        hosts = listing(settings["hosts"]) if settings.get("hosts") else "this machine"
-        yield f"Real runs: {settings['n']} processes on {hosts}."
-        return
-    if settings["compute"] is None:
-        compute = "the measured time on one core of this machine" if is_script else "no time"
-    if settings["network"] is None:
-        network = "none, so messages take no time"
-    elif link := _describe_link(settings["network"]):
-        network = link if network.startswith("AlphaBeta(") else f"{network} ({link})"
-    elif not (model := shorten(repr(settings["network"]), 200)).startswith(network[:100]):
-        network = f"{network}, which is {model}"
-    work = "" if large else f"; compute: {compute}"
-    yield f"Simulated: {settings['n']} ranks; network: {network}{work}."
-    if settings["faults"]:
-        yield f"Faults: {listing(settings['faults'])}."
-    yield from getattr(settings["network"], "caveats", tuple)()
-
-
-def _describe_link(network: NetworkModel) -> str:
-    """Return a network in words if a latency and a bandwidth say all about it; else nothing."""
-    from dectool.sim import AlphaBeta
-
-    latency, rate = getattr(network, "latency", None), getattr(network, "bandwidth", None)
-    if not (isinstance(latency, float) and isinstance(rate, float) and math.isfinite(rate)):
-        return ""
-    is_plain = repr(network) == repr(AlphaBeta(latency, rate))
-    return f"latency {format_duration(latency)}, bandwidth {format_rate(rate)}" if is_plain else ""

@@ -31,12 +31,12 @@ _MOST_ITERATIONS = 40
 
 
 class Speedups(NamedTuple):
-    """The speedups to the target on one network, with other bandwidths.
+    """The speedups on one network, with other bandwidths.
 
     Attributes:
         baseline: Name of the baseline.
         rate: The network's bandwidth [byte/s], if it has only one.
-        curves: By strategy, its speedup at each factor; empty without a log or a time to target.
+        curves: By strategy, its speedup at each factor; empty without a log, or if it does worse.
         doubt: Why new runs might differ, or nothing.
     """
 
@@ -96,18 +96,20 @@ class Bandwidths:
         doubts = (self.doubts.get(_name(run)) for standing in standings for run in standing.runs)
         return next(filter(None, doubts), "")
 
-    def time_to_target(self, ranking: Ranking, standing: Standing, factor: float) -> float:
-        """Return a standing's median time to the target [s] at a factor.
+    def find_time(self, ranking: Ranking, standing: Standing, factor: float) -> float:
+        """Return a standing's median time [s] at a factor: to the target if given, else in all.
 
         Raises:
             NoLogError: One of its runs cannot be timed again.
         """
         if factor == 1.0:
-            return standing.time_to_target
+            return ranking._find_time(standing)
         return median(self._time_run(ranking, run, factor) for run in standing.runs)
 
     def _time_run(self, ranking: Ranking, run: Run, factor: float) -> float:
         first = _run.first_reaching(run, ranking.metric, ranking.target, ranking._sign)
+        if ranking._own_target and run.records is not None:
+            first = {name: run.records[name][-1] for name in ("step", "time")}
         if first is None or run.records is None:
             return math.inf
         is_first = (run.records["step"] == first["step"]) & (run.records["time"] == first["time"])
@@ -126,7 +128,7 @@ class Bandwidths:
         """
 
         def lead(factor: float) -> float:
-            times = (self.time_to_target(ranking, standing, factor) for standing in (ours, theirs))
+            times = (self.find_time(ranking, standing, factor) for standing in (ours, theirs))
             return next(times) - next(times)
 
         here = lead(1.0)
@@ -140,7 +142,7 @@ class Bandwidths:
         Raises:
             NoLogError: One of the runs cannot be timed again.
         """
-        time = partial(self.time_to_target, ranking)
+        time = partial(self.find_time, ranking)
         return {f: time(base, f) / seconds for f in FACTORS if (seconds := time(ours, f)) > 0.0}
 
     def describe(self, network: str, factor: float) -> str:
@@ -163,7 +165,8 @@ def format_bits(rate: float, precision: int) -> str:
 
 
 def _name(run: Run) -> str:
-    return ", ".join([*run.key, str(run.seed)])
+    length = [] if run.length is None else [f"length {run.length}"]
+    return ", ".join([*run.key, str(run.seed), *length])
 
 
 def _find_root(function: Callable[[float], float], low: float, high: float) -> float:

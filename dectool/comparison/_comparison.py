@@ -21,8 +21,10 @@ from dectool._utils._optional import require
 from dectool._utils._text import listing, nearest
 from dectool.comparison import _notebook, _report, _run
 from dectool.comparison._bandwidths import Bandwidths
-from dectool.comparison._ranking import Ranking, best_settings, bullet, sign_of
+from dectool.comparison._quality import find_sign
+from dectool.comparison._ranking import Ranking, best_settings, bullet
 from dectool.comparison._run import COSTS, REACHED, Run, from_json, to_json
+from dectool.comparison._significance import find_interval
 from dectool.errors import ArgumentError, DataError
 from dectool.metrics import COLUMNS, KNOWN, main_column
 
@@ -44,10 +46,12 @@ class Comparison:
     Attributes:
         runs: All runs, including those with status "refused" or "failed".
         about: Metadata of the comparison: problem, backend, steps and tolerance; for training,
-            metric, target, maximize, assumptions and command.
+            metric, target, margin, maximize, assumptions and command.
     """
 
     _bandwidths = Bandwidths()  # without runs, so it stays empty
+    _other_lengths: tuple[Run, ...] = ()
+    """Runs of the same settings with another length, which only the verdict uses."""
 
     def __init__(self, runs: Sequence[Run], about: Mapping[str, Any]) -> None:
         self.runs = tuple(runs)
@@ -56,6 +60,8 @@ class Comparison:
     def _with_runs(self, runs: Sequence[Run]) -> Comparison:
         comparison = Comparison(runs, self.about)
         comparison._bandwidths = self._bandwidths
+        kept = {(run.key, run.seed) for run in runs}
+        comparison._other_lengths = tuple(r for r in self._other_lengths if (r.key, r.seed) in kept)
         return comparison
 
     @property
@@ -77,9 +83,15 @@ class Comparison:
                 )
         notes = [*self.about.get("assumptions", ()), *other.about.get("assumptions", ())]
         about = {**self.about, "assumptions": list(dict.fromkeys(notes))}
-        for name in {"rounds", "links"} & other.about.keys():
+        for name in {"rounds", "links", "exhausted", "arguments"} & other.about.keys():
             about[name] = {**other.about[name], **self.about.get(name, {})}
+        for name in {"rests_on", "without_network"} & other.about.keys():
+            about[name] = [*dict.fromkeys([*self.about.get(name, ()), *other.about[name]])]
+        if self.about.get("rests_on") and other.about.get("rests_on"):
+            # What only one part assumes does not hold for the verdicts on the other.
+            about["rests_on"] = [p for p in self.about["rests_on"] if p in other.about["rests_on"]]
         both = Comparison([*self, *other], about)
+        both._other_lengths = (*self._other_lengths, *other._other_lengths)
         both._bandwidths = self._bandwidths | other._bandwidths
         return both._with_target()
 
@@ -166,33 +178,48 @@ class Comparison:
         target: float | None = None,
         baseline: str | None = None,
         maximize: bool | None = None,
+        margin: float | None = None,
     ) -> Ranking:
         """Compare each strategy, at its best swept setting, with a baseline.
 
         Args:
             metric: The column to rank by; default: that of :meth:`plot`.
-            target: The value to reach; default: that given to :func:`dectool.compare`, or else the
-                baseline's final value in its worst seed.
+            target: The value to reach; default: that given to :func:`dectool.compare`. Without
+                one, training is ranked by the whole run that ends as well as the baseline's, and
+                algorithms by the time to the baseline's final value in its worst seed.
             baseline: Name of a strategy; default: the first.
-            maximize: Whether higher values are better; default: if the name of the metric says so,
-                as "accuracy", "f1" and "reward" do.
+            maximize: Whether higher values are better; default: if training raises the baseline's,
+                or else if the name of the metric says so, as "accuracy" and "reward" do.
+            margin: By how much a strategy may end worse and count as equal, in the metric's units;
+                default: that given to :func:`dectool.compare`, or else derived from the baseline.
 
         Raises:
-            ArgumentError: No run has this metric or strategy.
+            ArgumentError: No run has this metric or strategy, or the margin is negative.
         """
         if metric in (None, self._column()):
             usual = self.about.get("tolerance", {}).get(self._column(), self.about.get("target"))
             target = usual if target is None else target
             maximize = self.about.get("maximize") if maximize is None else maximize
+            margin = self.about.get("margin") if margin is None else margin
         runs = _run.with_sizes_apart(self.runs)
-        ranking = Ranking(runs, metric or self._column(), target, baseline, maximize, self.about)
+        ranking = Ranking(
+            runs,
+            metric or self._column(),
+            target,
+            baseline,
+            maximize,
+            self.about,
+            margin=margin,
+            other_lengths=self._other_lengths,
+        )
         ranking._bandwidths = self._bandwidths
         return ranking
 
     def _select_best_runs(self) -> list[Run]:
         """Return the runs of each combination's best swept setting, by the default column."""
         metric, runs = self._column(), _run.with_sizes_apart(self.runs)
-        groups = best_settings(runs, metric, sign_of(metric, self.about.get("maximize")))
+        base = [run for run in runs if run.algorithm == runs[0].algorithm]
+        groups = best_settings(runs, metric, find_sign(base, metric, self.about.get("maximize")))
         return [run for group in groups for run in group]
 
     def groups(self) -> dict[tuple[str, ...], list[Run]]:
@@ -399,6 +426,8 @@ class Comparison:
             "about": self.about,
             "runs": [to_json(asdict(run)) for run in self.runs],
         }
+        if self._other_lengths:
+            content["other_lengths"] = [to_json(asdict(run)) for run in self._other_lengths]
         if self._bandwidths.jobs:  # the logs are not saved, so their results must be
             _ = self.ranking().verdict
             self.ranking()._list_speedups()
@@ -424,10 +453,12 @@ class Comparison:
                     f"to {_FORMAT}; upgrade dectool"
                 )
             names = {field.name for field in fields(Run)}
-            runs = [
-                Run(**{k: from_json(run[k]) for k in names & run.keys()}) for run in content["runs"]
-            ]
+            runs, others = (
+                tuple(Run(**{k: from_json(run[k]) for k in names & run.keys()}) for run in stored)
+                for stored in (content["runs"], content.get("other_lengths", ()))
+            )
             comparison = cls(runs, content["about"])
+            comparison._other_lengths = others
             comparison._bandwidths = Bandwidths.from_json(content.get("bandwidths", {}))
             return comparison
         except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -458,16 +489,5 @@ def _summary(
     }
     for name in columns:
         values = np.array([row.get(name, math.nan) for row in rows], dtype=np.float64)
-        summary[name], summary[f"{name}_ci"] = _interval(values, level)
+        summary[name], summary[f"{name}_ci"] = find_interval(values, level)
     return summary
-
-
-def _interval(values: np.ndarray[Any, np.dtype[np.float64]], level: float) -> tuple[float, float]:
-    """Return the mean and the half width of its confidence interval."""
-    from scipy.special import stdtrit
-
-    mean = float(values.mean())
-    if values.size < 2 or not math.isfinite(mean):
-        return mean, math.nan
-    quantile = float(stdtrit(values.size - 1, (1.0 + level) / 2.0))
-    return mean, quantile * float(values.std(ddof=1)) / math.sqrt(values.size)

@@ -3,34 +3,51 @@
 from __future__ import annotations
 
 import math
-import re
 import textwrap
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from html import escape
+from numbers import Real
 from statistics import median
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool._display._html import display, format_html_table
+from dectool._display._html import display
 from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
-from dectool._utils._text import duration, format_size, format_table, listing, nearest
-from dectool.comparison import _run
+from dectool._utils._text import listing, nearest
+from dectool.comparison import _run, _tables
 from dectool.comparison._bandwidths import Bandwidths, Speedups
+from dectool.comparison._quality import (
+    AS_GOOD,
+    UNDECIDED,
+    Difference,
+    Margin,
+    derive_margin,
+    find_sign,
+    has_learned,
+    list_finals,
+    pair,
+)
 from dectool.comparison._run import CONTROL, Run
-from dectool.comparison._significance import NOISE, UNKNOWN, WORSE, judge, select_finite, welch
-from dectool.comparison._verdict import UNCLEAR, Judge, has_learned
+from dectool.comparison._significance import (
+    BETTER,
+    NOISE,
+    UNKNOWN,
+    WORSE,
+    judge,
+    select_finite,
+    welch,
+)
+from dectool.comparison._to_target import TargetJudge
+from dectool.comparison._verdict import UNCLEAR, Judge
+from dectool.comparison._whole_run import WholeRunJudge
 from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
     import pandas as pd
-
-_WIDTH = 110
-_HIGHER = re.compile(r"(?<![a-z])(acc|accuracy|top_?\d|f1|auc|bleu|rouge|reward|score)(?![a-z])")
 
 
 @final
@@ -49,16 +66,23 @@ class Standing:
         times: Time to the target [s]; infinite unless the run ends there or better.
         steps: Steps to the target; infinite likewise.
         level: The target, or if most seeds miss it, the worst of ``finals``.
-        speedup: The baseline's median time to ``level`` over this strategy's; NaN if unknown, or
-            if the baseline did not improve.
+        speedup: The baseline's ``time`` over this strategy's. If a target is given, and for
+            algorithms, the same for the median times to ``level``. NaN if unknown, or if the
+            baseline did not improve.
         final_verdict: ``finals`` against the baseline's, by Welch's t-test at the 5% level:
             "better", "worse", "within noise", or "noise unknown" without differing seeds.
-        time_verdict: The same for the logarithms of the times to ``level``.
+        time_verdict: The same for the logarithms of the times that ``speedup`` compares.
         time: Median time of a whole run [s].
         bytes: Median traffic of all ranks in a whole run.
         exposed: Median fraction of the time in which a rank communicates or waits, and does not
             compute.
         runs: The runs of this setting.
+        difference: Mean of ``finals`` minus the baseline's of the same seeds.
+        uncertainty: Distance from ``difference`` to its one-sided 95% bounds; NaN if unknown.
+        quality: How it ends, given the margin: "better", "as good", "worse", "undecided" or
+            "baseline".
+        length: The ``steps`` of its runs, or the value of the script's option for their length;
+            ``None`` if unknown.
     """
 
     strategy: str
@@ -77,6 +101,10 @@ class Standing:
     bytes: float
     exposed: float
     runs: tuple[Run, ...] = field(repr=False, compare=False)
+    difference: float = math.nan
+    uncertainty: float = math.nan
+    quality: str = UNDECIDED
+    length: int | None = None
 
     @property
     def final(self) -> float:
@@ -98,14 +126,17 @@ class Standing:
 class Ranking:
     """Result of :meth:`dectool.Comparison.ranking`; prints as a verdict, a table and notes.
 
-    Iterating yields each :class:`Standing`, the fastest to the target first, and then the others by
-    their final value. Index a ranking with a position or a strategy's name.
+    Iterating yields each :class:`Standing`, first those that end as well as the baseline, by their
+    time, and then the others by their final value. If a target is given, and for algorithms, the
+    fastest to the target comes first. Index a ranking with a position or a strategy's name.
 
     Attributes:
         metric: The column that is ranked.
         maximize: Whether higher values are better.
         baseline: Name of the baseline.
         target: The value to reach.
+        margin: By how much a strategy may end worse and count as equal, in the metric's units; if
+            it is derived and there are several baselines, that of the first.
         decision: "switch", "do not switch" or "cannot tell"; the last also if networks disagree.
         notes: What limits the conclusions.
     """
@@ -120,14 +151,21 @@ class Ranking:
         baseline: str | None = None,
         maximize: bool | None = None,
         about: Mapping[str, Any] | None = None,
+        *,
+        margin: float | None = None,
+        other_lengths: Sequence[Run] = (),
     ) -> None:
         known = _run.list_columns(runs)
         if metric not in known:
             raise ArgumentError(f"no run has the metric {metric!r}; {nearest(metric, known)}")
-        self.metric, self.maximize = metric, sign_of(metric, maximize) < 0
-        self._title = _run.spell(metric)
-        self._runs, self._sign = runs, sign_of(metric, maximize)
         self.baseline = runs[0].algorithm if baseline is None else baseline
+        self._sign = find_sign([r for r in runs if r.algorithm == self.baseline], metric, maximize)
+        self.metric = metric
+        self.maximize = self._sign < 0
+        self._runs = runs
+        self._about = about or {}
+        labels = (self._about.get("script") or {}).get("labels", {})
+        self._title: str = labels.get(metric) or _run.spell(metric)
         best = best_settings(runs, metric, self._sign)
         self._baselines = [one for one in best if one[0].algorithm == self.baseline]
         if not self._baselines:
@@ -136,16 +174,22 @@ class Ranking:
         self._own_target = target is None
         base = [run for group in self._baselines for run in group]
         self.target = self._worst(base) if target is None else float(target)
+        self._is_of_whole_runs = self._own_target and runs[0].training
+        self._given_margin = None if margin is None else Margin(check_margin(margin), "as given")
+        self.margin = self._find_margin(self._baselines[0]).value
         places = list(dict.fromkeys(group[0].key[2:4] for group in best))
 
         def order(one: Standing) -> tuple[float, ...]:
             value = math.inf if math.isnan(one.final) else self._sign * one.final
             place = places.index((one.network, one.compute))
+            if self._is_of_whole_runs:
+                return place, self._find_time(one), value
             return place, one.time_to_target, one.steps_to_target, value
 
         self._rows = sorted(map(self._standing, best), key=order)
+        self._other_lengths = sorted(map(self._standing, self._group(other_lengths)), key=order)
         self.notes = [*self._definitions(), *self._caveats(), *_failures(runs)]
-        self._judges = self._create_judges(about or {}) if runs[0].training else {}
+        self._judges = self._create_judges() if runs[0].training else {}
         decisions = {judge.decide().decision for judge in self._judges.values()}
         self.decision = decisions.pop() if len(decisions) == 1 else UNCLEAR
 
@@ -164,15 +208,42 @@ class Ranking:
             name: speedups for name, speedups in curves.items() if any(speedups.curves.values())
         }
 
-    def _create_judges(self, about: Mapping[str, Any]) -> dict[str, Judge]:
+    def _create_judges(self) -> dict[str, Judge]:
         """Return the judge of each network and compute model that has the baseline."""
         judges, names = {}, _run.distinguishing(self._runs)
         for base in (one for one in self if one.final_verdict == "baseline"):
             place = base.network, base.compute
-            others = [s for s in self if (s.network, s.compute) == place and s is not base]
+            rows = [*self, *self._other_lengths] if self._is_of_whole_runs else self._rows
+            others = [s for s in rows if (s.network, s.compute) == place and s is not base]
             name = ", ".join(getattr(base, one) for one in names)
-            judges[name] = Judge(self, base, others, about)
+            kind = WholeRunJudge if self._is_of_whole_runs else TargetJudge
+            judges[name] = kind(self, base, others, self._about)
         return judges
+
+    def _group(self, other_lengths: Sequence[Run]) -> list[list[Run]]:
+        """Return the runs of each setting and length that has several seeds."""
+        groups: dict[tuple[Any, ...], list[Run]] = {}
+        for run in other_lengths:
+            if run.algorithm != self.baseline:
+                groups.setdefault((run.key, run.length), []).append(run)
+        return [group for group in groups.values() if len(group) > 1]
+
+    def _find_margin(self, base: Sequence[Run]) -> Margin:
+        return self._given_margin or derive_margin(base, self.metric)
+
+    def _list_times(self, one: Standing) -> Sequence[float]:
+        """Return for each seed the time that is judged [s]: in all, or to a given target."""
+        return [_run.final(run, "time") for run in one.runs] if self._own_target else one.times
+
+    def _find_time(self, one: Standing) -> float:
+        """Return the median time that is judged [s]; infinite unless the strategy does as well."""
+        if not self._is_of_whole_runs:
+            return one.time_to_target
+        # Where the noise is unknown, the mean is all there is to go by.
+        deficit = self._sign * one.difference
+        is_close = one.quality == UNDECIDED and deficit <= self.margin
+        is_equal = is_close or one.quality in (AS_GOOD, BETTER, "baseline")
+        return one.time if is_equal and math.isfinite(one.time) else math.inf
 
     def _has_learned(self, runs: Sequence[Run]) -> bool:
         return not runs[0].training or has_learned(runs, self.metric, self._sign)
@@ -193,7 +264,7 @@ class Ranking:
         raise ArgumentError(f"no strategy {key!r}; {nearest(key, {s.strategy for s in self})}")
 
     def _worst(self, runs: Sequence[Run]) -> float:
-        found = [self._sign * one for one in _finals(runs, self.metric) if math.isfinite(one)]
+        found = [self._sign * one for one in list_finals(runs, self.metric) if math.isfinite(one)]
         return self._sign * max(found, default=math.nan)
 
     def _costs(self, runs: Sequence[Run], level: float, column: str) -> tuple[float, ...]:
@@ -210,15 +281,23 @@ class Ranking:
         first = runs[0]
         beside = [group for group in self._baselines if group[0].key[2:4] == first.key[2:4]]
         base = (beside or self._baselines)[0]
-        finals, times = _finals(runs, self.metric), self._costs(runs, self.target, "time")
+        finals, times = list_finals(runs, self.metric), self._costs(runs, self.target, "time")
         level = self.target if median(times) < math.inf else self._worst(runs)
         ours, theirs = (self._costs(group, level, "time") for group in (runs, base))
+        if self._is_of_whole_runs:
+            ours, theirs = (
+                tuple(select_finite([_run.final(run, "time") for run in group])) or (math.inf,)
+                for group in (runs, base)
+            )
         timed = all(0.0 < median(one) < math.inf for one in (ours, theirs))
-        base_finals = _finals(base, self.metric)
+        base_finals = list_finals(base, self.metric)
         verdict = judge(finals, base_finals, self._sign)
         time, sent, exposed = (
             _median([_run.final(run, name) for run in runs]) for name in _run.COSTS[1:]
         )
+        difference = Difference(0.0, 0.0, "baseline")
+        if runs is not base:
+            difference = pair(runs, base, self.metric, self._sign, self._find_margin(base).value)
         return Standing(
             *(first.algorithm, first.topology, first.network, first.compute, first.settings),
             finals=finals,
@@ -234,6 +313,10 @@ class Ranking:
             bytes=sent,
             exposed=exposed / time if time else math.nan,
             runs=tuple(runs),
+            difference=difference.mean,
+            uncertainty=difference.uncertainty,
+            quality=difference.quality,
+            length=first.length or (self._about.get("length") or {}).get("value"),
         )
 
     # -- notes -------------------------------------------------------------------------------------
@@ -243,6 +326,13 @@ class Ranking:
         sample = next(run for run in self._runs if metric in (run.records or ()))
         if math.isnan(self.target):
             yield f"The baseline, {self.baseline}, has no final {title}, so there is no target."
+        elif self._is_of_whole_runs:
+            margin = self._find_margin(self._baselines[0])
+            yield (
+                f"The margin is {margin.value:g} ({margin.origin}); --margin or margin= sets it. A "
+                f"strategy ends as well if its final {title}, paired by seed with the baseline's, "
+                "is at most that much worse, with 95% confidence."
+            )
         elif self._own_target:
             yield (
                 f"The target, {self.target:.4g}, is the final {title} of the baseline "
@@ -250,12 +340,17 @@ class Ranking:
             )
         if self.maximize:
             yield f"Higher {title} counts as better."
-        if (count := len({run.seed for run in self._runs})) > 1:
+        count = len({run.seed for run in self._runs})
+        if count > 1 and self._is_of_whole_runs:
+            yield "Times and final values are medians over the seeds, and differences are means."
+        elif count > 1:
             yield (
                 f"Values are medians over {count} seeds, with their range. A difference is within "
                 "noise if Welch's t-test does not find it at the 5% level."
             )
-        if any(one.level != self.target and one.speedup > 0 for one in self):
+        if not self._is_of_whole_runs and any(
+            s.level != self.target and s.speedup > 0 for s in self
+        ):
             yield (
                 "For a strategy that misses the target, the speedup is that to its own final "
                 "value. A baseline with a shorter learning rate schedule may get there sooner."
@@ -263,7 +358,7 @@ class Ranking:
         steps = np.diff(_run.curve(sample, metric)["step"])
         if (width := _run.window(sample, metric)) > 1:
             yield f"The {title} is a trailing mean over {width * np.median(steps):g} steps."
-        elif len(steps) and np.median(steps) > 1:
+        elif len(steps) and np.median(steps) > 1 and not self._is_of_whole_runs:
             yield f"The {title} is logged every {np.median(steps):g} steps; times are no finer."
         lengths = {one.strategy: n for one in self if (n := _run.count_steps(one.runs))}
         if sample.training and len(set(lengths.values())) > 1:
@@ -284,7 +379,8 @@ class Ranking:
                 f"All seeds of {listing([*dict.fromkeys(same)])} end with the same value, so the "
                 "noise is unknown; make the training depend on the seed."
             )
-        if relapsed := [*dict.fromkeys(one.strategy for one in self if self._has_relapsed(one))]:
+        relapsed = [*dict.fromkeys(one.strategy for one in self if self._has_relapsed(one))]
+        if relapsed and not self._is_of_whole_runs:
             yield f"At the target for a while, but not at the end: {listing(relapsed)}."
         if not any(one.time > 0.0 for one in self):
             yield "No time elapsed; give the simulation a network and a compute model."
@@ -308,58 +404,20 @@ class Ranking:
 
     # -- output ------------------------------------------------------------------------------------
 
-    def _list_columns(self) -> dict[tuple[str, str], list[str]]:
-        """Return the cells of each column, by the two lines of its title."""
-        is_training = self._runs[0].training
-        columns = {("", "strategy" if is_training else "algorithm"): [s.strategy for s in self]}
-        for name in _run.distinguishing(self._runs):
-            columns["", name] = [getattr(one, name) for one in self]
-        for name in dict.fromkeys(name for one in self for name in one.settings):
-            columns["best", name] = [str(one.settings.get(name, "")) for one in self]
-        target = "target" if math.isnan(self.target) else f"{self.target:.4g}"
-        verdicts = ["-" if math.isnan(one.final) else one.final_verdict for one in self]
-        columns |= {
-            ("time to", target): [_time_cell(one) for one in self],
-            ("steps to", target): [_cell(one.steps_to_target, "{:,.0f}".format) for one in self],
-            ("", "speedup"): [self._speedup_cell(one) for one in self],
-            ("final", self._title): [_final_cell(one) for one in self],
-            ("final value", "vs baseline"): verdicts,
-            ("data", "sent"): [_cell(one.bytes, format_size) for one in self],
-        }
-        if is_training:
-            columns["exposed", "communication"] = [_cell(s.exposed, "{:.0%}".format) for s in self]
-        return columns
-
-    def _speedup_cell(self, one: Standing) -> str:
-        if math.isnan(one.speedup):
-            return "-"
-        text = f"{one.speedup:.3g}x" if one.speedup < 999 else f"{one.speedup:.0f}x"
-        text += f" to {one.level:.4g}" * (one.level != self.target)
-        return text + f", {NOISE}" * (one.time_verdict == NOISE and one.final_verdict != "baseline")
+    def _summarize(self) -> str:
+        """Return the answer for a terminal: verdict, short table, bandwidth and next step."""
+        return _tables.summarize(self)
 
     def __repr__(self) -> str:
-        columns = [[*title, *cells] for title, cells in self._list_columns().items()]
-        lines = format_table([*zip(*columns, strict=True)])
-        verdict = [
-            line
-            if line.startswith("Next: ")
-            else textwrap.fill(line, _WIDTH, break_on_hyphens=False)
-            for line in self.verdict.splitlines()
-        ]
-        head = [*verdict, ""] if verdict else []
-        return "\n".join([*head, *lines, "", *map(bullet, self.notes)]).rstrip()
+        return "\n".join([*_tables.format_text(self), "", *map(bullet, self.notes)]).rstrip()
 
     @display
     def _repr_html_(self) -> str:
         return self._html()
 
     def _html(self) -> str:
-        columns = self._list_columns()
-        head = [" ".join(title).strip() for title in columns]
-        table = format_html_table(head, zip(*columns.values(), strict=True))
         notes = "".join(f"<li>{escape(note)}</li>" for note in self.notes)
-        verdict = "".join(map(_format_paragraph, self.verdict.splitlines()))
-        return f"{verdict}{table}<ul>{notes}</ul>"
+        return f"{_tables.format_html(self)}<ul>{notes}</ul>"
 
     def to_records(self) -> list[dict[str, Any]]:
         """Return one dict per standing, with medians and the range of the final values."""
@@ -374,6 +432,7 @@ class Ranking:
                 "final_min": min(select_finite(one.finals), default=math.nan),
                 "final_max": max(select_finite(one.finals), default=math.nan),
                 **{k: getattr(one, k) for k in ("final_verdict", "time", "bytes", "exposed")},
+                **{k: getattr(one, k) for k in ("difference", "uncertainty", "quality", "length")},
             }
             for one in self
         ]
@@ -389,23 +448,23 @@ class Ranking:
         return table
 
 
+def check_margin(margin: Any) -> float:
+    """Return a margin that is a finite number, at least 0."""
+    if (
+        isinstance(margin, bool)
+        or not isinstance(margin, Real)
+        or not 0 <= float(margin) < math.inf
+    ):
+        raise ArgumentError(
+            f"margin={margin!r} (--margin) must be by how much a strategy may end worse, in the "
+            "metric's units, such as 0.01"
+        )
+    return float(margin)
+
+
 def bullet(note: str) -> str:
     """Return a note as an item of a list in a terminal."""
-    return textwrap.fill(f"- {note}", _WIDTH, subsequent_indent="  ", break_long_words=False)
-
-
-def _format_paragraph(line: str) -> str:
-    """Return a line of a verdict as HTML: the decision in bold, or a command as code."""
-    if line.startswith("Next: "):
-        advice, program, arguments = escape(line).partition("dectool compare ")
-        return f"<p>{advice}{program and f'<code>{program}{arguments}</code>'}</p>"
-    decision, stop, caveats = escape(line).partition(". ")
-    return f"<p><strong>{decision}{stop}</strong>{caveats}</p>"
-
-
-def sign_of(metric: str, maximize: bool | None) -> int:
-    """Return -1 if higher values of a metric are better, else 1; by default from its name."""
-    return -1 if (_HIGHER.search(metric.lower()) if maximize is None else maximize) else 1
+    return textwrap.fill(f"- {note}", _tables.WIDTH, subsequent_indent="  ", break_long_words=False)
 
 
 def best_settings(runs: Sequence[Run], metric: str, sign: int) -> list[list[Run]]:
@@ -415,14 +474,10 @@ def best_settings(runs: Sequence[Run], metric: str, sign: int) -> list[list[Run]
         groups.setdefault(run.key[: len(KEYS)], {}).setdefault(run.key, []).append(run)
 
     def badness(group: list[Run]) -> tuple[float, float]:
-        found = select_finite(_finals(group, metric))
+        found = select_finite(list_finals(group, metric))
         return 1 - len(found) / len(group), sign * sum(found) / max(1, len(found))
 
     return [min(settings.values(), key=badness) for settings in groups.values()]
-
-
-def _finals(runs: Sequence[Run], metric: str) -> tuple[float, ...]:
-    return tuple(math.nan if run.status == "diverged" else _run.final(run, metric) for run in runs)
 
 
 def _logs(times: Sequence[float]) -> list[float]:
@@ -431,27 +486,6 @@ def _logs(times: Sequence[float]) -> list[float]:
 
 def _median(values: Sequence[float]) -> float:
     return median(select_finite(values) or [math.nan])
-
-
-def _cell(value: float, write: Any) -> str:
-    return str(write(value)) if math.isfinite(value) else "-"
-
-
-def _time_cell(one: Standing) -> str:
-    reached, count = len(select_finite(one.times)), len(one.times)
-    part = f" ({reached} of {count} seeds)" * (0 < reached < count)
-    if one.time_to_target == math.inf:
-        return f"not reached (only {reached} of {count})" if reached else "not reached"
-    return (duration(one.time_to_target) if one.time > 0.0 else "-") + part
-
-
-def _final_cell(one: Standing) -> str:
-    found = select_finite(one.finals)
-    cells = [f"{one.final:#.4g}"] if found else []
-    if len(found) > 1:
-        cells[0] += f" ({min(found):#.4g} to {max(found):#.4g})"
-    lost = Counter(r.status for r in one.runs if r.status in ("diverged", "failed", "refused"))
-    return ", ".join([*cells, *(f"{count} {status}" for status, count in lost.items())]) or "-"
 
 
 def _failures(runs: Sequence[Run]) -> Iterator[str]:

@@ -72,7 +72,7 @@ _COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {
 """The title of each column of costs, and its format."""
 
 _CAPTIONS = {
-    "time": "Against time: which is first at the target.",
+    "time": "Against time: where each run ends, and when.",
     "step": "Against steps: how much each step achieves, whatever it costs.",
     "bytes": "Against the data that all ranks have sent.",
 }
@@ -178,9 +178,10 @@ def _figures(comparison: Comparison, ranking: Ranking) -> Iterator[str]:
         caption = "Time of a step. Communication is exposed where no computation hides it."
         yield _figure(partial(draw_step_times, times), caption, min(8.0, 1.3 + 0.4 * len(times)))
     places = ranking._list_speedups()
+    goal = "of the whole run that ends as well" if ranking._own_target else "to the target"
     for place, (baseline, rate, curves, doubt) in places.items():
         caption = (
-            f"Speedup to the target against bandwidth{f' ({place})' * (len(places) > 1)}. Each "
+            f"Speedup {goal} against bandwidth{f' ({place})' * (len(places) > 1)}. Each "
             "point is the same runs, timed again from their logs"
             f"{f', {state_assumption(doubt)}' if doubt else ''}."
         )

@@ -50,6 +50,8 @@ class Run:
         training: Whether it ran a training function or a script, and not an algorithm on a problem.
         output: What a script printed on rank 0; of long output, the beginning and the end.
         directory: Where the run is stored, within the directory of the study.
+        length: The ``steps`` that a training run was given, or the value of the script's own option
+            if the study has lengthened it; otherwise ``None``.
     """
 
     algorithm: str
@@ -66,6 +68,7 @@ class Run:
     training: bool = False
     output: str = field(default="", repr=False)
     directory: str = ""
+    length: int | None = None
 
     @property
     def key(self) -> tuple[str, ...]:

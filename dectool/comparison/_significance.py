@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
@@ -40,3 +41,16 @@ def welch(ours: Sequence[float], theirs: Sequence[float], sign: int, level: floa
 def select_finite(values: Sequence[float]) -> list[float]:
     """Return the values that are neither NaN nor infinite."""
     return [value for value in values if math.isfinite(value)]
+
+
+def find_interval(
+    values: np.ndarray[Any, np.dtype[np.float64]], level: float
+) -> tuple[float, float]:
+    """Return the mean and the half width of its confidence interval."""
+    from scipy.special import stdtrit
+
+    mean = float(values.mean())
+    if values.size < 2 or not math.isfinite(mean):
+        return mean, math.nan
+    quantile = float(stdtrit(values.size - 1, (1.0 + level) / 2.0))
+    return mean, quantile * float(values.std(ddof=1)) / math.sqrt(values.size)

@@ -183,7 +183,7 @@ def draw_speedups(
     axes.axvline(here, color=INK, linewidth=0.6, zorder=1)
     place: dict[str, Any] = {"xycoords": ("data", "axes fraction"), "va": "top"}
     axes.annotate(" this network", (here, 0.98), color=INK, fontsize="small", **place)
-    axes.set(xscale="log", yscale="log", ylabel="speedup to the target")
+    axes.set(xscale="log", yscale="log", ylabel="speedup")
     if rate is None:
         axes.set_xlabel("bandwidth, as a multiple of this network's")
         axes.xaxis.set_major_formatter("{x:g}")

@@ -1,0 +1,162 @@
+"""Whether runs end as well as the baseline's: the metric's direction, the margin and the test."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from statistics import mean, median, stdev
+from typing import NamedTuple
+
+import numpy as np
+
+from dectool.comparison import _run
+from dectool.comparison._run import Run
+from dectool.comparison._significance import BETTER, LEVEL, WORSE, select_finite
+
+AS_GOOD, UNDECIDED = "as good", "undecided"
+
+_HIGHER = re.compile(r"(?<![a-z])(acc|accuracy|top_?\d|f1|auc|bleu|rouge|reward|score)(?![a-z])")
+_LOSS = re.compile(r"loss(?!_?scale)|(?<![a-z])(ppl|perplexity|err|error)(?![a-z])")
+_ACCURACY = re.compile(r"(?<![a-z])(acc|accuracy)(?![a-z])")
+
+_DEVIATIONS = 2.0
+"""The default margin, in standard deviations of the baseline's final value over seeds."""
+
+_OF_VALUE, _OF_IMPROVEMENT = 0.01, 0.05
+"""The default margin is at least the smaller of these shares of the final value and the gain."""
+
+_INCREMENTS = 1.5
+"""The default margin of a count, such as an accuracy, is at least so many of its increments."""
+
+
+class Margin(NamedTuple):
+    """By how much a run may end worse and count as equal [metric's units], and its origin."""
+
+    value: float
+    origin: str
+
+
+class Difference(NamedTuple):
+    """Final values minus the baseline's of the same seeds.
+
+    Attributes:
+        mean: Their mean; NaN without a pair.
+        uncertainty: Distance from the mean to its one-sided 95% bounds; NaN if unknown.
+        quality: "better", "as good", "worse" or "undecided".
+    """
+
+    mean: float
+    uncertainty: float
+    quality: str
+
+
+def has_learned(runs: Sequence[Run], metric: str, sign: int) -> bool:
+    """Return whether most runs end clearly better than at their first value, if they have two."""
+
+    def improves(run: Run) -> bool:
+        values = sign * np.asarray((run.records or {}).get(metric, ()), float)
+        values, width = values[np.isfinite(values)], _run.window(run, metric)
+        if len(values) < 2:
+            return True
+        setbacks = (moves := np.diff(values))[moves > 0]
+        noise = 3 * float(np.median(setbacks)) / math.sqrt(width) if len(setbacks) else 0.0
+        return bool(values[:width].mean() - values[-width:].mean() > noise)
+
+    return 2 * sum(map(improves, runs)) > len(runs)
+
+
+def find_sign(baseline: Sequence[Run], metric: str, maximize: bool | None) -> int:
+    """Return -1 if higher values of a metric are better, else 1.
+
+    By default, better is where training moves it in the baseline's runs. The name decides if the
+    curve shows no direction. A loss that rises, or an accuracy that falls, shows overfitting or a
+    wrong learning rate, and no direction either.
+    """
+    if maximize is not None:
+        return -1 if maximize else 1
+    name = metric.lower()
+    trained = [run for run in baseline if run.training and run.status == "completed"]
+    if trained and _LOSS.search(name):
+        return 1
+    falls, rises = (has_learned(trained, metric, sign) for sign in (1, -1))
+    if falls != rises and not _ACCURACY.search(name):
+        return 1 if falls else -1
+    return -1 if _HIGHER.search(name) else 1
+
+
+def derive_margin(baseline: Sequence[Run], metric: str) -> Margin:
+    """Return the default margin, with two digits so that the stated one is the one in use."""
+    curves = [_run.curve(run, metric)[metric] for run in baseline if run.status != "diverged"]
+    curves = [curve for curve in curves if len(curve) and np.isfinite(curve).all()]
+    if not curves:
+        return Margin(math.nan, "unknown without a final value of the baseline")
+    finals = [float(curve[-1]) for curve in curves]
+    floors = [Margin(_OF_VALUE * abs(median(finals)), f"{_OF_VALUE:.0%} of the baseline's value")]
+    if gain := median(float(abs(curve[0] - curve[-1])) for curve in curves):
+        origin = f"{_OF_IMPROVEMENT:.0%} of the baseline's improvement"
+        floors.append(Margin(_OF_IMPROVEMENT * gain, origin))
+    spread = stdev(finals) if len(finals) > 1 else 0.0
+    value, origin = max(
+        Margin(_DEVIATIONS * spread, "twice the baseline's standard deviation over seeds"),
+        Margin(_INCREMENTS * _find_increment(curves), "the resolution of the metric"),
+        min(floors),
+    )
+    return Margin(float(f"{value:.2g}"), origin)
+
+
+def _find_increment(curves: Sequence[Sequence[float]]) -> float:
+    """Return the step of a metric that counts something, or 0 if it is continuous.
+
+    Example:
+        >>> _find_increment([[0.5, 0.875, 0.9375], [0.75, 0.9375, 1.0]])
+        0.0625
+    """
+    values = np.concatenate(curves)
+    gaps = np.diff(np.unique(values.round(12)))
+    # Too few values, or evenly spaced ones, lie on a grid by chance.
+    if len(gaps) < 3 or gaps.max() < 1.5 * gaps.min():
+        return 0.0
+    multiples = gaps / gaps.min()
+    is_grid = np.abs(multiples - multiples.round()) <= np.minimum(0.02 * multiples, 0.2)
+    return float(gaps.min()) if is_grid.all() and len(gaps) + 1 < len(values) else 0.0
+
+
+def count_samples(runs: Sequence[Run], metric: str) -> int:
+    """Return the number of runs with different curves: 1 if training ignores the seed."""
+    return len({_run.curve(run, metric)[metric].tobytes() for run in runs})
+
+
+def pair(
+    runs: Sequence[Run], baseline: Sequence[Run], metric: str, sign: int, margin: float
+) -> Difference:
+    """Test whether some runs end as well as the baseline's: a paired t-test of non-inferiority.
+
+    A seed fixes the initial model and the batches, so paired differences vary far less than the
+    final values do.
+    """
+    from scipy.special import stdtrit  # scipy.stats takes half a second to import
+
+    theirs = dict(zip((run.seed for run in baseline), list_finals(baseline, metric), strict=True))
+    paired = [run for run in runs if math.isfinite(theirs.get(run.seed, math.nan))]
+    finals = zip(paired, list_finals(paired, metric), strict=True)
+    differences = select_finite([final - theirs[run.seed] for run, final in finals])
+    center = mean(differences) if differences else math.nan
+    if any(run.status == "diverged" for run in paired):
+        return Difference(center, math.nan, WORSE)
+    count = len(differences)
+    if count < max(2, len(paired)) or count_samples(baseline, metric) < 2:
+        return Difference(center, math.nan, UNDECIDED)
+    width = float(stdtrit(count - 1, 1 - LEVEL)) * stdev(differences) / math.sqrt(count)
+    deficit = sign * center
+    quality = UNDECIDED
+    if deficit + width <= margin:
+        quality = BETTER if deficit + width < 0.0 and deficit < -margin else AS_GOOD
+    elif deficit - width > 0.0 and deficit > margin:
+        quality = WORSE
+    return Difference(center, width, quality)
+
+
+def list_finals(runs: Sequence[Run], metric: str) -> tuple[float, ...]:
+    """Return each run's final value; NaN if it has diverged or failed."""
+    return tuple(math.nan if run.status == "diverged" else _run.final(run, metric) for run in runs)

@@ -1,0 +1,181 @@
+"""A ranking as text and as HTML: the short answer, and the table with all columns."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections import Counter
+from html import escape
+from typing import TYPE_CHECKING, Any
+
+from dectool._display._html import format_html_table
+from dectool._utils._text import duration, format_size, format_table
+from dectool.comparison import _run
+from dectool.comparison._significance import NOISE, select_finite
+from dectool.comparison._verdict import SWITCH, Judge, describe
+from dectool.comparison._whole_run import format_difference
+
+if TYPE_CHECKING:
+    from dectool.comparison._ranking import Ranking, Standing
+
+WIDTH = 110
+"""Columns of the text with all notes."""
+
+_SHORT_WIDTH = 100
+
+Columns = dict[tuple[str, str], list[str]]
+
+
+def summarize(ranking: Ranking) -> str:
+    """Return for each place the verdict, a short table, the bandwidth and the next step."""
+    paragraphs = []
+    for name, judge in ranking._judges.items():
+        verdict = judge.decide()
+        place = f"[{name}] " * (len(ranking._judges) > 1)
+        paragraphs.append(
+            _wrap(place + " ".join([verdict.sentence, *verdict.caveats]), _SHORT_WIDTH)
+        )
+        if len(rows := _list_short_rows(ranking, judge)) > 2:
+            paragraphs.append("\n".join(line.rstrip() for line in format_table(rows)))
+        is_command = verdict.decision == SWITCH and verdict.advice.startswith("dectool run ")
+        advice = verdict.advice and f"{'Use it' if is_command else 'Next'}: {verdict.advice}"
+        if "dectool " not in advice:  # a command stays on one line, to be copied
+            advice = _wrap(advice, _SHORT_WIDTH)
+        paragraphs.append(
+            "\n".join(filter(None, [_wrap(judge.find_crossing(), _SHORT_WIDTH), advice]))
+        )
+    return "\n\n".join(filter(None, paragraphs))
+
+
+def format_text(ranking: Ranking) -> list[str]:
+    """Return the lines of the verdict and of the table with all columns."""
+    columns = [[*title, *cells] for title, cells in _list_columns(ranking).items()]
+    verdict = [
+        line if line.startswith("Next: ") else _wrap(line, WIDTH)
+        for line in ranking.verdict.splitlines()
+    ]
+    return [*verdict, *[""] * bool(verdict), *format_table([*zip(*columns, strict=True)])]
+
+
+def format_html(ranking: Ranking) -> str:
+    """Return the verdict, the short table of each place, and the table with all columns."""
+    columns = _list_columns(ranking)
+    head = [" ".join(title).strip() for title in columns]
+    table = format_html_table(head, zip(*columns.values(), strict=True))
+    parts = [*map(_format_paragraph, ranking.verdict.splitlines())]
+    for name, judge in ranking._judges.items():
+        titles, *rows = _list_short_rows(ranking, judge)
+        if len(rows) > 1:
+            parts += [f"<p>{escape(name)}</p>"] * (len(ranking._judges) > 1)
+            parts.append(format_html_table(titles, rows))
+    if any(part.endswith("</table>") for part in parts):
+        table = f"<details><summary>Ranges, data sent and waiting</summary>{table}</details>"
+    return "".join([*parts, table])
+
+
+def _wrap(text: str, width: int) -> str:
+    return textwrap.fill(text, width, break_on_hyphens=False, break_long_words=False)
+
+
+def _list_short_rows(ranking: Ranking, judge: Judge) -> list[tuple[str, ...]]:
+    """Return the titles, and a row for each strategy at the length that the verdict is about."""
+    rows = judge.list_standings()
+    if ranking._about.get("equal") == "time":
+        # The verdict may be about the user's own length, which is not that of the ranking.
+        first = rows[0]
+        same = (one for one in ranking if one.runs[0].key[:4] == first.runs[0].key[:4])
+        rows[1:1] = [one for one in same if one is not first]
+    columns = [["strategy", *map(describe, rows)]]
+    if len({one.strategy for one in rows}) < len({(one.strategy, one.topology) for one in rows}):
+        columns.append(["topology", *(one.topology for one in rows)])
+    if option := (ranking._about.get("length") or {}).get("option"):
+        columns.append([option.strip("-="), *(str(one.length) for one in rows)])
+    if ranking._is_of_whole_runs:
+        columns.append(["time", *(_cell(one.time, duration) for one in rows)])
+    else:
+        columns.append([f"time to {ranking.target:.4g}", *map(_time_cell, rows)])
+    columns.append(["speedup", *(_speedup_cell(ranking, one) for one in rows)])
+    columns.append([ranking._title, *(_cell(one.final, "{:#.4g}".format) for one in rows)])
+    if len({len(one.runs) for one in rows}) > 1:
+        columns.append(["seeds", *(str(len(one.runs)) for one in rows)])
+    columns.append(["against the baseline", *map(_quality_cell, rows)])
+    return [*zip(*columns, strict=True)]
+
+
+def _quality_cell(one: Standing) -> str:
+    """Return how a strategy ends, as "worse (-0.8 +- 0.3)"; nothing for the baseline."""
+    if lost := _count_lost(one):
+        return ", ".join(lost)
+    if one.quality == "baseline":
+        return ""
+    return "-" if math.isnan(one.difference) else f"{one.quality} ({format_difference(one)})"
+
+
+def _count_lost(one: Standing) -> list[str]:
+    lost = Counter(r.status for r in one.runs if r.status in ("diverged", "failed", "refused"))
+    return [f"{count} {status}" for status, count in lost.items()]
+
+
+def _list_columns(ranking: Ranking) -> Columns:
+    """Return the cells of each column, by the two lines of its title."""
+    is_training = ranking._runs[0].training
+    columns = {("", "strategy" if is_training else "algorithm"): [s.strategy for s in ranking]}
+    for name in _run.distinguishing(ranking._runs):
+        columns["", name] = [getattr(one, name) for one in ranking]
+    for name in dict.fromkeys(name for one in ranking for name in one.settings):
+        columns["best", name] = [str(one.settings.get(name, "")) for one in ranking]
+    target = "target" if math.isnan(ranking.target) else f"{ranking.target:.4g}"
+    verdicts = ["-" if math.isnan(one.final) else one.final_verdict for one in ranking]
+    if ranking._is_of_whole_runs:
+        columns["", "time"] = [_cell(one.time, duration) for one in ranking]
+        columns["", "steps"] = [f"{_run.count_steps(one.runs):,}" for one in ranking]
+        verdicts = [_quality_cell(one) or "baseline" for one in ranking]
+    else:
+        columns["time to", target] = [_time_cell(one) for one in ranking]
+        columns["steps to", target] = [_cell(s.steps_to_target, "{:,.0f}".format) for s in ranking]
+    columns |= {
+        ("", "speedup"): [_speedup_cell(ranking, one) for one in ranking],
+        ("final", ranking._title): [_final_cell(one) for one in ranking],
+        ("final value", "vs baseline"): verdicts,
+        ("data", "sent"): [_cell(one.bytes, format_size) for one in ranking],
+    }
+    if is_training:
+        columns["exposed", "communication"] = [_cell(s.exposed, "{:.0%}".format) for s in ranking]
+    return columns
+
+
+def _speedup_cell(ranking: Ranking, one: Standing) -> str:
+    if math.isnan(one.speedup):
+        return "-"
+    text = f"{one.speedup:.3g}x" if one.speedup < 999 else f"{one.speedup:.0f}x"
+    text += f" to {one.level:.4g}" * (one.level != ranking.target and not ranking._is_of_whole_runs)
+    return text + f", {NOISE}" * (one.time_verdict == NOISE and one.final_verdict != "baseline")
+
+
+def _format_paragraph(line: str) -> str:
+    """Return a line of a verdict as HTML: the decision in bold, or a command as code."""
+    if line.startswith("Next: "):
+        advice, program, arguments = escape(line).partition("dectool ")
+        return f"<p>{advice}{program and f'<code>{program}{arguments}</code>'}</p>"
+    decision, stop, caveats = escape(line).partition(". ")
+    return f"<p><strong>{decision}{stop}</strong>{caveats}</p>"
+
+
+def _cell(value: float, write: Any) -> str:
+    return str(write(value)) if math.isfinite(value) else "-"
+
+
+def _time_cell(one: Standing) -> str:
+    reached, count = len(select_finite(one.times)), len(one.times)
+    part = f" ({reached} of {count} seeds)" * (0 < reached < count)
+    if one.time_to_target == math.inf:
+        return f"not reached (only {reached} of {count})" if reached else "not reached"
+    return (duration(one.time_to_target) if one.time > 0.0 else "-") + part
+
+
+def _final_cell(one: Standing) -> str:
+    found = select_finite(one.finals)
+    cells = [f"{one.final:#.4g}"] if found else []
+    if len(found) > 1:
+        cells[0] += f" ({min(found):#.4g} to {max(found):#.4g})"
+    return ", ".join([*cells, *_count_lost(one)]) or "-"
