@@ -22,7 +22,9 @@ def find_missing(rows):
     for row in rows.values():
         for target in row.targets:
             path, _, pattern = target.rpartition(".")
-            if importlib.util.find_spec(path.partition(".")[0]) is None:
+            # PyTorch's writer cannot be imported without TensorBoard.
+            library = path.removeprefix("torch.utils.") if ".tensorboard." in path else path
+            if importlib.util.find_spec(library.partition(".")[0]) is None:
                 continue
             try:
                 names = dir(pkgutil.resolve_name(path))

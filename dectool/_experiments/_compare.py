@@ -8,6 +8,7 @@ import math
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 
@@ -131,8 +132,9 @@ def compare(
             also take the ``seed``. For a problem, "n" is the number of ranks; figures and rankings
             keep its values apart, instead of choosing the best.
         metric: For a function, the metric to rank by; default: the first whose name has "val" or
-            "test", else "loss". For a script, regular expressions that find metrics in its output,
-            such as ``r"val loss (\S+)"``; the first is ranked, by default the training loss.
+            "test", else "loss". For a script, names that it prints or logs, such as "Val Acc", or
+            regular expressions such as ``r"val loss (\S+)"``; the first is ranked. Default: a
+            held-out metric that the baseline reports, else the training loss.
         target: A value of the metric, to compare the times at which it is reached. Default: compare
             whole runs that end as well as the baseline's.
         maximize: Whether higher values of the metric are better; default: if training raises the
@@ -350,7 +352,9 @@ def _study(
     from dectool._experiments.studies._strategies import entries
     from dectool._experiments.studies._training import Study
     from dectool.integrations.script._launch import checked_options, count_ranks
-    from dectool.integrations.script._study import Metrics as Printed, ScriptRunner
+    from dectool.integrations.script._length import lengthen
+    from dectool.integrations.script._metrics import Metrics as Printed
+    from dectool.integrations.script._study import ScriptRunner
     from dectool.optim._parsing import parse_candidate
 
     known = inspect.signature(run).parameters.keys() - {"program", "seed", "args", "trace"}
@@ -363,6 +367,8 @@ def _study(
         given = {name: settings.pop(name) for name in _OF_SCRIPTS if name in settings}
         trainer, found = ScriptRunner.of(checked_options(subject, **given)), Printed(metrics)
         metrics, more = found.names, {"read": found.read, "find_timed_metric": found.find_timed}
+        more["describe"] = partial(trainer.describe, found)
+        more["lengthen"] = partial(lengthen, trainer.options.args)
         for name in (name for text in trainer.options.args for name in placeholders(text)):
             if name == "steps" and name not in sweep and steps is None:
                 raise ArgumentError(

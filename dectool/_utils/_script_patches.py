@@ -287,6 +287,24 @@ SEEDS = Patch(
     "Shifts the seeds that the script sets, so that repeated runs differ. Seed 0 shifts nothing.",
     "`dectool compare`",
 )
+PARSED_OPTIONS = Patch(
+    ("argparse.ArgumentParser.parse_known_args",),
+    "Notes the script's numeric options, among which is the length of its training.",
+    "`dectool compare`",
+)
+LOGGED_SCALARS = Patch(
+    (
+        *_name_all("torch.utils.tensorboard.writer.SummaryWriter", "add_scalar add_scalars"),
+        *_name_all("tensorboardX.writer.SummaryWriter", "add_scalar add_scalars"),
+        *(
+            f"{package}.trainer.connectors.logger_connector.logger_connector._LoggerConnector"
+            ".log_metrics"
+            for package in _LIGHTNING
+        ),
+    ),
+    "Notes the scalars that the script logs, which are metrics like those that it prints.",
+    "`dectool compare`",
+)
 COMPILED_CODE = Patch(
     ("torch.compile",),
     "Marks the operators of compiled code, which are timed as fused kernels.",

@@ -17,7 +17,8 @@ from dectool.sim.retiming._bandwidth import slow_down
 from tests.integrations.launch import written
 
 pytest.importorskip("torch")
-from dectool.integrations.script._study import Metrics, ScriptRunner
+from dectool.integrations.script._metrics import Metrics
+from dectool.integrations.script._study import ScriptRunner
 from tests.test_retiming import SYNCHRONOUS, assert_same, list_networks
 
 compare = functools.partial(dectool.compare, processes=1)

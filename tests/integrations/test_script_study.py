@@ -13,7 +13,7 @@ from dectool import sim
 from dectool._utils._processes import start_method
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _workspace
-from dectool.integrations.script._study import Metrics
+from dectool.integrations.script._metrics import Metrics
 from tests.integrations.launch import DECTOOL, ENV, call, written
 
 pytest.importorskip("torch")
@@ -103,7 +103,8 @@ def test_a_script_has_its_curves_and_its_own_files(project):
     (project / "unrelated.py").touch()
     with pytest.raises(ArgumentError, match=r"(?s)'test_loss' finds no number.*val loss 0.25"):
         study(r"test loss (\S+)")
-    assert study([]).ranking().metric == "loss"
+    assert study([]).ranking().metric == "val_loss"
+    assert study("loss").ranking().metric == "loss"
     assert dates() == before
     (project / "data/start.txt").write_text("17")
     assert study(seeds=1).runs[0].records["val_loss"][2] == pytest.approx(16)
@@ -185,7 +186,7 @@ def test_metrics_are_read_from_ordinary_logs():
     log = {"marks": np.zeros(15), "loss": np.empty(0), "output": dict(enumerate(lines))}
     records = Metrics([r"eval_loss': (\S+)"]).read({"logs": {"0": log}})["records"]
     assert records["eval_loss"].tolist() == [2.5, 1e-3, np.inf, 1227.5, 0.125]
-    for pattern in ("val loss", "(a) (b)", "(?P<time>.)", "("):
+    for pattern in (r"val loss \S+", "(a) (b)", "(?P<time>.)", "("):
         with pytest.raises(ArgumentError, match="metric '"):
             Metrics([pattern])
 

@@ -80,16 +80,17 @@ def describe_lengths(runs: Sequence[Run], metric: str, own: int | None) -> Itera
             yield f"Final {_run.spell(metric)} by length ({name}): {'; '.join(texts)}."
 
 
-def describe_missing(run: Run, metric: str) -> str:
-    """Return the error message for a run that lacks a metric."""
-    if not run.output:
+def describe_missing(run: Run, metric: str, labels: Sequence[str]) -> str:
+    """Return the error message for a run that lacks a metric, but prints those with some labels."""
+    if not (run.output or labels):
         names = [name for name in run.records or () if name not in _run.COSTS]
         return f"the run ({_run.label(run)}) has no metric {metric!r}; {nearest(metric, names)}"
     tail = "\n".join(run.output.splitlines()[-8:])
     kept = "; the run is stored, and is not repeated" * bool(run.directory)
+    choices = f", or choose from {', '.join(map(repr, labels))}" * bool(labels)
     return (
-        f"the pattern of the metric {metric!r} finds no number in the output of the run "
-        f"({_run.label(run)}); correct it{kept}. The output ends with:\n{tail}"
+        f"the metric {metric!r} finds no number in the output of the run "
+        f"({_run.label(run)}); correct it{choices}{kept}. The output ends with:\n{tail}"
     )
 
 

@@ -119,14 +119,18 @@ class Session:
         records = dict(run.records or {})
         records["bytes"] = records["bytes"] * self.settings[run.key][1].scale
         run = replace(run, records=records)
-        run = replace(run, status="diverged" if _has_diverged(run) else "completed")
+        # A loss that merely appears in a script's output may rise as the model overfits.
+        judged = ["loss", *study.metrics] if study.describe else [*records]
+        run = replace(run, status="diverged" if _has_diverged(run, judged) else "completed")
         self._warnings.update(dict.fromkeys(outcome.get("warnings", "").splitlines()))
         self._unseen = [name for name in self._unseen if name not in records]
         if self._unseen and run.status == "completed":
-            raise ArgumentError(_notes.describe_missing(run, self._unseen[0]))
+            labels = study.describe(outcome)["labels"] if study.describe else {}
+            raise ArgumentError(_notes.describe_missing(run, self._unseen[0], [*labels.values()]))
         is_first = run.algorithm == study.entries[0].name and "script" not in self.about
         if study.describe and is_first and run.status == "completed":
             self.about["script"] = study.describe(outcome)
+            self._warnings.update(dict.fromkeys(self.about["script"].get("warnings", ())))
             if not self.about.get("length"):
                 self.about["length"] = self.about["script"].get("length")
         request = Request(run.key, run.seed, run.length)
@@ -211,8 +215,8 @@ class Session:
         return comparison._with_target()
 
 
-def _has_diverged(run: Run) -> bool:
+def _has_diverged(run: Run, columns: Sequence[str]) -> bool:
     """Return whether a loss ends as no finite number, or at more than twice its first value."""
-    losses = [_run.curve(run, name)[name] for name in run.records or () if "loss" in name.lower()]
+    losses = [_run.curve(run, name)[name] for name in columns if "loss" in name.lower()]
     # A loss that starts at or below zero gives no scale.
     return any(not np.isfinite(one[-1]) or one[-1] > 2 * one[0] > 0 for one in losses if len(one))

@@ -52,6 +52,11 @@ class CurveRecorder:
         self._file: int | None = None
         self._output = b""
 
+    @property
+    def steps(self) -> int:
+        """Number of steps taken."""
+        return self._first + len(self._losses)
+
     def record_losses(self, losses: list[torch.Tensor]) -> None:
         """Add the losses from which a backward pass starts."""
         self._complete_mark()
@@ -197,7 +202,7 @@ def _shift_seeds(set_seed: Callable[..., object]) -> Callable[..., object]:
         return set_seed(
             *map(shifted, args[:1]),
             *args[1:],
-            **{k: shifted(v) for k, v in named.items() if k != "version"},
+            **{k: v if k == "version" else shifted(v) for k, v in named.items()},
         )
 
     return call

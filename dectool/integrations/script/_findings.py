@@ -108,6 +108,7 @@ class Observed(NamedTuple):
         step_count: Its steps, with those of a loaded checkpoint, if ranks must have equal counts.
         trial: In a run of a check, its record.
         readings: In a simulated study, what it has done with the time.
+        facts: In a study, its options, trained parameters and logged scalars.
     """
 
     report: RankReport
@@ -128,6 +129,7 @@ class Observed(NamedTuple):
     step_count: int | None = None
     trial: Any = None
     readings: Any = None
+    facts: Mapping[str, Any] = {}
 
 
 def findings(ranks: Sequence[Observed | None], *, in_study: bool = False) -> Iterator[str]:

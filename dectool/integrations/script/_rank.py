@@ -297,7 +297,7 @@ def _explain_difference(error: Exception, rank: RankContext) -> None:
 
 def _start_recording(rank: RankContext, stack: ExitStack) -> None:
     """Log the rank's training; in a study, also its output and its files."""
-    from dectool.integrations.script import _curve, _losses, _workspace
+    from dectool.integrations.script import _curve, _facts, _losses, _workspace
 
     _curve.active = _curve.CurveRecorder(rank)
     _losses.readers.append(_curve.active)
@@ -309,16 +309,19 @@ def _start_recording(rank: RankContext, stack: ExitStack) -> None:
                 "system that all hosts share"
             )
         stack.enter_context(_curve.active.capturing(log))
+        _facts.start(_curve.active)
         _workspace.active = _workspace.FileWatch(isolation.directory, isolation.roots)
 
 
 def _with_log(observed: Observed) -> Observed:
-    from dectool.integrations.script import _curve, _workspace
+    from dectool.integrations.script import _curve, _facts, _workspace
 
     assert _curve.active is not None
     read, written = _workspace.active.files() if _workspace.active else ((), ())
     log = _curve.active.log()
     output = _curve.active.output()
+    if _facts.active is not None:
+        observed = observed._replace(facts=_facts.active.collect())
     if _readings.active is not None:
         files = {path for path in (*read, _state.current().options.target) if path.endswith(".py")}
         observed = observed._replace(readings=_readings.active.judge(files))

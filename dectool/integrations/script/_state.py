@@ -210,6 +210,9 @@ class RankContext:
 on_call: Callable[[RankContext, tuple[str, str], list[int], Sequence[Any]], None] | None = None
 """With a strategy, checks a call of ``torch.distributed``: its site, ranks and arguments."""
 
+has_used_gpu = False
+"""Whether the script has put anything on the virtual GPU."""
+
 rank: RankContext | None = None
 """Set when the script starts."""
 

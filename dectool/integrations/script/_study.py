@@ -1,8 +1,9 @@
-"""A script as the subject of a study: its runs, and the metrics in its output."""
+"""A script as the subject of a study: its runs, and what they show."""
 
 from __future__ import annotations
 
 import importlib
+import json
 import os
 import re
 import tempfile
@@ -18,30 +19,23 @@ import numpy as np
 
 from dectool._experiments.studies._arguments import filled, placeholders
 from dectool._experiments.studies._execution import Outcome, digest
-from dectool._experiments.studies._logs import RankLog, curves_of, records_of
 from dectool._experiments.studies._retiming import Stamps, evaluate_tapes, store_timing
 from dectool._experiments.studies._training import StrategyEntry, Trainable
 from dectool._utils._processes import start_method
 from dectool._utils._text import listing
 from dectool.backends._jobs._workers import WorkerPool, call_in_new_process, record_runtime_warnings
-from dectool.comparison._run import COSTS
-from dectool.errors import ArgumentError, ContractError
+from dectool.errors import ContractError
 from dectool.integrations.script import _source
 from dectool.integrations.script._findings import Observed
 from dectool.integrations.script._launch import SIMULATED, launch, list_gpus
+from dectool.integrations.script._length import find_length, lengthen
+from dectool.integrations.script._metrics import Metrics, shorten
 from dectool.integrations.script._state import Options, RunIsolation
 from dectool.integrations.script._workspace import mirror_directory
 from dectool.optim._parsing import is_plain_ddp
 from dectool.sim.retiming._log import RunLog, logging_run
 
-_NUMBER = re.compile(
-    r"[-+]?(([1-9]\d{0,2}(,\d{3})+(?!\d)|\d+)\.?\d*|\.\d+)(e[-+]?\d+)?|(?<![a-z])[-+]?(nan|inf)",
-    re.IGNORECASE,
-)
-_COLORS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _WARNINGS = 3
-_KEPT = 10_000
-"""Characters that a comparison keeps of each end of a run's output."""
 
 _prepared: Options | None = None
 """What this process is patched for, if it is a study's server or a single-use fork of it."""
@@ -113,7 +107,10 @@ class ScriptRunner(Trainable):
         settings: Mapping[str, Any],
         directory: Path | None,
     ) -> Outcome:
-        """Train once; an exception gets the attribute ``output``."""
+        """Train once; an exception gets the attribute ``output``.
+
+        Among the values, a "length" as for :func:`lengthen` changes the script's arguments.
+        """
         temporary = tempfile.TemporaryDirectory(prefix="dectool-run-")
         with temporary, nullcontext(Path(directory or temporary.name).resolve()) as run:
             try:
@@ -125,10 +122,30 @@ class ScriptRunner(Trainable):
             except Exception as error:
                 with suppress(OSError):
                     text = (run / "rank-0.log").read_text(errors="replace")
-                    vars(error)["output"] = _shorten(text)
+                    vars(error)["output"] = shorten(text)
                     if lines := text.strip().splitlines():
                         error.add_note(f"the last line of rank 0 was: {lines[-1][-200:]}")
                 raise
+
+    def describe(self, metrics: Metrics, outcome: Outcome) -> dict[str, Any]:
+        """Return what a run shows about the script, in a form for JSON.
+
+        Returns:
+            The entries of :meth:`Metrics.describe`; "uses_gpu"; the "shapes" and "model_bytes" of
+            the trained parameters; and the "length", as from :func:`find_length`. A run that
+            dectool 0.4 or older has stored has no shapes, and knows only the given options.
+        """
+        facts = json.loads(outcome.get("facts", "{}"))
+        log = outcome["logs"]["0"]
+        steps = int(log.get("first", 0)) + log["marks"].size // 3 - 1
+        args = facts.get("args", self.options.args)
+        return {
+            "uses_gpu": facts.get("uses_gpu", self.options.cuda_is_cpu),
+            "shapes": facts.get("shapes", []),
+            "model_bytes": facts.get("model_bytes", 0),
+            "length": find_length(self.options.args, args, facts.get("options", ()), steps),
+            **metrics.describe(outcome),
+        }
 
     @staticmethod
     def retime(
@@ -151,6 +168,8 @@ class ScriptRunner(Trainable):
             args.append(filled(option + path, {**values, "dir": work}))
             if path.startswith(os.sep):
                 roots.append(filled(path, {**values, "dir": work}))
+        if isinstance(length := values.get("length"), Mapping):  # and not a swept value
+            args = lengthen(args, length)
         shift = 0 if self.uses("seed") else seed
         isolation = RunIsolation(str(run), tuple(filter(None, roots)), shift)
         return self.options._replace(
@@ -201,11 +220,20 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
             "loss": np.array([*observed.log.values.get("loss", {}).items()]).ravel(),
             "output": {str(step): text for step, text in observed.output.items()},
             "first": observed.log.first,
+            "scalars": json.dumps(observed.facts["scalars"]),
         }
         for rank, observed in enumerate(ranks)
     }
     timing = _store_timing(log, everyone, settings)
-    return {"logs": logs, "inputs": inputs, "warnings": "\n".join(warned), "timing": timing}
+    facts = {name: value for name, value in ranks[0].facts.items() if name != "scalars"}
+    return {
+        "logs": logs,
+        "inputs": inputs,
+        "warnings": "\n".join(warned),
+        "timing": timing,
+        # As a text, since the lists of a stored outcome are loaded as arrays.
+        "facts": json.dumps({**facts, "args": options.args}),
+    }
 
 
 def _store_timing(
@@ -231,84 +259,3 @@ def _store_timing(
 def _is_older(path: str, moment: float) -> bool:
     """Return whether a file has not been modified since a time; a missing one has not."""
     return not os.path.exists(path) or not moment < os.path.getmtime(path) <= time.time()
-
-
-def _to_plain(text: str) -> str:
-    return _COLORS.sub("", text).replace("\r", "\n")
-
-
-def _shorten(text: str) -> str:
-    return text if len(text) <= 2 * _KEPT else f"{text[:_KEPT]}\n[...]\n{text[-_KEPT:]}"
-
-
-@final
-class Metrics:
-    r"""Finds metrics in a script's output.
-
-    Args:
-        patterns: Regular expressions, in which each group captures a number.
-
-    Raises:
-        ArgumentError: A pattern is invalid, or two metrics have the same name.
-
-    Example:
-        >>> Metrics([r"val loss (\S+)", r"top-1: (?P<accuracy>\S+)%"]).names
-        ['val_loss', 'accuracy']
-    """
-
-    def __init__(self, patterns: Sequence[str]) -> None:
-        self._groups: dict[str, tuple[re.Pattern[str], int]] = {}
-        for text in patterns:
-            try:
-                pattern = re.compile(text, re.MULTILINE)
-            except re.error as error:
-                raise ArgumentError(f"metric '{text}' is no regular expression: {error}") from None
-            groups = dict(pattern.groupindex)
-            if not groups and pattern.groups == 1:
-                words = re.findall(r"[A-Za-z]\w*", re.sub(r"\\.|\[.*?\]", " ", text.split("(")[0]))
-                name = "_".join(words) or "metric"
-                groups = {f"printed_{name}" if name in ("loss", *COSTS) else name: 1}
-            if not groups or not groups.keys().isdisjoint(["loss", *COSTS, *self._groups]):
-                raise ArgumentError(
-                    f"metric '{text}' needs one group that captures the number, as in "
-                    r"'val loss (\S+)', or groups with names of their own, as in '(?P<val>\S+)'; "
-                    f"these are taken: {', '.join(['loss', *COSTS, *self._groups])}"
-                )
-            self._groups |= {name: (pattern, group) for name, group in groups.items()}
-
-    @property
-    def names(self) -> list[str]:
-        """The names of the metrics."""
-        return list(self._groups)
-
-    def find_timed(self, outcome: Outcome) -> str:
-        """Return the name of a metric that is found where a run has printed a time, or nothing."""
-        timed = [re.compile(pattern, re.MULTILINE) for pattern in outcome["timing"]["printed"]]
-        for log in outcome["logs"].values() if timed and self._groups else ():
-            for plain in map(_to_plain, log["output"].values()):
-                is_timed = np.zeros(len(plain), bool)
-                for match in (match for pattern in timed for match in pattern.finditer(plain)):
-                    for group in range(1, len(match.groups()) + 1):
-                        is_timed[slice(*match.span(group))] = True
-                for name, (pattern, group) in self._groups.items():
-                    if any(is_timed[slice(*m.span(group))].any() for m in pattern.finditer(plain)):
-                        return name
-        return ""
-
-    def read(self, outcome: Outcome) -> dict[str, Any]:
-        """Return the records and the output of a run."""
-        logs = []
-        for log in outcome["logs"].values():
-            losses = {int(step): loss for step, loss in log["loss"].reshape(-1, 2)}
-            values = {"loss": losses} if losses else {}
-            for step, text in log["output"].items():
-                plain = _to_plain(text)
-                for name, (pattern, group) in self._groups.items():
-                    for match in pattern.finditer(plain):
-                        if number := _NUMBER.search(match[group] or ""):
-                            values.setdefault(name, {})[int(step)] = float(
-                                number[0].replace(",", "")
-                            )
-            logs.append(RankLog(log["marks"].reshape(-1, 3), values, int(log.get("first", 0))))
-        output = _shorten("".join(outcome["logs"]["0"]["output"].values()))
-        return {"records": records_of(curves_of(logs, "")), "output": output}

@@ -15,9 +15,10 @@ from typing import Any
 import torch
 
 from dectool._utils._patches import Patch
-from dectool._utils._script_patches import GPU_QUERIES
+from dectool._utils._script_patches import GPU_DEVICES, GPU_QUERIES
 from dectool._utils._torch_compat import alias_in_torchscript
 from dectool.errors import UnsupportedOperation
+from dectool.integrations.script import _state
 from dectool.integrations.script._lines import package
 
 _INSIDE = frozenset({"torch", "dectool", "functorch", "triton"})
@@ -40,6 +41,14 @@ def on_host(device: Any) -> Any:
     return "cpu" if isinstance(device, str) and device.startswith("cuda") else device
 
 
+def place(device: Any) -> Any:
+    """Return :func:`on_host` of the device of a tensor, and note if that is a GPU."""
+    host = on_host(device)
+    if host is not device:
+        _state.has_used_gpu = True
+    return host
+
+
 def replace(patch: Patch, owner: object, name: str, replacement: Callable[..., object]) -> None:
     """Replace a function, if this version of PyTorch has it."""
     if (original := getattr(owner, name, None)) is not None:
@@ -52,13 +61,14 @@ def redirect(
 ) -> None:
     """Make a function take the CPU where it is given a GPU, by keyword or at a position."""
     original: Any = getattr(owner, name, None)
+    convert = place if patch is GPU_DEVICES else on_host  # autocast names CUDA even if it is off
 
     def call(*args: object, **named: object) -> object:
         if position is not None and position < len(args):
-            args = (*args[:position], on_host(args[position]), *args[position + 1 :])
+            args = (*args[:position], convert(args[position]), *args[position + 1 :])
         if named:
             if keyword in named:
-                named[keyword] = on_host(named[keyword])
+                named[keyword] = convert(named[keyword])
             if "pin_memory" in named:
                 named["pin_memory"] = False
         return original(*args, **named)

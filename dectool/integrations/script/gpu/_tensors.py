@@ -21,7 +21,7 @@ from dectool._utils._script_patches import GPU_CONSTRUCTORS, GPU_DEVICES, GPU_LO
 from dectool._utils._torch_compat import map_default_devices, operators_with_device
 from dectool.communicator import when_imported
 from dectool.integrations.script._lines import serve_by_caller
-from dectool.integrations.script.gpu._patching import is_outside, on_host, redirect, replace
+from dectool.integrations.script.gpu._patching import is_outside, on_host, place, redirect, replace
 
 _WITHOUT_SCHEMA = ("asarray", "from_dlpack", "new", "new_tensor")
 _TYPES = ("BFloat16", "Bool", "Byte", "Char", "Double", "Float", "Half", "Int", "Long", "Short")
@@ -29,7 +29,7 @@ _TYPES = ("BFloat16", "Bool", "Byte", "Char", "Double", "Float", "Half", "Int", 
 
 def install() -> None:
     """Change the functions that take a device."""
-    map_default_devices(on_host)
+    map_default_devices(place)
     for name in {*operators_with_device(), *_WITHOUT_SCHEMA} - {"to", "Generator"}:
         redirect(GPU_DEVICES, torch, name)
         redirect(GPU_DEVICES, torch.Tensor, name)
@@ -52,9 +52,9 @@ def _patch_moves() -> None:
     def move(x: Tensor, *args: Any, **named: Any) -> Tensor:
         device = args[0] if args else named.get("device")
         if args:
-            args = (on_host(device), *args[1:])
+            args = (place(device), *args[1:])
         if "device" in named:
-            named["device"] = on_host(named["device"])
+            named["device"] = place(named["device"])
         y: Tensor = to(x, *args, **named)
         leaves_gpu = y is x and type(device) is str and device == "cpu"
         return x.clone() if leaves_gpu and is_outside(sys._getframe(1)) else y
@@ -66,7 +66,7 @@ def _patch_moves() -> None:
     def to_gpu(
         x: Tensor, device: object = None, non_blocking: bool = False, **named: Any
     ) -> object:
-        return to(x, "cpu", **named)
+        return to(x, place("cuda"), **named)
 
     def convert(x: Tensor, dtype: Any = None, *args: Any, **named: Any) -> object:
         name = dtype.replace(".cuda.", ".") if isinstance(dtype, str) else dtype

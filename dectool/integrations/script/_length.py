@@ -1,0 +1,149 @@
+"""The option that sets how long a script trains, and the arguments for another length."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from dectool._experiments.studies._arguments import placeholders
+
+_TOTAL = r"((num|number_of|n|nb|max|total|train|training)_?)*"
+_EPOCHS = re.compile(rf"{_TOTAL}epochs?(_num)?")
+_STEPS = re.compile(rf"{_TOTAL}(steps?|iters?|iterations?|updates)")
+_OTHER_SECTION = re.compile(r"(sched|warm|eval|val|test|log|save|checkpoint|profil)[^.]*\.")
+_SCHEDULE = re.compile(r"(decay|sched|anneal|cosine|cycle).*(epoch|step|iter|update)|\bt_?max$")
+_NUMBER = re.compile(r"\d[\d_]*(\.\d*)?(e\+?\d+)?")
+
+
+class _Given(NamedTuple):
+    """An option among a script's arguments: its spelling, its value, and that value's argument."""
+
+    option: str
+    text: str
+    position: int
+
+
+def _list_given(args: Sequence[str]) -> Iterator[_Given]:
+    """Yield the options with a value: ``--name value``, ``--name=value`` and ``name=value``."""
+    for position, text in enumerate(args):
+        option, equals, value = text.partition("=")
+        if equals:
+            yield _Given(option, value, position)
+        elif re.match(r"--?[A-Za-z]", text) and position + 1 < len(args):
+            yield _Given(option, args[position + 1], position + 1)
+
+
+def _normalize(option: str) -> str:
+    return option.lstrip("-+").replace("-", "_").lower()
+
+
+def _simplify(value: float) -> float:
+    return int(value) if value == int(value) else value
+
+
+def _parse(text: str) -> float | None:
+    return _simplify(float(text.replace("_", ""))) if _NUMBER.fullmatch(text) else None
+
+
+def _is_schedule(option: str) -> bool:
+    name = _normalize(option)
+    return bool(_SCHEDULE.search(name)) and "warm" not in name
+
+
+def find_length(
+    template: Sequence[str], args: Sequence[str], parsed: Sequence[Sequence[Any]], steps: int
+) -> dict[str, Any] | None:
+    """Return the "option" that has set the length of a run and its "value", if one is certain.
+
+    The entry "schedules" lists the other options that have this value and name the length of a
+    schedule; it is absent if there are none.
+
+    Args:
+        template: The script's arguments, with their placeholders.
+        args: The arguments of the run.
+        parsed: The spellings and the value of each numeric option that ``argparse`` has parsed.
+        steps: The optimizer steps that the run has taken.
+
+    Example:
+        >>> find_length([], [], [(["--max_steps"], -1), (["--epochs"], 3.0)], 60)
+        {'option': '--epochs', 'value': 3}
+    """
+    values = {given.option: _parse(given.text) for given in _list_given(args)}
+    names = {option: [option] for option in values}
+    declared = {spelling for spellings, _ in parsed for spelling in spellings}
+    for spellings, value in parsed:
+        # argparse also accepts the beginning of a long option.
+        used = [
+            option
+            for option in values
+            if option in spellings
+            or (option not in declared and any(s.startswith(option) for s in spellings))
+        ]
+        option = used[-1] if used else max(spellings, key=len)
+        values[option] = _simplify(value)
+        names[option] = spellings
+    variables = {given.option: placeholders(given.text) for given in _list_given(template)}
+    options = [option for option in variables if variables[option] == ["steps"]]
+    options.sort(key=_is_schedule)
+    # A limit on the steps overrides the epochs.
+    for kind in (_STEPS, _EPOCHS):
+        options += [
+            option
+            for option, value in values.items()
+            if any(_is_named(kind, name) for name in names[option])
+            and _is_consistent(value or 0, steps, counts_epochs=kind is _EPOCHS)
+        ]
+    if not options or variables.get(options[0]) not in (None, [], ["steps"]):  # it is swept
+        return None
+    if not (value := values.get(option := options[0])):
+        return None
+    schedules = [
+        other
+        for other in values
+        if other != option and values[other] == value and any(map(_is_schedule, names[other]))
+    ]
+    return {"option": option, "value": value, **({"schedules": schedules} if schedules else {})}
+
+
+def _is_named(kind: re.Pattern[str], option: str) -> bool:
+    name = _normalize(option)
+    return bool(kind.fullmatch(name.rpartition(".")[2])) and not _OTHER_SECTION.search(name)
+
+
+def _is_consistent(value: float, steps: int, *, counts_epochs: bool) -> bool:
+    """Return whether a run of some steps can be the result of a length."""
+    if value <= 0:
+        return False
+    if not counts_epochs:
+        return abs(steps - value) <= 1  # some loops count inclusively
+    return steps >= value and (value != int(value) or steps % value == 0)
+
+
+def lengthen(args: Sequence[str], length: Mapping[str, Any]) -> list[str]:
+    """Return a script's arguments for another length, in the user's spelling.
+
+    Options that have the same value and name the length of a schedule change with it.
+
+    Args:
+        args: The arguments.
+        length: The result of :func:`find_length`, with the new value as "to".
+
+    Example:
+        >>> length = {"option": "--max_iters", "value": 300, "to": 450}
+        >>> lengthen(["--max_iters=300", "--lr_decay_iters", "300", "--width=300"], length)
+        ['--max_iters=450', '--lr_decay_iters', '450', '--width=300']
+    """
+    options = [length["option"], *length.get("schedules", ())]
+    value = str(_simplify(length["to"]))
+    changed = list(args)
+    missing = dict.fromkeys(options)
+    for option, text, position in _list_given(args):
+        is_same = text == "{steps}" or _parse(text) == length["value"]
+        if option in options or (is_same and _is_schedule(option)):
+            changed[position] = args[position].removesuffix(text) + value
+            missing.pop(option, None)
+    end = changed.index("--") if "--" in changed else len(changed)
+    for option in reversed(missing):
+        changed[end:end] = [option, value] if option.startswith("-") else [f"{option}={value}"]
+    return changed
