@@ -140,7 +140,7 @@ def test_ranks_are_averaged_and_two_values_of_a_step_are_reported():
 
 
 def test_a_pattern_reads_whole_numbers_and_any_name_gets_a_column():
-    outcome = create_outcome({4: "a: np.float64(0.25) b: 1.5e-3 time 12ms error 7"})
+    outcome = create_outcome({0: "eval_delay=0", 4: "a: np.float64(0.25) b: 1.5e-3 time 12ms error 7"})
     assert read_values(outcome, r"a: (\S+)")[1] == [0.25]
     assert read_values(outcome, r"b: (\d+\.\d+)")[1] == [1.5e-3]
     records = Metrics(["Time", "b"]).read(outcome)["records"]

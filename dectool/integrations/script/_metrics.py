@@ -39,6 +39,12 @@ def shorten(text: str) -> str:
     return text if len(text) <= 2 * _KEPT else f"{text[:_KEPT]}\n[...]\n{text[-_KEPT:]}"
 
 
+def count_steps(outcome: Outcome) -> int:
+    """Return the optimizer steps of a run's rank 0, including those before it has resumed."""
+    log = outcome["logs"]["0"]
+    return int(log.get("first", 0) + np.size(log["marks"]) // 3 - 1)
+
+
 @dataclass
 class _Series:
     """The values of one metric.
@@ -262,16 +268,17 @@ class Metrics:
             if (series := _look_up(key, by_key)) is not None:
                 chosen[column] = series
         taken = {*map(to_key, self.names)}
+        log = outcome["logs"]["0"]
+        first = int(log.get("first", 0))
+        stop = count_steps(outcome)
         others = {
             _to_column(key): series
             for key, series in sorted(by_key.items(), key=lambda item: _order(item[1]))
             if _pairs.is_metric(series.label, series.name)
+            and max(series.pairs) > first  # or it is a setting, such as eval_delay=0
             and _to_column(key) not in taken
             and all(series is not named for named in chosen.values())
         }
-        log = outcome["logs"]["0"]
-        first = int(log.get("first", 0))
-        stop = first + log["marks"].size // 3 - 1
         candidates = [column for column in others if others[column].can_rank(first, stop)]
         if len(log["loss"]):
             others.pop("printed_loss", None)

@@ -29,7 +29,7 @@ from dectool.integrations.script import _source
 from dectool.integrations.script._findings import Observed
 from dectool.integrations.script._launch import SIMULATED, launch, list_gpus
 from dectool.integrations.script._length import find_length, lengthen
-from dectool.integrations.script._metrics import Metrics, shorten
+from dectool.integrations.script._metrics import Metrics, count_steps, shorten
 from dectool.integrations.script._state import Options, RunIsolation
 from dectool.integrations.script._workspace import mirror_directory
 from dectool.optim._parsing import is_plain_ddp
@@ -136,8 +136,7 @@ class ScriptRunner(Trainable):
             dectool 0.4 or older has stored has no shapes, and knows only the given options.
         """
         facts = json.loads(outcome.get("facts", "{}"))
-        log = outcome["logs"]["0"]
-        steps = int(log.get("first", 0)) + log["marks"].size // 3 - 1
+        steps = count_steps(outcome)
         args = facts.get("args", self.options.args)
         return {
             "uses_gpu": facts.get("uses_gpu", self.options.cuda_is_cpu),
