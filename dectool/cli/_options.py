@@ -73,7 +73,8 @@ Network = Annotated[
     str | None,
     make_option(
         "SPEC",
-        "Network model: a cluster file (cluster.toml, cluster.toml:nodes=4), a preset "
+        "Network model: a bandwidth (1Gbps), a cluster file (cluster.toml, cluster.toml:nodes=4), "
+        "a preset "
         "(v100-ethernet, a100-infiniband, h100-infiniband, cloud-regions, home, ...), "
         "sites:4,uplink=1Gbps, "
         "ethernet:10Gbps,latency=50us, alphabeta:latency=10us,bandwidth=1.25GB/s or "

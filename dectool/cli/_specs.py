@@ -67,7 +67,8 @@ def parse_network(
 ) -> sim.NetworkModel | None:
     """Parse a network specification; ``None`` is passed through.
 
-    ``ethernet`` takes a bandwidth [Gbit/s] and a latency [s], by default 5e-5.
+    ``ethernet`` takes a bandwidth [Gbit/s] and a latency [s], by default 5e-5; a bandwidth with
+    a unit needs no name.
     A preset or a cluster file may be followed by overrides such as ``:nodes=4``. A preset takes
     its shape from ``n`` and ``ranks_per_node``, while a file must agree with them.
     ``sites:4,uplink=1Gbps`` spreads the ranks over sites; both keys are overrides too.
@@ -79,6 +80,8 @@ def parse_network(
         AlphaBeta(latency=1e-05, bandwidth=1000000000.0, port='serial')
         >>> parse_network("ethernet:10")
         AlphaBeta(latency=5e-05, bandwidth=1250000000.0, port='serial')
+        >>> parse_network("1Gbps,latency=20ms")
+        AlphaBeta(latency=0.02, bandwidth=125000000.0, port='serial')
     """
     if text is None:
         return None
@@ -92,6 +95,8 @@ def parse_network(
         "sites:4,uplink=1Gbps,latency=25ms",
         ("sites", "uplink"),
     )
+    if re.match(r"[\d.]+(e\d+)?\s*[a-z/]*(ps|/s)\s*(,|$)", text, re.IGNORECASE):
+        text = f"ethernet:{text}"
     name = text.partition(":")[0]
     if plain(name) not in forms:
         if os.path.isfile(text):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import fcntl
 import functools
 import importlib
-import operator
+import itertools
 import os
 import pkgutil
-import shlex
 import sys
+import tempfile
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, redirect_stdout, suppress
 from importlib.util import find_spec
@@ -17,22 +18,24 @@ from typing import Annotated, Any
 
 import typer
 
-import dectool
 from dectool._experiments.studies._fingerprint import fingerprint
 from dectool._runtime._run import DETECTION
 from dectool._utils._optional import require
 from dectool._utils._processes import pause_collection, start_method
 from dectool.cli import _options as options, _recipe, _script, _specs as specs
-from dectool.cli._errors import FAILED, print_message
+from dectool.cli._errors import FAILED, describe, print_message
 from dectool.cli._faults import check_detection, parse_faults
 from dectool.cli._options import make_option
 from dectool.cli._output import check_target, new_figure, save_figure
+from dectool.cli._study import DEFAULT_GPU, StudyRequest
 from dectool.cli._tables import print_json, save_table
 from dectool.cli.plan import _load_function
+from dectool.comparison import Comparison
 from dectool.errors import ArgumentError, DectoolError
 from dectool.topology._parsing import parse_worker_topology
 
 _RANKS = 4
+_DIRECTORY = "dectool-study"
 
 
 def compare(
@@ -43,13 +46,14 @@ def compare(
         ),
     ],
     strategy: Annotated[
-        list[str],
+        list[str] | None,
         make_option(
             "SPEC",
             "A strategy (repeatable), such as ddp, diloco:every=50 or awc@one_peer_exponential. "
-            "The first is the baseline.",
+            "The first is the baseline. Default: DDP, and a few that the planner expects to be "
+            "faster.",
         ),
-    ],
+    ] = None,
     arguments: Annotated[
         list[str] | None,
         typer.Argument(
@@ -62,7 +66,10 @@ def compare(
     control: Annotated[
         bool, typer.Option("--control", help="Also train without any communication.")
     ] = False,
-    seeds: Annotated[int, make_option("N", "Runs of each setting.", min=1)] = 3,
+    seeds: Annotated[
+        int | None,
+        make_option("N", "Runs of each setting. Default: 3, and more where they matter.", min=1),
+    ] = None,
     sweep: Annotated[
         list[str] | None,
         make_option("NAME=A,B", "Values of {NAME} in the arguments or a strategy (repeatable)."),
@@ -70,26 +77,28 @@ def compare(
     metric: Annotated[
         list[str] | None,
         make_option(
-            "REGEX",
-            r"Finds a metric in the script's output (repeatable), as 'val loss (\S+)'; for a "
-            "function, its name. The first is ranked. Default: the training loss.",
+            "NAME",
+            "A metric as the script prints or logs it (repeatable), or a regular expression such "
+            r"as 'val loss (\S+)'. The first is ranked. Default: a validation metric, if there is "
+            "one.",
         ),
     ] = None,
     target: Annotated[
-        float | None, make_option("VALUE", "The value to reach. Default: the baseline's final one.")
+        float | None, make_option("VALUE", "Compare the times to reach this value, not whole runs.")
     ] = None,
     maximize: Annotated[
         bool | None,
         typer.Option(
             "--maximize/--minimize",
-            help="Whether higher values are better. Default: judged by the metric's name.",
+            help="Whether higher values are better. Default: as the baseline's curve moves.",
         ),
     ] = None,
     output: Annotated[
         Path | None,
         make_option(
             "DIR",
-            "Store the runs, the report and the tables here; the same command then resumes.",
+            "Where to keep the runs, the report and the tables; the same command then resumes. "
+            f"Default: {_DIRECTORY}.",
             "-o",
             "--output",
         ),
@@ -98,7 +107,9 @@ def compare(
     gpu: Annotated[
         str | None,
         make_option(
-            "SPEC", "Simulate this GPU (a100, h100, ..., or 'cluster'); implies --cuda-is-cpu."
+            "SPEC",
+            "Simulate this GPU (a100, h100, ..., or 'cluster'); implies --cuda-is-cpu. Default: "
+            f"{DEFAULT_GPU} if the script asks for CUDA.",
         ),
     ] = None,
     compute: Annotated[
@@ -172,11 +183,18 @@ def compare(
     optimizer: _recipe.Optimizer = None,
     fused_loss: _recipe.FusedLoss = None,
     reduce_dtype: _recipe.ReduceDtype = None,
+    margin: Annotated[
+        float | None,
+        make_option(
+            "VALUE",
+            "By how much the final metric may be worse than the baseline's, in its own units. "
+            "Default: derived from the baseline's runs.",
+        ),
+    ] = None,
 ) -> None:
-    """Train with each strategy, setting and seed, and compare the time to the baseline's loss.
+    """Tell whether another strategy than DDP would finish your training sooner, and as well.
 
-    Example: dectool compare train.py -n 8 --network wan.toml --gpu h100 --sweep lr=1e-3,3e-3
-    --strategy ddp --strategy diloco:every=50 -o study/ -- --lr {lr} --seed {seed}
+    Example: dectool compare train.py --network 1Gbps -- --epochs 6
     """
     del debug
     require("torch", extra="torch", purpose="dectool compare")
@@ -190,9 +208,11 @@ def compare(
     simulated = {"--network": network, "--gpu": gpu, "--compute": compute, "--fault": fault}
     _check_backend_options("sim", backends, {**simulated, "--as-model": as_model})
     _check_backend_options("mpi", backends, {"--hosts": hosts, "--launcher": launcher})
+    if not strategy:
+        _check_defaults_apply(file, backends, network)
     model = specs.parse_network(network, n, ranks_per_node)
     names, ranks = options.split_hosts(hosts, specs.count_ranks(model, _RANKS))
-    timed = specs.apply_gpu_option(gpu, specs.parse_compute(compute), model, "sim")
+    specs.apply_gpu_option(gpu, specs.parse_compute(compute), model, "sim")  # to refuse it early
     recipe = _recipe.collect(
         shard=shard,
         checkpointing=checkpointing,
@@ -210,7 +230,6 @@ def compare(
     )
     of_simulation = {
         "networks": {network or "ideal": model},
-        "computes": {", ".join(filter(None, (gpu, compute))) or "none": timed},
         "faults": parse_faults(fault),
         "detection": detection,
         "missing": missing,
@@ -221,18 +240,20 @@ def compare(
     with ExitStack() as stack:
         if json:  # the user's code may print
             stack.enter_context(redirect_stdout(sys.stderr))
+        directory = output or _claim_default_directory(stack)
         subject: Any = file
         common: dict[str, Any] = {
             "topology": specs.parse_topology(topology, n, default=ranks),
-            "seeds": range(seeds),
+            "seeds": None if seeds is None else range(seeds),
             "sweep": _parse_sweep(sweep or [], typed=".py:" in file),
             "steps": steps,
-            "equal": equal or (None if steps is None else "time"),
+            "equal": equal,
             "metric": metric,
             "target": target,
+            "margin": margin,
             "maximize": maximize,
             "control": control,
-            "directory": output,
+            "directory": directory,
             "ranks_per_node": ranks_per_node,
             "processes": processes,
             "progress": True,
@@ -252,19 +273,14 @@ def compare(
         if executor is not None:
             common["executor"] = _create_executor(executor, stack)
         real = {"hosts": names, "launcher": launcher}
-        parts = [
-            dectool.compare(
-                strategy,
-                subject,
-                backend=one,
-                **common,
-                **(real if one == "mpi" else of_simulation),
-            )
-            for one in backends
-        ]
-    comparison = functools.reduce(operator.add, parts)
-    comparison.about["command"] = shlex.join(["dectool", *sys.argv[1:]])
-    _show(comparison, output, as_json=json)
+        request = StudyRequest(subject, common, of_simulation, real, gpu, compute)
+        try:
+            comparison = request.run(strategy, backends) if strategy else request.run_defaults()
+        except KeyboardInterrupt as interrupt:
+            _show_partial(getattr(interrupt, "comparison", None), request, directory)
+            raise
+    comparison.about["command"] = request.format_command()
+    _show(comparison, directory, as_json=json)
     if plot is not None and figure is not None:
         comparison.plot(ax=figure.add_subplot())
         save_figure(figure, plot)
@@ -351,22 +367,71 @@ def _create_executor(text: str, stack: ExitStack) -> Any:
     return stack.enter_context(made) if isinstance(made, AbstractContextManager) else made
 
 
-def _show(comparison: dectool.Comparison, output: Path | None, *, as_json: bool) -> None:
+def _claim_default_directory(stack: ExitStack) -> Path:
+    """Return the first default directory that no other command is using."""
+    for number in itertools.count(1):
+        directory = Path(_DIRECTORY if number == 1 else f"{_DIRECTORY}-{number}")
+        try:
+            directory.mkdir(exist_ok=True)
+            # Git ignores a directory whose own .gitignore excludes everything.
+            lock = stack.enter_context((directory / ".gitignore").open("w", buffering=1))
+            lock.write("*\n")
+        except OSError as error:
+            directory = Path(tempfile.mkdtemp(prefix=f"{_DIRECTORY}-"))
+            print_message(
+                "Warning", f"{describe(error)}; the study is kept in {directory}", "bold yellow"
+            )
+            break
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            continue
+        except OSError:  # some network file systems have no locks
+            pass
+        break
+    return directory
+
+
+def _check_defaults_apply(file: str, backends: list[str], network: str | None) -> None:
+    """Raise unless the command can choose the strategies."""
+    if ".py:" in file or not any(name.startswith("sim") for name in backends) or len(backends) > 1:
+        raise ArgumentError(
+            "strategies are chosen only for a simulated script; name them, as in --strategy ddp "
+            "--strategy localsgd:8"
+        )
+    if network is None:
+        raise ArgumentError(
+            "the answer depends on your network; pass its bandwidth, as in --network 1Gbps, or a "
+            "cluster file"
+        )
+
+
+def _show_partial(comparison: Comparison | None, request: StudyRequest, directory: Path) -> None:
+    """Print what an interrupted study has found, and how to go on."""
+    if comparison is not None:
+        comparison.about["command"] = request.format_command()
+        count = len(comparison.runs)
+        typer.echo(f"\nInterrupted. From {count} finished run{'s' * (count != 1)}:\n", err=True)
+        typer.echo(comparison.ranking()._summarize(), err=True)
+    typer.echo(f"\nFinished runs are kept in {directory}. To go on, repeat the command.", err=True)
+
+
+def _show(comparison: Comparison, directory: Path, *, as_json: bool) -> None:
     ranking = comparison.ranking()
     if as_json:
         rows: dict[str, Any] = {"ranking": ranking.to_records()}
         rows["runs"] = [run.row() for run in comparison]
         rows |= {"decision": ranking.decision, "verdict": ranking.verdict}
-        print_json({**comparison.about, "target": ranking.target, "notes": ranking.notes, **rows})
+        rows |= {"target": ranking.target, "margin": ranking.margin, "notes": ranking.notes}
+        print_json(comparison.about | rows)
     else:
-        typer.echo(str(comparison))
-    if output is not None:
-        comparison.save(output / "comparison.json")
-        comparison.to_csv(output / "runs.csv")
-        save_table(ranking.to_records(), output / "ranking.csv")
-        if find_spec("matplotlib") is None:
-            print_message(
-                "Warning", "the report needs matplotlib; pip install '.[plot]'", "bold yellow"
-            )
-        else:
-            typer.echo(f"\nreport: {comparison.to_html(output / 'report.html')}", err=as_json)
+        typer.echo(ranking._summarize())
+    comparison.save(directory / "comparison.json")
+    comparison.to_csv(directory / "runs.csv")
+    save_table(ranking.to_records(), directory / "ranking.csv")
+    if find_spec("matplotlib") is None:
+        print_message(
+            "Warning", "the report needs matplotlib; pip install '.[plot]'", "bold yellow"
+        )
+    else:
+        typer.echo(f"Report: {comparison.to_html(directory / 'report.html')}", err=as_json)

@@ -1,0 +1,167 @@
+"""The studies that ``dectool compare`` runs, with the choices that the user has left to it."""
+
+from __future__ import annotations
+
+import functools
+import operator
+import shlex
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, final
+
+import typer
+
+import dectool
+from dectool._experiments.studies._arguments import filled
+from dectool._utils._text import listing
+from dectool.cli import _specs as specs, _survey
+from dectool.cli._errors import describe
+from dectool.comparison import Comparison
+from dectool.integrations.script._state import Options
+
+DEFAULT_GPU = "a100"
+
+
+@final
+@dataclass
+class StudyRequest:
+    """The options of one command.
+
+    Attributes:
+        subject: The script or the function.
+        common: The arguments of :func:`dectool.compare` for all backends.
+        simulated: Those for the simulator, without the compute model.
+        real: Those for MPI.
+        gpu: The option ``--gpu``, or the GPU that is assumed.
+        compute: The option ``--compute``.
+        assumes_gpu: Whether it is assumed.
+    """
+
+    subject: Any
+    common: dict[str, Any]
+    simulated: dict[str, Any]
+    real: dict[str, Any]
+    gpu: str | None
+    compute: str | None
+    assumes_gpu: bool = False
+
+    @property
+    def _ranks(self) -> int:
+        return int(self.common["topology"].size)
+
+    @property
+    def _network(self) -> Any:
+        return next(iter(self.simulated["networks"].values()))
+
+    @property
+    def _may_assume_gpu(self) -> bool:
+        is_chosen = self.gpu or self.common.get("cuda_is_cpu") or self.simulated["as_model"]
+        return isinstance(self.subject, str) and not is_chosen
+
+    def _assume_gpu(self, assumes: bool) -> None:
+        fabric_has_gpus = bool(getattr(self._network, "_gpus", list)())
+        self.gpu = ("cluster" if fabric_has_gpus else DEFAULT_GPU) if assumes else None
+        self.assumes_gpu = assumes
+
+    def _create_compute_model(self) -> Any:
+        model = specs.parse_compute(self.compute)
+        return specs.apply_gpu_option(self.gpu, model, self._network, "sim")
+
+    def _compare(self, strategies: Sequence[str], backend: str, **changes: Any) -> Comparison:
+        name = ", ".join(filter(None, (self.gpu, self.compute))) or "none"
+        own = {**self.simulated, "computes": {name: self._create_compute_model()}}
+        arguments = self.common | (self.real if backend == "mpi" else own) | changes
+        return dectool.compare(strategies, self.subject, backend=backend, **arguments)
+
+    def run(self, strategies: Sequence[str], backends: Sequence[str]) -> Comparison:
+        """Compare the strategies that the user has named."""
+        parts = []
+        for backend in backends:
+            try:
+                parts.append(self._compare(strategies, backend))
+            except Exception as error:
+                needs_gpu = backend != "mpi" and "--cuda-is-cpu" in describe(error)
+                if not (needs_gpu and self._may_assume_gpu):
+                    raise
+                self._assume_gpu(True)
+                parts.append(self._compare(strategies, backend))
+        if "script" in parts[0].about:
+            self._print_opening(parts[0], is_simulated=backends[0] != "mpi")
+        else:
+            name = parts[0].about["problem"]
+            typer.echo(_survey.format_row("function", f"{name}: {self._ranks} ranks", "-n"))
+        typer.echo()
+        return functools.reduce(operator.add, parts)
+
+    def run_defaults(self) -> Comparison:
+        """Run the script with DDP, and then with the strategies that may be faster."""
+        script = self._fill_options()
+        if self._may_assume_gpu:
+            self._assume_gpu(_survey.may_use_gpu(script))
+        baseline = self._run_baseline()
+        if self.assumes_gpu and not baseline.about["script"]["uses_gpu"]:
+            self._assume_gpu(False)
+            baseline = self._run_baseline()
+        self._print_opening(baseline, is_simulated=True)
+        typer.echo(_survey.describe_wait(baseline))
+        strategies = _survey.choose_strategies(baseline, self._network, self._ranks)
+        if not strategies:
+            typer.echo()
+            return baseline
+        self._check(script, baseline)
+        typer.echo(_survey.format_row("trying", listing(strategies), "--strategy"), nl=False)
+        typer.echo("\n")
+        return self._compare(["ddp", *strategies], "sim")
+
+    def _run_baseline(self) -> Comparison:
+        equal = None if self.common["steps"] is None else "steps"
+        once = {"seeds": range(1), "control": False, "equal": equal, "progress": False}
+        if sys.stderr.isatty():
+            typer.echo("Running the script once with DDP...\r", nl=False, err=True)
+        return self._compare(["ddp"], "sim", **once)
+
+    def _fill_options(self) -> Options:
+        """Return the script, with the first value of each placeholder in its arguments."""
+        common = self.common
+        values = {name: swept[0] for name, swept in common["sweep"].items()}
+        values = {"seed": 0, "dir": ".", "steps": common["steps"]} | values
+        return Options(
+            self.subject,
+            tuple(filled(text, values) for text in common["args"]),
+            module=common["module"],
+            cuda_is_cpu=common["cuda_is_cpu"],
+            ranks_per_worker=common["ranks_per_worker"],
+            worker_topology=common["worker_topology"],
+        )
+
+    def _check(self, script: Options, baseline: Comparison) -> None:
+        settings = {name: self.common[name] for name in ("topology", "ranks_per_node")}
+        settings |= {"network": self._network, "compute": self._create_compute_model()}
+        run_directory = Path(self.common["directory"], baseline.runs[0].directory)
+        doubts = _survey.check_once(script, settings, run_directory)
+        text = f"undecided: {doubts[0]}" if doubts else "strategies train this script correctly"
+        typer.echo(_survey.format_row("check", text, "dectool run --check"))
+
+    def _print_opening(self, comparison: Comparison, *, is_simulated: bool) -> None:
+        compute = ", ".join(filter(None, (self.gpu, self.compute))) or "measured on one CPU core"
+        if not is_simulated:
+            compute = "measured"
+        elif self.assumes_gpu:
+            gpu = "the cluster's GPU" if self.gpu == "cluster" else f"an {DEFAULT_GPU.upper()}"
+            compute = f"the script asks for CUDA, so {gpu} is assumed"
+        elif self.simulated["as_model"]:
+            compute = f"that of {self.simulated['as_model']}"
+        name = Path(self.subject).name
+        for line in _survey.describe(comparison, name, self._ranks, compute):
+            typer.echo(line)
+
+    def format_command(self) -> str:
+        """Return the command, with the choices that it has made as options."""
+        words = sys.argv[1:]
+        end = words.index("--") if "--" in words else len(words)
+        has_ranks = any(word.startswith(("-n", "--ranks=")) for word in words[:end])
+        added = [] if has_ranks or "--ranks" in words[:end] else ["-n", str(self._ranks)]
+        added += ["--gpu", str(self.gpu)] if self.assumes_gpu else []
+        return shlex.join(["dectool", *words[:end], *added, *words[end:]])

@@ -1,0 +1,154 @@
+"""What ``dectool compare`` learns from one run of a script with DDP, and how it says so."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import re
+import shlex
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from dectool._io._atomic import written_whole
+from dectool._utils._text import duration, format_size, listing
+from dectool.comparison import Comparison, _run
+from dectool.errors import ContractError
+from dectool.integrations.script import _source
+from dectool.integrations.script._state import Options
+
+if TYPE_CHECKING:
+    from dectool.sim import NetworkModel
+
+LEAST_WAIT = 0.1
+"""Share of the time that DDP must wait for other strategies to be worth a trial."""
+
+_GPU_WORDS = re.compile(r"(?i)cuda|nccl|gpu|lightning|transformers|accelerate")
+_WIDTH = 100
+
+
+def may_use_gpu(script: Options) -> bool:
+    """Return whether a script should be shown a GPU; its run then tells whether it uses it."""
+    file = _source.locate(script.target, module=script.module)
+    # Helpers beside the script often choose the device.
+    texts = [" ".join(script.args)]
+    for path in (file, *file.parent.glob("*.py"), *file.parent.glob("*/*.py")):
+        with suppress(OSError):
+            texts.append(path.read_text(errors="replace"))
+    return any(map(_GPU_WORDS.search, texts))
+
+
+def get_wait(baseline: Comparison) -> float:
+    """Return the share of its time that the baseline waits for the network."""
+    run = baseline.runs[0]
+    return _run.final(run, "exposed") / (_run.final(run, "time") or 1.0)
+
+
+def _get_step_time(baseline: Comparison) -> float:
+    """Return the baseline's time per step without its waits [s], evaluation included."""
+    run = baseline.runs[0]
+    return (1 - get_wait(baseline)) * _run.final(run, "time") / max(1, _run.count_steps([run]))
+
+
+def choose_strategies(baseline: Comparison, network: NetworkModel, ranks: int) -> list[str]:
+    """Return the strategies that the planner expects to be faster; none if DDP hardly waits."""
+    from dectool.planning._shortlist import shortlist
+
+    if get_wait(baseline) < LEAST_WAIT:
+        return []
+    script = baseline.about["script"]
+    return shortlist(
+        script["shapes"],
+        script["model_bytes"],
+        network,
+        ranks,
+        step_time=max(_get_step_time(baseline), 1e-9),
+        steps=_run.count_steps([baseline.runs[0]]),
+    )
+
+
+def check_once(script: Options, settings: Mapping[str, Any], run_directory: Path) -> list[str]:
+    """Check a script as ``dectool run --check`` does; return why that cannot decide, if so.
+
+    The result is kept with the baseline's run, and so is discarded when that must be repeated.
+
+    Raises:
+        ContractError: Strategies would train the script wrongly.
+    """
+    from dectool.integrations.script.check._verdict import check_script
+
+    file = run_directory / "check.json"
+    try:
+        result = json.loads(file.read_bytes())
+    except (OSError, ValueError):
+        result = dataclasses.asdict(check_script(script, settings["topology"].size, settings))
+        with written_whole(file) as temporary:
+            temporary.write_text(json.dumps(result))
+    if result["faults"]:
+        raise ContractError(
+            f"{script.target} is not safe with a strategy: {'; '.join(result['faults'])}. "
+            "`dectool run --check` has the details; to compare anyway, name the strategies with "
+            "--strategy"
+        )
+    return list(result["doubts"])
+
+
+def describe(comparison: Comparison, name: str, ranks: int, compute: str) -> Iterator[str]:
+    """Yield the choices behind a study of a script, each with the option that changes it.
+
+    Args:
+        comparison: One whose first run is the baseline's.
+        name: The script.
+        ranks: The number of ranks.
+        compute: What sets the time of a step, in words.
+    """
+    script = comparison.about["script"]
+    ranking = comparison.ranking()
+    facts = [f"{ranks} ranks", f"{format_size(script['model_bytes'], 3)} of gradients"]
+    if length := script["length"]:
+        facts.append(f"{length['option']} {length['value']:g}")
+    facts.append(f"{_run.count_steps([comparison.runs[0]]):,} steps")
+    yield format_row("script", f"{name}: {', '.join(facts)}", "-n")
+    step = f"{compute}: {duration(_get_step_time(comparison))} a step"
+    yield format_row("compute", step, "--gpu, --compute")
+    metric = ranking.metric
+    labels = script["labels"]
+    title = f'"{labels[metric]}"' if metric in labels else f"the training {_run.spell(metric)}"
+    direction = "higher" if ranking.maximize else "lower"
+    others = [label for column, label in labels.items() if column != metric]
+    option = f"--metric {shlex.quote(others[0])}" if others else "--metric"
+    yield format_row("metric", f"{title}, {direction} is better", option)
+    if line := script["lines"].get(metric):
+        yield format_row("", _shorten_around(f"from: {' '.join(line.split())}", labels.get(metric)))
+    if len(others) > 1:
+        yield format_row("", f"also found: {listing(others, most=4)}")
+
+
+def describe_wait(baseline: Comparison) -> str:
+    """Return how long the baseline waits, and the speedup that this allows at most."""
+    wait = get_wait(baseline)
+    most = 1 / max(1 - wait, 1e-3)
+    factor = f"{most:.0f}" if most >= 10 else f"{most:.1f}"
+    text = f"DDP waits {wait:.0%} of the time, so steps can be at most {factor} times as fast"
+    return format_row("network", text, "--network")
+
+
+def format_row(title: str, text: str, option: str = "") -> str:
+    """Return a line of the opening; the option goes below it if there is no room."""
+    line = f"{title:<9} {text}"
+    if not option:
+        return line
+    hint = f"({option})"
+    room = _WIDTH - len(line)
+    return line + hint.rjust(room) if room > len(hint) else f"{line}\n{hint.rjust(_WIDTH)}"
+
+
+def _shorten_around(line: str, label: str | None) -> str:
+    """Return a line that fits beside a title, and still shows the last place of a label."""
+    width = _WIDTH - 10
+    if len(line) <= width:
+        return line
+    start = min(max(line.rfind(label or "") - 20, 0), len(line) - width + 9)
+    kept = line if start <= 6 else f"from: ...{line[start:]}"
+    return kept if len(kept) <= width else f"{kept[: width - 3]}..."
