@@ -140,7 +140,9 @@ def test_ranks_are_averaged_and_two_values_of_a_step_are_reported():
 
 
 def test_a_pattern_reads_whole_numbers_and_any_name_gets_a_column():
-    outcome = create_outcome({0: "eval_delay=0", 4: "a: np.float64(0.25) b: 1.5e-3 time 12ms error 7"})
+    outcome = create_outcome(
+        {0: "eval_delay=0", 4: "a: np.float64(0.25) b: 1.5e-3 time 12ms error 7"}
+    )
     assert read_values(outcome, r"a: (\S+)")[1] == [0.25]
     assert read_values(outcome, r"b: (\d+\.\d+)")[1] == [1.5e-3]
     records = Metrics(["Time", "b"]).read(outcome)["records"]
@@ -164,6 +166,15 @@ def test_a_progress_bar_counts_only_if_nothing_else_has_the_metric():
         assert (list(about["lines"].values()), values) == ([tag], [0.5, 0.25])
         assert Metrics([]).find_timed(outcome) == ""
         assert Metrics(["val time"]).find_timed(outcome) == "val_time"
+
+
+def test_a_value_logged_by_step_and_by_epoch_means_the_epochs():
+    scalars = {
+        "val_loss_step": [[2, 7], [2, 8], [4, 5], [4, 6]],
+        "val_loss_epoch": [[2, 3], [4, 2]],
+    }
+    outcome = create_outcome({}, scalars=scalars)
+    assert read_values(outcome)[1] == read_values(outcome, "val_loss")[1] == [3, 2]
 
 
 def test_a_replay_has_its_own_times_and_the_same_metrics():

@@ -309,7 +309,8 @@ def _order(series: _Series) -> tuple[object, ...]:
 
 def _look_up(key: str, by_key: Mapping[str, _Series]) -> _Series | None:
     """Return the series with a name; the held-out one, if lines of several kinds have that name."""
-    exact = [own for label, own in by_key.items() if key in (label, to_key(own.name))]
+    keys = {key, f"{key}_epoch"}  # Lightning's name for the mean of a value that it logs by step
+    exact = [own for label, own in by_key.items() if keys & {label, to_key(own.name)}]
     exact = [own for own in exact if not _pairs.is_excluded(own.label)] or exact
     longer = [
         own
