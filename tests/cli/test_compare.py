@@ -51,6 +51,7 @@ def list_results(project):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_one_command_states_its_choices_and_a_verdict(project):
     output = call(*COMPARE, "--network", "100Mbps")
     for part in (
