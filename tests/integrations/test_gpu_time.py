@@ -75,6 +75,7 @@ def seconds(function):
 
 a, tiny = torch.ones(1024, 1024, device="cuda", requires_grad=True), torch.ones(1, device="cuda")
 found = {"float32": seconds(lambda: a @ a), "tiny": seconds(lambda: [-tiny for _ in range(100)])}
+found["closure"] = seconds(lambda: torch.optim.SGD([a]).step(lambda: [-tiny for _ in range(100)]))
 torch.set_float32_matmul_precision("high")
 found["tf32"] = seconds(lambda: a @ a)
 for name, model in ("eager", torch.nn.GELU()), ("compiled", torch.compile(torch.nn.GELU())):
@@ -108,6 +109,7 @@ def test_small_steps_take_the_time_of_the_host(tmp_path):
     subprocess.run(command, cwd=tmp_path, check=True, capture_output=True, timeout=300)
     found = json.loads((tmp_path / "found.json").read_text())
     assert found["tiny"] == pytest.approx(100 * 20e-6, rel=0.03)
+    assert found["closure"] == pytest.approx(100 * 20e-6, rel=0.03)
     assert (found["tf32"], found["device"][1:]) == (pytest.approx(found["float32"]), [7, 0])
 
 

@@ -112,8 +112,27 @@ class _OperatorTimer:
     def synchronize(self) -> None:
         self._ahead = 0.0
 
-    def begin_step(self, optimizer: torch.optim.Optimizer, arguments: StepArguments) -> None:
+    def begin_step(self, optimizer: torch.optim.Optimizer, arguments: StepArguments) -> StepArguments:
         self._depth += 1
+        args, named = arguments
+        if callable(named.get("closure")):
+            return args, {**named, "closure": self._leave_step(named["closure"])}
+        if len(args) > 1 and callable(args[1]):
+            return (args[0], self._leave_step(args[1]), *args[2:]), named
+        return arguments
+
+    def _leave_step(self, closure: Callable[..., object]) -> Callable[..., object]:
+        """Return a closure whose passes are not timed as an update; Lightning trains in one."""
+
+        def run(*args: object, **named: object) -> object:
+            depth = self._depth
+            self._depth = 0
+            try:
+                return closure(*args, **named)
+            finally:
+                self._depth = depth
+
+        return run
 
     def end_step(self, optimizer: torch.optim.Optimizer) -> None:
         # Steps nest when an optimizer wraps another; only the outermost ends a training step.
