@@ -243,7 +243,8 @@ def test_one_seed_and_an_untuned_baseline_decide_nothing():
     assert (one.decision, "only one seed" in one.verdict) == ("cannot tell", True)
     fewer = rank(runs("outer", [-5.0, -5.1, -5.2], 10.0), base=BASE[3:6])
     assert (fewer.decision, "--sweep lr=" in fewer.verdict) == ("cannot tell", True)
-    assert "lr=0.3 is at an end of the sweep" in rank(runs("a", [1, 2, 0]), base=BASE[:6]).verdict
+    better = rank(runs("a", [1.0, 1.1, 0.9]), base=BASE[:6])
+    assert "lr=0.3 is at an end of the sweep" in better.verdict
 
 
 @pytest.mark.parametrize("noise", [0.0, 0.1])

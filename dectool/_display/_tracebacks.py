@@ -17,6 +17,8 @@ _MOST = 6
 _WIDTH = 200
 _OWN = ("dectool", "simpy", "contextlib")
 """Packages whose functions lie between a run and its program."""
+_RELAY = ("dectool.sim.processes._peer", "follow")
+"""The module and the function that raise the error of a script's process again."""
 _SHELL = ("IPython", "ipykernel")
 LIBRARIES = (
     *{os.path.join(sysconfig.get_path(name), "") for name in ("stdlib", "purelib", "platlib")},
@@ -129,7 +131,7 @@ def select_frames(error: BaseException) -> list[TracebackType]:
         place = place.tb_next
     origin = find_origin(error)
     elsewhere = origin is not None and origin.lines
-    if own is not None and not elsewhere and not isinstance(error, DectoolError):
+    if own is not None and not (elsewhere or _is_relay(own) or isinstance(error, DectoolError)):
         kept.append(own)
     if len(kept) > _MOST:
         kept = [*(place for place in kept[:-1] if not _of_library(place)), kept[-1]]
@@ -140,6 +142,10 @@ def _package(place: TracebackType) -> str:
     """Return the package of a place; programs that dectool has for tests count as a user's."""
     name = str(place.tb_frame.f_globals.get("__name__", ""))
     return name if name.startswith("dectool.testing") else name.partition(".")[0]
+
+
+def _is_relay(place: TracebackType) -> bool:
+    return (place.tb_frame.f_globals.get("__name__"), place.tb_frame.f_code.co_name) == _RELAY
 
 
 def _of_library(place: TracebackType) -> bool:
