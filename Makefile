@@ -190,6 +190,7 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.planning
 	$(BIN)/python -m benchmarks.reproductions
 	$(BIN)/python -m benchmarks.verdicts
+	$(BIN)/python -m benchmarks.switching
 	$(BIN)/python -m benchmarks.study_hosts
 	$(LANGUAGE_MODEL) --network ethernet:100Mbps --steps 720 --equal time
 	$(LANGUAGE_MODEL) --network ethernet:100Gbps --steps 3000 --equal steps

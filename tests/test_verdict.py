@@ -1,6 +1,7 @@
 """The verdict of a study, from runs with known numbers."""
 
 import math
+import pickle
 from dataclasses import replace
 
 import numpy as np
@@ -8,6 +9,7 @@ import pytest
 from scipy import stats
 
 from dectool import Comparison
+from dectool.comparison._verdict import Judge
 from tests.test_ranking import STUDY, runs
 
 BASE = [
@@ -205,6 +207,16 @@ def test_the_short_answer_names_a_longer_run_in_the_scripts_own_option():
 def test_a_baseline_that_hardly_waits_leaves_nothing_to_gain(seconds, count):
     text = " ".join(rank(base=runs("ddp", [2.0], seconds))._summarize().split())
     assert text.count("nothing can be gained") == count
+
+
+def test_a_pickled_ranking_of_version_0_4_is_ranked_again():
+    ranking = rank(runs("fast", [2.0, 2.1, 1.9]), rests_on=["a"])
+    expected = str(ranking)
+    for name in ("_about", "_is_of_whole_runs", "_given_margin", "_other_lengths", "margin"):
+        delattr(ranking, name)
+    for name, judge in ranking._judges.items():
+        ranking._judges[name] = Judge(ranking, judge._base, judge._others, judge._about)
+    assert str(pickle.loads(pickle.dumps(ranking))) == expected
 
 
 def bent(name, finals, values, seconds=1.0):

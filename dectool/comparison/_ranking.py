@@ -188,10 +188,20 @@ class Ranking:
 
         self._rows = sorted(map(self._standing, best), key=order)
         self._other_lengths = sorted(map(self._standing, self._group(other_lengths)), key=order)
-        self.notes = [*self._definitions(), *self._caveats(), *_failures(runs)]
+        self.notes = [*self._definitions(), *self._caveats(), *_tables.list_failures(runs)]
         self._judges = self._create_judges() if runs[0].training else {}
         decisions = {judge.decide().decision for judge in self._judges.values()}
         self.decision = decisions.pop() if len(decisions) == 1 else UNCLEAR
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if "_about" not in state:  # a pickle of version 0.4 is ranked again
+            about = next((judge._about for judge in state.get("_judges", {}).values()), {})
+            target = None if self._own_target else self.target
+            vars(self).pop("verdict", None)
+            Ranking.__init__(
+                self, self._runs, self.metric, target, self.baseline, self.maximize, about
+            )
 
     @cached_property
     def verdict(self) -> str:
@@ -486,13 +496,3 @@ def _logs(times: Sequence[float]) -> list[float]:
 
 def _median(values: Sequence[float]) -> float:
     return median(select_finite(values) or [math.nan])
-
-
-def _failures(runs: Sequence[Run]) -> Iterator[str]:
-    """Yield a note for the diverged runs, and one for each error."""
-    found: dict[tuple[str, str], list[str]] = {}
-    for run in runs:
-        if run.error or run.status == "diverged":
-            found.setdefault((run.status, run.error), []).append(f"({_run.label(run)})")
-    for (status, error), names in found.items():
-        yield f"{status.capitalize()}: {listing(names, most=4)}{f': {error}' if error else '.'}"

@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 import textwrap
 from collections import Counter
+from collections.abc import Iterator, Sequence
 from html import escape
 from typing import TYPE_CHECKING, Any
 
 from dectool._display._html import format_html_table
-from dectool._utils._text import duration, format_size, format_table
+from dectool._utils._text import duration, format_size, format_table, listing
 from dectool.comparison import _run
 from dectool.comparison._significance import NOISE, select_finite
 from dectool.comparison._verdict import SWITCH, Judge, describe
@@ -179,3 +180,13 @@ def _final_cell(one: Standing) -> str:
     if len(found) > 1:
         cells[0] += f" ({min(found):#.4g} to {max(found):#.4g})"
     return ", ".join([*cells, *_count_lost(one)]) or "-"
+
+
+def list_failures(runs: Sequence[_run.Run]) -> Iterator[str]:
+    """Yield a note for the diverged runs, and one for each error."""
+    labels: dict[tuple[str, str], list[str]] = {}
+    for run in runs:
+        if run.error or run.status == "diverged":
+            labels.setdefault((run.status, run.error), []).append(f"({_run.label(run)})")
+    for (status, error), names in labels.items():
+        yield f"{status.capitalize()}: {listing(names, most=4)}{f': {error}' if error else '.'}"

@@ -18,7 +18,6 @@ It reads these entries of a comparison's metadata, all optional:
 
 from __future__ import annotations
 
-import abc
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -71,7 +70,7 @@ class Links(NamedTuple):
     is_flat: bool
 
 
-class Judge(abc.ABC):
+class Judge:
     """Decides for the standings of one network and compute model.
 
     Attributes:
@@ -87,9 +86,9 @@ class Judge(abc.ABC):
         self._name, self._seeds = describe(base), len(base.runs)
         self.best: Standing | None = None
 
-    @abc.abstractmethod
     def _judge(self) -> Verdict:
         """Return the verdict, given other strategies and a baseline that has trained."""
+        raise NotImplementedError  # not abstract, since pickles of version 0.4 have instances
 
     def explain(self) -> Verdict:
         """Return the verdict with the bandwidth at which it changes, which may take a while."""
