@@ -196,7 +196,7 @@ class Ranking:
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         if "_about" not in state:  # a pickle of version 0.4 is ranked again
-            about = next((judge._about for judge in state.get("_judges", {}).values()), {})
+            about = next((judge._about for judge in state.get("_judges", {}).values()), None)
             target = None if self._own_target else self.target
             vars(self).pop("verdict", None)
             Ranking.__init__(
@@ -220,7 +220,8 @@ class Ranking:
 
     def _create_judges(self) -> dict[str, Judge]:
         """Return the judge of each network and compute model that has the baseline."""
-        judges, names = {}, _run.distinguishing(self._runs)
+        judges: dict[str, Judge] = {}
+        names = _run.distinguishing(self._runs)
         for base in (one for one in self if one.final_verdict == "baseline"):
             place = base.network, base.compute
             rows = [*self, *self._other_lengths] if self._is_of_whole_runs else self._rows
