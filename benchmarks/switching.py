@@ -3,7 +3,7 @@
 Each task is trained with DDP, with two strategies that have equal results and faster steps, and
 with two that end worse. Every set of three seeds is then judged as a study of its own, so the
 studies overlap. A worse strategy is judged with a margin of half its mean deficit over all seeds.
-The constants of the rule were chosen on the tasks of ``--development``, which judge nothing.
+The constants of the rule were checked on the tasks of ``--development``, which judge nothing.
 """
 
 from __future__ import annotations
