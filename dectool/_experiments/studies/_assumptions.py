@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 
 from dectool._display._html import shorten
 from dectool._utils._text import duration as format_duration, format_rate, listing
-from dectool.integrations.script._launch import list_gpus
-from dectool.sim import AlphaBeta, Constant, NetworkModel
+from dectool.sim import AlphaBeta, ComputeModel, Constant, NetworkModel
 from dectool.sim.retiming._bandwidth import get_bandwidth
 
 if TYPE_CHECKING:
@@ -26,7 +25,8 @@ def list_premises(places: Sequence[RunEnvironment], *, is_script: bool, large: b
     if large or len({place.names[2] for place in places}) > 1:
         return phrases
     model = settings["compute"]
-    if gpus := list_gpus(model, settings["n"]):
+    ranks = range(settings["n"]) if isinstance(model, ComputeModel) else ()
+    if gpus := [gpu for rank in ranks if (gpu := model.gpu(rank))]:
         names = ", ".join(dict.fromkeys(gpu.name.upper() for gpu in gpus))
         return [*phrases, f"the step times of a simulated {names}"]
     if isinstance(model, Constant):
