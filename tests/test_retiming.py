@@ -11,8 +11,9 @@ import pytest
 
 import dectool
 from dectool import sim, topology
-from dectool._experiments.studies._execution import Execution, _load
+from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._fingerprint import fingerprint
+from dectool._experiments.studies._storage import Reader
 from dectool.comparison._bandwidths import FACTORS
 from dectool.sim.retiming._bandwidth import get_bandwidth, slow_down
 from dectool.sim.retiming._log import logging_run
@@ -183,7 +184,7 @@ def test_a_study_over_several_networks_trains_once(trainings, tmp_path):
     assert {run.directory for run in comparison} == {later.directory}
 
     trainer = Study(TrainingFunction(descends), [], [0], Execution())
-    stored = _load(tmp_path / later.directory, {})
+    stored = Reader().load(tmp_path / later.directory)
     records = trainer.retime(stored, {"network": networks[0], "compute": sim.Constant(2.0)})
     np.testing.assert_allclose(records["time"], [12, 24])
 

@@ -317,17 +317,3 @@ def test_the_function_of_a_file_reaches_a_worker_that_has_not_imported_it(tmp_pa
     sent = pickle.dumps(train)
     del sys.modules[train.__module__]
     assert pickle.loads(sent).__name__ == "train"
-
-
-def test_runs_are_found_under_the_names_of_version_0_3(tmp_path, monkeypatch):
-    def train(comm, strategy, steps):
-        yield from descends(comm, strategy)
-
-    with monkeypatch.context() as patch:
-        patch.setattr("importlib.metadata.version", lambda name: "0.3.0")
-        compare(["awc"], train, steps=6, directory=tmp_path, **LINK)
-    [place] = tmp_path.glob("runs/steps=6-*")
-    earlier = place.rename(place.with_name(place.name.removeprefix("steps=6-")))
-    [run] = compare(["awc"], train, steps=6, directory=tmp_path, **LINK)
-    assert run.directory == f"runs/{earlier.name}"
-    assert not place.exists()

@@ -1,8 +1,8 @@
 """Dataclass fields that count only when they are set.
 
-Checkpoints and study keys describe an object by its fields. A field with :data:`OPTIONAL` as its
-metadata is left out while it has its default, so the description matches that of a version of the
-class without it.
+Checkpoints, and the study keys of version 0.4, describe an object by its fields. A field with
+:data:`OPTIONAL` as its metadata is left out while it has its default, so the description matches
+that of a version of the class without it.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ import pytest
 
 import dectool
 from dectool import sim
-from dectool._experiments.studies._execution import _load
 from dectool._experiments.studies._families import Families
+from dectool._experiments.studies._storage import Reader
 from dectool.integrations.script._flow import find_printed
 from dectool.sim.retiming._bandwidth import slow_down
 from tests.integrations.launch import written
@@ -84,7 +84,7 @@ def test_a_script_timed_again_equals_the_full_simulation(part, timer, tmp_path, 
         runs = comparison.select(strategy=name).runs
         assert len({run.records["time"][-1] for run in runs}) == len(networks)
         for logged, full in itertools.permutations(runs, 2):
-            stored = _load(tmp_path / "study" / logged.directory, {})
+            stored = Reader().load(tmp_path / "study" / logged.directory)
             assert stored["timing"]["doubt"] == ""
             outcome = ScriptRunner.retime(stored, {**options, "network": networks[full.network]})
             assert_same(Metrics([]).read(outcome)["records"], full.records)

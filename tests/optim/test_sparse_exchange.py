@@ -8,7 +8,7 @@ import torch
 
 import dectool
 from dectool import optim, sim
-from dectool._experiments.studies._fingerprint import fingerprint
+from dectool._experiments.studies._earlier_runs import fingerprint_earlier
 from dectool.optim._engine._serialization import identity
 
 pytestmark = pytest.mark.slow
@@ -240,6 +240,6 @@ def test_only_a_delay_that_is_set_describes_the_strategy():
     assert identity(optim.SparseLoCo(offload=True)) == identity(plain)
     assert "delay" not in identity(plain)["fields"]
     assert identity(DELAYED)["fields"]["delay"] == 2
-    # Stored studies have this key.
-    assert fingerprint([plain, optim.DeMo()]).startswith("7bb595fe9a5b49cb")
-    assert fingerprint(optim.SparseLoCo(delay=3)) != fingerprint(plain)
+    # Studies of version 0.4 have this key.
+    assert fingerprint_earlier([plain, optim.DeMo()]).startswith("7bb595fe9a5b49cb")
+    assert fingerprint_earlier(optim.SparseLoCo(delay=3)) != fingerprint_earlier(plain)

@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from dectool._experiments.studies._fingerprint import fingerprint
+from dectool._experiments.studies._earlier_runs import fingerprint_earlier
 from dectool.cli._specs import parse_network
 from dectool.errors import ArgumentError, DectoolError
 from dectool.sim import Fabric, Link
@@ -75,7 +75,8 @@ def test_a_rate_without_a_unit_gives_a_warning(tmp_path):
 def test_a_fabric_without_an_uplink_is_stored_as_by_version_0_4(tmp_path):
     fabric = Fabric(sites=["a", "b"], wan="1Gbps")
     assert "uplink" not in fabric.save(tmp_path / "sites.toml").read_text()
-    assert fingerprint(fabric)[:12] == "122973e016ce" != fingerprint(fabric.replace(uplink=1))[:12]
+    assert fingerprint_earlier(fabric)[:12] == "122973e016ce"
+    assert fingerprint_earlier(fabric.replace(uplink=1))[:12] != "122973e016ce"
 
 
 @pytest.mark.parametrize(

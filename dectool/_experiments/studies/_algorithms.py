@@ -27,6 +27,7 @@ from dectool._experiments.solving._solve import (
     usual_interval,
 )
 from dectool._experiments.studies._arguments import Sweep, combinations, format_swept, named
+from dectool._experiments.studies._earlier_runs import fingerprint_earlier
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._experiments.studies._fingerprint import fingerprint
 from dectool._runtime._pool import BaseCluster
@@ -285,6 +286,10 @@ def _with_files(run: Run, solved: Any, options: Mapping[str, Any]) -> dict[str, 
         settings.append(options["sampler"])
     settings += [options["channel"]] if "channel" in options else []
     file = f"{words}-{fingerprint((run.key, solved, settings))[:12]}.npz"
+    folders = [options[name] for name in ("checkpoint", "resume") if name in options]
+    if not any((folder / file).exists() for folder in folders):
+        earlier = f"{words}-{fingerprint_earlier((run.key, solved, settings))[:12]}.npz"
+        file = earlier if any((folder / earlier).exists() for folder in folders) else file
     own = {k: v / file if k in ("checkpoint", "resume") else v for k, v in options.items()}
     if "resume" in own:
         own.pop("x0" if own["resume"].exists() else "resume", None)

@@ -2,43 +2,31 @@
 
 from __future__ import annotations
 
-import fcntl
-import hashlib
-import json
 import os
-import re
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from importlib import metadata
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 import cloudpickle
 
 from dectool._display._users_traceback import UsersTraceback
+from dectool._experiments.studies._earlier_runs import EarlierRuns
 from dectool._experiments.studies._executor import on_executor
 from dectool._experiments.studies._families import Families, Retiming
-from dectool._experiments.studies._fingerprint import fingerprint, move_path
 from dectool._experiments.studies._progress import StudyProgress
-from dectool._io._atomic import written_whole
+from dectool._experiments.studies._storage import Reader, find_place, lock_directory, save
 from dectool._utils._cores import simulation_cores
 from dectool.backends._jobs._workers import Job, Results, WorkerPool
-from dectool.comparison._run import Run, from_json, label, to_json
+from dectool.comparison._run import Run
 from dectool.errors import ArgumentError
 
 Outcome = Mapping[str, Any]
-"""Numbers, text, arrays and dicts of them. "inputs" has the :func:`digest` of files by path."""
-
-MARKER = ".dectool-runs"
-"""Name of the file that marks, and locks, a directory of runs."""
-
-_FORMAT = 1
-_HASHED = 64 << 20
-"""Size up to which a file is known by its content, and not by its date [byte]."""
+"""Numbers, text, arrays and dicts of them. "inputs" has the ``digest`` of files by path."""
 
 
 class Trial(NamedTuple):
@@ -117,25 +105,25 @@ class Execution:
                 progress = stack.enter_context(closing(StudyProgress(self.progress)))
             places: list[Path | None] = [None] * len(trials)
             if self.directory is not None:
-                root = stack.enter_context(
-                    _lock_directory(Path(self.directory).absolute() / "runs")
-                )
-                places = [_find_place(root, trial) for trial in trials]
+                root = stack.enter_context(lock_directory(Path(self.directory).absolute() / "runs"))
+                places = [find_place(root, trial) for trial in trials]
             names = [
                 replace(trial.run, directory=f"runs/{place.name}" if place else "")
                 for trial, place in zip(trials, places, strict=True)
             ]
-            digests: dict[str, str] = {}
+            reader = Reader()
+            earlier = EarlierRuns(self)
             reasons: dict[int, str] = {}
             families = Families(trials)
             for number, place in enumerate(places):
-                if isinstance(stored := place and _load(place, digests), Mapping):
+                stored = place and reader.find(place, trials[number], earlier)
+                if isinstance(stored, Mapping):
                     runs[number] = finish(names[number], stored)
                     families.add(number, stored, names[number].directory)
                 elif isinstance(stored, str):
                     reasons[number] = stored
             for number in reasons:
-                families.search(number, _load_namesakes(cast(Path, places[number]), digests))
+                families.search(number, reader.load_namesakes(cast(Path, places[number])))
             repeated = Counter(why for k, why in reasons.items() if not families.has_source(k))
             for reason, count in repeated.items():
                 runs_are = "1 stored run is" if count == 1 else f"{count} stored runs are"
@@ -167,7 +155,7 @@ class Execution:
                             place = places[number]
                             outcome = families.label(number, outcome, is_stored=bool(place))
                             if place is not None:
-                                _save(place, outcome)
+                                save(place, outcome)
                             families.add(number, outcome, names[number].directory)
                         elif families.is_refused(number, outcome):
                             continue
@@ -221,89 +209,3 @@ def _culprit(parts: Mapping[str, Any]) -> str:
         except Exception:
             return name
     return "an argument"
-
-
-# -- storage ---------------------------------------------------------------------------------------
-
-
-@contextmanager
-def _lock_directory(root: Path) -> Iterator[Path]:
-    root.mkdir(parents=True, exist_ok=True)
-    with (root / MARKER).open("a") as marker:
-        try:
-            fcntl.flock(marker, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise ArgumentError(
-                f"another study is running in {root.parent}; wait for it, or use another directory"
-            ) from None
-        except OSError:  # some network file systems have no locks
-            pass
-        yield root
-
-
-def _find_place(root: Path, trial: Trial) -> Path:
-    """Return a run's directory, named by its label and the key of its code and settings.
-
-    Paths in the key are relative to the working directory. Version 0.3 has stored runs under keys
-    with absolute ones and its own number, and under names without the trial's ``detail``.
-    """
-    name, earlier_name = (
-        re.sub(r"[^A-Za-z0-9.=]+", "-", f"{detail} {label(trial.run)}").strip("-.")[:80]
-        for detail in (trial.detail, "")
-    )
-    job = metadata.version("dectool"), trial.job
-    place = root / f"{name}-{fingerprint(job, os.getcwd())[:12]}"
-    # A key hashes all of the job's data, so the second is computed only if it could match.
-    if place.exists() or not any(root.glob(f"{earlier_name}-*")):
-        return place
-    earlier = root / f"{earlier_name}-{fingerprint(('0.3.0', trial.job))[:12]}"
-    return earlier if earlier.exists() else place
-
-
-def _list_namesakes(place: Path) -> Iterator[Path]:
-    """Yield the results of runs with the same label, whatever their keys."""
-    return place.parent.glob(f"{place.name[:-12]}{'?' * 12}/result.json")
-
-
-def _load_namesakes(place: Path, digests: dict[str, str]) -> Iterator[tuple[Outcome, str]]:
-    """Yield the valid outcome and the directory of each run with the same label."""
-    for file in sorted(_list_namesakes(place)):
-        if isinstance(stored := _load(file.parent, digests), Mapping):
-            yield stored, f"runs/{file.parent.name}"
-
-
-def digest(path: str) -> str:
-    """Return what changes when a file does; empty if it cannot be read."""
-    try:
-        status = os.stat(path)
-        if status.st_size > _HASHED:
-            return f"{status.st_size} {status.st_mtime_ns}"
-        return hashlib.sha256(Path(path).read_bytes()).hexdigest()
-    except OSError:
-        return ""
-
-
-def _save(place: Path, outcome: Outcome) -> None:
-    place.mkdir(exist_ok=True)  # the worker may have another file system
-    with written_whole(place / "result.json") as temporary:
-        content = {"format": _FORMAT, "outcome": to_json(outcome), "origin": os.getcwd()}
-        temporary.write_text(json.dumps(content))
-
-
-def _load(place: Path, digests: dict[str, str]) -> Outcome | str | None:
-    """Return a stored outcome, the reason why it cannot be used, or ``None`` if there is none."""
-    if not (file := place / "result.json").exists():
-        is_changed = any(_list_namesakes(place))
-        return "the code, arguments, cluster or dectool have changed" if is_changed else None
-    with suppress(OSError, ValueError, KeyError, TypeError):
-        content, here = json.loads(file.read_bytes()), os.getcwd()
-        for stored, expected in content["outcome"].get("inputs", {}).items():
-            path = move_path(stored, content.get("origin", here), here)
-            if path not in digests:
-                digests[path] = digest(path)
-            if digests[path] != expected:
-                return f"{os.path.relpath(path)} has changed"
-        if content["format"] == _FORMAT:
-            outcome: Outcome = from_json(content["outcome"])
-            return outcome
-    return "the result is unreadable, or of a newer version"

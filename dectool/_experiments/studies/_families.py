@@ -7,7 +7,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from importlib import metadata
 from typing import TYPE_CHECKING, NamedTuple, cast, final
 
 from dectool._experiments.studies._fingerprint import fingerprint
@@ -82,7 +81,7 @@ class Families:
     def _get_key(self, number: int) -> str:
         if (name := self._names[number]) not in self._keys:
             family = cast(Retiming, self._trials[number].retiming).family
-            self._keys[name] = fingerprint((metadata.version("dectool"), family), os.getcwd())
+            self._keys[name] = fingerprint(family, os.getcwd())
         return self._keys[name]
 
     def label(self, number: int, outcome: Outcome, *, is_stored: bool) -> Outcome:

@@ -113,7 +113,7 @@ class Options(NamedTuple):
     trial: Trial | None = None
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
-        """Omit unused later fields, since the keys of a study's stored runs are made from this."""
+        """Omit unused later fields, since the keys of version 0.4's stored runs rest on this."""
         values = [*self]
         first = self._fields.index("zeros")
         while len(values) > first and values[-1] in (None, {}, (), False):

@@ -18,8 +18,9 @@ from typing import Any, final
 import numpy as np
 
 from dectool._experiments.studies._arguments import filled, placeholders
-from dectool._experiments.studies._execution import Outcome, digest
+from dectool._experiments.studies._execution import Outcome
 from dectool._experiments.studies._retiming import Stamps, evaluate_tapes, store_timing
+from dectool._experiments.studies._storage import digest
 from dectool._experiments.studies._training import StrategyEntry, Trainable
 from dectool._utils._processes import start_method
 from dectool._utils._text import listing

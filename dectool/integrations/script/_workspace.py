@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, final
 
 from dectool._display._tracebacks import LIBRARIES
-from dectool._experiments.studies._execution import MARKER
+from dectool._experiments.studies._storage import MARKER
 from dectool.sim._code import is_user_module
 
 _ENTRIES = 1000

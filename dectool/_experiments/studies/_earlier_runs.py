@@ -1,0 +1,250 @@
+"""Finds the runs that versions 0.3 and 0.4 have stored, and decides which of them still hold.
+
+Their keys are hashes of the version and the job, with functions by their bytecode and objects by
+the order of their fields.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import math
+import os
+import random
+from collections.abc import Callable, Container, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from types import CodeType, FunctionType
+from typing import TYPE_CHECKING, Any, NamedTuple, final
+
+import numpy as np
+
+from dectool._experiments.studies._fingerprint import (
+    Hasher,
+    fingerprint,
+    is_users,
+    list_contents,
+    list_state,
+)
+from dectool._utils._fields import list_fields
+from dectool.comparison._run import Run
+from dectool.problems._samplers import LEGACY
+from dectool.sim._code import is_dectool, names_in
+
+if TYPE_CHECKING:
+    from dectool._experiments.studies._execution import Execution, Outcome
+
+_SOLVE = {
+    "0.4": (
+        "aef94711ea268f04507457074408f2f1a4c6a6486119f70eead24a17b261ffea",
+        "d93739d8282bfcc70196feca24fbb4c2ffcb81f416fc8364c9458ed53fd7923f",
+        "d500ff8f516e60962ee9e5109c8f67b10c0b3badb9583d81fc44fde8cee123b2",
+        "f578aa2d66d0ac8b1a409c4129e7ac37f58f3f3c2877a629e88c82a8c5775d19",
+    ),
+    "0.3": (
+        "e3b8d4f943832161dc354e4b43aa94a734887d528418ee590bcc8ab001150586",
+        "091cb7166b469fe54bd958e08d76a7bb5568afc74205aa80f117dcc57b72c123",
+        "c54304c9ee0bccab4648fa687cbaa98eed7a190385c689baeedfe6eb8bb45df4",
+        "ccb64bc186b5f60148279ccf2ae1785eddda11c6561d14a2409ff03e1ab0f863",
+    ),
+}
+"""The hash of the function that ran an algorithm, for each bytecode of Python 3.11 to 3.14."""
+
+_TOLERANCE = {"gap": 1e-6}
+"""The default of both versions."""
+
+_BOOKKEEPING = ("__doc__", "__firstlineno__", "__slotnames__", "__dataclass_fields__", "_abc_impl")
+_GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
+
+_SCRIPT_WARNING = (
+    "some runs of the script were stored by dectool 0.3 or 0.4; use a new directory if it uses "
+    "FSDP, reduces gradients itself or divides the optimizer's step among ranks"
+)
+
+
+def fingerprint_earlier(value: Any) -> str:
+    """Return the hash that version 0.4 has for a value, without a root for its paths."""
+    return Hasher(partial(_list_parts, "0.4"), None).digest(value).hex()
+
+
+class Match(NamedTuple):
+    """A stored run of a job.
+
+    Attributes:
+        key: The digits in the name of its directory.
+        version: "0.3" or "0.4".
+        job: The job, as this version has it.
+        objects: All that the job refers to.
+    """
+
+    key: str
+    version: str
+    job: partial[Any]
+    objects: list[Any]
+
+
+@final
+class EarlierRuns:
+    """Matches jobs with the runs of versions 0.3 and 0.4.
+
+    Args:
+        execution: Starts a training run to measure its model.
+    """
+
+    def __init__(self, execution: Execution) -> None:
+        self._execution = dataclasses.replace(execution, progress=False, directory=None)
+        self._model_bytes: dict[str, float] = {}
+
+    def match(self, job: Callable[..., Any], keys: Container[str]) -> Match | None:
+        """Return which of some keys, of 12 digits, is that of a job."""
+        if not isinstance(job, partial):
+            return None
+        for version, root in (("0.4", os.getcwd()), ("0.3", None)):
+            hasher = Hasher(partial(_list_parts, version), root)
+            for earlier in _list_forms(job, version, hasher):
+                if (key := hasher.digest((f"{version}.0", earlier)).hex()[:12]) in keys:
+                    return Match(key, version, job, [value for value, _ in hasher.known.values()])
+        return None
+
+    def update(self, match: Match, outcome: Outcome) -> Outcome | str:
+        """Return a stored outcome as this version would have it, or why it may be another."""
+        settings = match.job.args[-1]
+        if settings["backend"] not in ("stacked", "sim", "sim-processes"):
+            reason = "communication between processes has changed"
+        elif any(getattr(value, "collectives", None) for value in _list_own(match)):
+            reason = "the times of calibrated collectives have changed"
+        elif _is_solve(match.job):
+            reason = _judge_solve(match, outcome)
+        else:
+            reason = self._judge_training(match)
+        if reason:
+            return f"{reason} since dectool {match.version}"
+        if _is_solve(match.job):
+            return _update_solve(outcome, tolerance=match.job.args[-2])
+        if "logs" in outcome:  # nothing in it shows whether corrected results concern the script
+            return {**outcome, "warnings": f"{outcome['warnings']}\n{_SCRIPT_WARNING}".strip()}
+        return outcome
+
+    def _judge_training(self, match: Match) -> str:
+        if match.job.args[-1]["faults"]:
+            return "the recovery from faults has changed"
+        size = self._measure_model(match.job)
+        # Smaller models are one bucket in all versions, and those in between have the same ones.
+        if size <= 1 << 20 or 64 << 20 <= size <= 800 << 20:
+            return ""
+        which = "a model of unknown size" if math.isnan(size) else f"a model of {size / 1e6:.3g} MB"
+        return f"the buckets, and so the times, of {which} have changed"
+
+    def _measure_model(self, job: partial[Any]) -> float:
+        """Return the size of a job's model [byte], or NaN, from the start of one run."""
+        from dectool._experiments.studies._execution import Trial
+        from dectool._experiments.studies._training import _Measure, _measure
+
+        _, values, settings = job.args
+        key = fingerprint({name: value for name, value in values.items() if name != "seed"})
+        if key not in self._model_bytes:
+            self._model_bytes[key] = math.nan
+
+            def finish(run: Run, outcome: Outcome) -> Run:
+                self._model_bytes[key] = outcome["bytes"]
+                return run
+
+            start = partial(_measure, partial(job.func, _Measure(), values, settings))
+            trial = Trial(Run("model size", "", "", "", 0, "", training=True), start)
+            self._execution.run([trial], finish, {"train": job.func}, lambda run, error: run)
+        return self._model_bytes[key]
+
+
+def _is_solve(job: partial[Any]) -> bool:
+    return bool(job.args) and isinstance(job.args[0], Run)
+
+
+def _list_own(match: Match) -> list[Any]:
+    return [value for value in match.objects if is_dectool(type(value).__module__)]
+
+
+def _list_forms(job: partial[Any], version: str, hasher: Hasher) -> Iterator[partial[Any]]:
+    """Yield the jobs that a version may have had in place of one."""
+    if not _is_solve(job):
+        yield job
+        return
+    *solved, tolerance, options = job.args
+    options = {name: value for name, value in options.items() if name != "sampler"}
+    for text, limits in itertools.product(_SOLVE[version], (tolerance, _TOLERANCE)):
+
+        def solve() -> None:
+            """Stand for the function, of which only the hash is known."""
+
+        hasher.known[id(solve)] = solve, bytes.fromhex(text)
+        yield partial(solve, *solved, limits, options)
+
+
+def _judge_solve(match: Match, outcome: Outcome) -> str:
+    """Return what has changed in the results of an algorithm, or nothing."""
+    has_users_code = any(map(is_users, match.objects))
+    # Version 0.3 also charged less time for minibatch gradients at several points.
+    samplers = (None, LEGACY) if match.version == "0.4" else (None,)
+    if match.job.args[-1].get("sampler") not in samplers:
+        return "the generator of minibatches has changed"
+    if has_users_code and match.version == "0.3":
+        return "the results of custom algorithms and problems have changed"
+    if has_users_code and any(isinstance(value, _GENERATORS) for value in match.objects):
+        return "the random numbers of a generator that your code holds have changed"
+    if outcome["status"] == "refused":
+        return "the checks of a run have changed"
+    if outcome["status"] == "diverged" and np.isnan(outcome["records"]["gap"]).all():
+        return "the test for divergence has changed"
+    return ""
+
+
+def _update_solve(outcome: Outcome, tolerance: Mapping[str, float]) -> Outcome:
+    """Return an outcome with all of today's columns, and the first record within a tolerance."""
+    records = dict(outcome["records"])
+    records.setdefault("gradients", np.full(len(records["step"]), np.nan))
+    is_within = [records[name] <= limit for name, limit in tolerance.items()]
+    hits = np.flatnonzero(np.all(is_within, axis=0)) if tolerance else []
+    reached = None
+    if len(hits):
+        reached = {name: column[hits[0]].item() for name, column in records.items()}
+    return {**outcome, "records": records, "reached": reached}
+
+
+def _list_parts(version: str, value: Any) -> Iterator[Any]:
+    """Yield what determines a value in a version's keys."""
+    kind = type(value)
+    own_name = kind.__qualname__ if is_dectool(kind.__module__) else ""
+    yield kind.__qualname__
+    if (contents := list_contents(value)) is not None:
+        yield from contents
+    elif isinstance(value, (CodeType, FunctionType, type)):
+        yield from _list_code(value)
+    elif own_name and dataclasses.is_dataclass(value):
+        yield from (getattr(value, field.name) for field in list_fields(value) if field.init)
+    elif own_name == "_FromFile":
+        key = Hasher(partial(_list_parts, version), None).digest(value.__wrapped__).hex()
+        yield from (kind, (value.__reduce__()[1][0], key), None, [], [])
+    else:
+        yield kind
+        for part in list_state(value):
+            if version == "0.3" and own_name and type(part) is dict:
+                yield {name: item for name, item in part.items() if name != "_shard_sizes"}
+            else:
+                yield part
+
+
+def _list_code(value: Any) -> Iterator[Any]:
+    if isinstance(value, CodeType):
+        yield from (value.co_code, value.co_consts, value.co_names, value.co_varnames)
+    elif isinstance(value, type):
+        yield value.__qualname__
+        if is_users(value):
+            yield value.__bases__
+            yield {name: item for name, item in vars(value).items() if name not in _BOOKKEEPING}
+    else:
+        yield from (value.__qualname__, value.__code__, value.__defaults__, value.__kwdefaults__)
+        for cell in value.__closure__ or ():
+            with suppress(ValueError):  # it is empty
+                yield cell.cell_contents
+        if is_users(value):
+            names = names_in(value.__code__)
+            yield {name: value.__globals__[name] for name in names if name in value.__globals__}

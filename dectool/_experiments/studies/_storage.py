@@ -1,0 +1,159 @@
+"""The directory of a study's runs: their keys, their results, and whether those still hold."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import os
+import re
+import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, final
+
+from dectool._experiments.studies._fingerprint import fingerprint, move_path
+from dectool._io._atomic import written_whole
+from dectool.comparison._run import Run, from_json, label, to_json
+from dectool.errors import ArgumentError
+
+if TYPE_CHECKING:
+    from dectool._experiments.studies._earlier_runs import EarlierRuns
+    from dectool._experiments.studies._execution import Outcome, Trial
+
+RESULTS = 1
+"""Rises when a run with the same key would give another result; see CONTRIBUTING.md."""
+
+MARKER = ".dectool-runs"
+"""Name of the file that marks, and locks, a directory of runs."""
+
+_FORMAT = 1
+_KEY = 16
+"""Digits of a key in the name of a directory."""
+_EARLIER_KEY = 12
+"""The same for versions 0.3 and 0.4."""
+_HASHED = 64 << 20
+"""Size up to which a file is known by its content, and not by its date [byte]."""
+
+
+def digest(path: str) -> str:
+    """Return what changes when a file does; empty if it cannot be read."""
+    try:
+        status = os.stat(path)
+        if status.st_size > _HASHED:
+            return f"{status.st_size} {status.st_mtime_ns}"
+        return hashlib.sha256(Path(path).read_bytes()).hexdigest()
+    except OSError:
+        return ""
+
+
+@contextmanager
+def lock_directory(root: Path) -> Iterator[Path]:
+    """Create a directory of runs, and keep other studies out of it."""
+    root.mkdir(parents=True, exist_ok=True)
+    with (root / MARKER).open("a") as marker:
+        try:
+            fcntl.flock(marker, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ArgumentError(
+                f"another study is running in {root.parent}; wait for it, or use another directory"
+            ) from None
+        except OSError:  # some network file systems have no locks
+            pass
+        yield root
+
+
+def find_place(root: Path, trial: Trial) -> Path:
+    """Return a run's directory, named by its label and the key of its code and settings.
+
+    Paths in the key are relative to the working directory.
+    """
+    key = fingerprint(trial.job, os.getcwd())[:_KEY]
+    return root / f"{_name(trial.run, trial.detail)}-{key}"
+
+
+def _name(run: Run, detail: str) -> str:
+    return re.sub(r"[^A-Za-z0-9.=]+", "-", f"{detail} {label(run)}").strip("-.")[:80]
+
+
+def save(place: Path, outcome: Outcome) -> None:
+    """Store the outcome of a run in its directory."""
+    place.mkdir(exist_ok=True)  # the worker may have another file system
+    content = {
+        "format": _FORMAT,
+        "results": RESULTS,
+        "outcome": to_json(outcome),
+        "origin": os.getcwd(),
+    }
+    with written_whole(place / "result.json") as temporary:
+        temporary.write_text(json.dumps(content))
+
+
+@final
+class Reader:
+    """Loads stored runs; it reads each of their input files once."""
+
+    def __init__(self) -> None:
+        self._digests: dict[str, str] = {}
+
+    def find(self, place: Path, trial: Trial, earlier: EarlierRuns) -> Outcome | str | None:
+        """Return a trial's outcome, why it cannot be used, or ``None`` if none is stored.
+
+        A run of version 0.3 or 0.4 that still holds is moved to ``place``.
+        """
+        if (place / "result.json").exists():
+            return self.load(place)
+        # Version 0.3 has no details in its names.
+        names = dict.fromkeys([_name(trial.run, trial.detail), _name(trial.run, "")])
+        stored = {
+            file.parent.name[-_EARLIER_KEY:]: file.parent
+            for name in names
+            for file in place.parent.glob(f"{name}-{'?' * _EARLIER_KEY}/result.json")
+        }
+        if stored and (match := earlier.match(trial.job, stored)) is not None:
+            old = stored[match.key]
+            outcome = self.load(old, is_earlier=True)
+            outcome = outcome if isinstance(outcome, str) else earlier.update(match, outcome)
+            if isinstance(outcome, str):
+                return outcome
+            shutil.rmtree(place, ignore_errors=True)  # what an interrupted run has left
+            old.rename(place)
+            save(place, outcome)
+            return outcome
+        if any(_list_namesakes(place)):
+            return "the code, arguments or cluster have changed"
+        if stored:
+            return "dectool 0.3 or 0.4 had other code, arguments, defaults or another Python"
+        return None
+
+    def load(self, place: Path, *, is_earlier: bool = False) -> Outcome | str:
+        """Return the outcome in a directory, or the reason why it cannot be used."""
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            content = json.loads((place / "result.json").read_bytes())
+            here = os.getcwd()
+            origin = content.get("origin", here)
+            inputs = content["outcome"].get("inputs", {})
+            inputs = {move_path(path, origin, here): known for path, known in inputs.items()}
+            for path, expected in inputs.items():
+                if path not in self._digests:
+                    self._digests[path] = digest(path)
+                if self._digests[path] != expected:
+                    return f"{os.path.relpath(path)} has changed"
+            if not is_earlier and content["results"] != RESULTS:
+                return "this version of dectool computes other results; see its changelog"
+            if content["format"] == _FORMAT:
+                outcome: Outcome = from_json(content["outcome"])
+                return {**outcome, "inputs": inputs} if inputs else outcome
+        return "the result is unreadable, or of a newer version"
+
+    def load_namesakes(self, place: Path) -> Iterator[tuple[Outcome, str]]:
+        """Yield the valid outcome and the directory of each run with the same label."""
+        for file in sorted(_list_namesakes(place)):
+            if isinstance(stored := self.load(file.parent), Mapping):
+                yield stored, f"runs/{file.parent.name}"
+
+
+def _list_namesakes(place: Path) -> Iterator[Path]:
+    """Yield the results of runs with the same label, whatever their keys."""
+    return place.parent.glob(f"{place.name[:-_KEY]}{'?' * _KEY}/result.json")
