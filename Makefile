@@ -78,15 +78,11 @@ FILES := pyproject.toml constraints.txt setup.py \
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
 
-demo: $(VENV)/.demo  ## algorithms against theory, then four strategies on a DDP script at equal time
+demo: $(VENV)/.demo  ## proved, predicted and measured rates of algorithms, then a verdict on a DDP script
 	$(BIN)/python -m examples.demo
-	$(BIN)/dectool compare examples/train_lm.py -n 4 --network ethernet:100Mbps --compute constant:10ms \
+	$(BIN)/dectool compare examples/train_lm.py --network 100Mbps --compute constant:10ms --seeds 3 \
 	  --strategy ddp --strategy ddp:compressor=minmax8 --strategy awc@one_peer_exponential --strategy localsgd:5 \
-	  --equal time --steps 40 --metric 'val loss (\S+)' -o demo-output/study --plot demo-output/comparison.png \
-	  -- --seed {seed} --steps {steps} --eval-every 5 --non-iid
-	@$(BIN)/python -c "import dectool, textwrap; \
-	  verdict = dectool.Comparison.load('demo-output/study/comparison.json').ranking().verdict; \
-	  print('', textwrap.fill(verdict.splitlines()[0], 110), sep='\n')"
+	  -- --steps 40 --eval-every 5 --non-iid
 
 test: $(VENV)/.dev  ## the fast tests of every package, and one run on each real backend
 	$(call tests,fast,not slow) $(PARALLEL) $(SUBSET)
@@ -219,7 +215,7 @@ $(VENV)/bin/python:
 
 # A stamp file records each installation, so that the next run skips it.
 $(VENV)/.demo: $(VENV)/bin/python $(FILES)
-	$(PIP) -e '.[data,$(EXTRA),plot,torch]'
+	$(PIP) -e '.[data,$(EXTRA),opt,plot,torch]'
 	@touch $@
 
 $(VENV)/.dev: $(VENV)/bin/python $(FILES)

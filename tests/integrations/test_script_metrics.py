@@ -8,7 +8,7 @@ import pytest
 
 import dectool
 from dectool import sim
-from dectool._experiments.studies._execution import _load
+from dectool._experiments.studies._storage import Reader
 from dectool.errors import ArgumentError
 from dectool.integrations.script._launch import checked_options
 from dectool.integrations.script._length import find_length, lengthen
@@ -263,7 +263,7 @@ def test_one_run_describes_a_script(tmp_path, monkeypatch):
     assert comparison.about["metric"] == "accuracy_val"
     with pytest.raises(ArgumentError, match=r"'val_los' finds no.*choose from 'Accuracy/val'"):
         dectool.compare(["ddp"], script, metric="val los", **options)
-    stored = _load(tmp_path / "study" / comparison.runs[0].directory, {})
+    stored = Reader().load(tmp_path / "study" / comparison.runs[0].directory)
     generator = random.Random()
     generator.seed("a", version=1)
     assert read_values(stored, "drawn")[1] == [generator.random()]
