@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-import math
+import json
 import os
 import random
 from collections.abc import Callable, Container, Iterator, Mapping
@@ -89,11 +89,12 @@ class EarlierRuns:
 
     Args:
         execution: Starts a training run to measure its model.
+        models: The measurements of the study so far, to which it adds.
     """
 
-    def __init__(self, execution: Execution) -> None:
+    def __init__(self, execution: Execution, models: dict[str, Outcome]) -> None:
         self._execution = dataclasses.replace(execution, progress=False, directory=None)
-        self._model_bytes: dict[str, float] = {}
+        self._models = models
 
     def match(self, job: Callable[..., Any], keys: Container[str]) -> Match | None:
         """Return which of some keys, of 12 digits, is that of a job."""
@@ -121,38 +122,42 @@ class EarlierRuns:
             return f"{reason} since dectool {match.version}"
         if _is_solve(match.job):
             return _update_solve(outcome, tolerance=match.job.args[-2])
-        if "logs" in outcome:  # nothing in it shows whether corrected results concern the script
-            return {**outcome, "warnings": f"{outcome['warnings']}\n{_SCRIPT_WARNING}".strip()}
-        return outcome
+        if "logs" not in outcome:
+            return outcome
+        model = self._measure_model(match.job)
+        facts = {"shapes": json.loads(model["shapes"]), "model_bytes": model["bytes"]}
+        # Nothing in the outcome of a script shows whether a correction concerns it.
+        warnings = f"{outcome['warnings']}\n{_SCRIPT_WARNING}".strip()
+        return {**outcome, "warnings": warnings, "facts": json.dumps(facts)}
 
     def _judge_training(self, match: Match) -> str:
         if match.job.args[-1]["faults"]:
             return "the recovery from faults has changed"
-        size = self._measure_model(match.job)
+        if (size := self._measure_model(match.job).get("bytes")) is None:
+            return "the buckets of some models have changed"
         # Smaller models are one bucket in all versions, and those in between have the same ones.
         if size <= 1 << 20 or 64 << 20 <= size <= 800 << 20:
             return ""
-        which = "a model of unknown size" if math.isnan(size) else f"a model of {size / 1e6:.3g} MB"
-        return f"the buckets, and so the times, of {which} have changed"
+        return f"the buckets, and so the times, of a model of {size / 1e6:.3g} MB have changed"
 
-    def _measure_model(self, job: partial[Any]) -> float:
-        """Return the size of a job's model [byte], or NaN, from the start of one run."""
+    def _measure_model(self, job: partial[Any]) -> Outcome:
+        """Return the "bytes" and "shapes" of a model from the start of a run, or nothing."""
         from dectool._experiments.studies._execution import Trial
         from dectool._experiments.studies._training import _Measure, _measure
 
         _, values, settings = job.args
         key = fingerprint({name: value for name, value in values.items() if name != "seed"})
-        if key not in self._model_bytes:
-            self._model_bytes[key] = math.nan
+        if key not in self._models:
+            self._models[key] = {}
 
             def finish(run: Run, outcome: Outcome) -> Run:
-                self._model_bytes[key] = outcome["bytes"]
+                self._models[key] = outcome
                 return run
 
             start = partial(_measure, partial(job.func, _Measure(), values, settings))
             trial = Trial(Run("model size", "", "", "", 0, "", training=True), start)
             self._execution.run([trial], finish, {"train": job.func}, lambda run, error: run)
-        return self._model_bytes[key]
+        return self._models[key]
 
 
 def _is_solve(job: partial[Any]) -> bool:

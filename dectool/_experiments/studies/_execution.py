@@ -55,6 +55,7 @@ class Execution:
     progress: bool | None = None
     directory: str | os.PathLike[str] | None = None
     _shared: StudyProgress | None = field(default=None, repr=False, compare=False)
+    _models: dict[str, Outcome] = field(default_factory=dict, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         """Check the number of processes."""
@@ -112,7 +113,7 @@ class Execution:
                 for trial, place in zip(trials, places, strict=True)
             ]
             reader = Reader()
-            earlier = EarlierRuns(self)
+            earlier = EarlierRuns(self, self._models)
             reasons: dict[int, str] = {}
             families = Families(trials)
             for number, place in enumerate(places):

@@ -32,6 +32,7 @@ class StudyProgress:
         self._expected = 0
         self._planned = 0
         self._done = 0
+        self._unreported = 0  # stored runs, which share one line of a log
         self._starts = deque[float]()  # when each worker began its current run
         self._durations: list[float] = []
 
@@ -40,7 +41,8 @@ class StudyProgress:
         return max(self._expected, self._planned)
 
     def close(self) -> None:
-        """Remove the bar."""
+        """Remove the bar, or complete the log."""
+        self._report_stored()
         self._stack.close()
 
     def expect(self, count: int) -> None:
@@ -60,12 +62,17 @@ class StudyProgress:
         if self._advance is None and (self._is_interactive or not is_training):
             bar = progress_bar(self._show, "compare", self._total, unit="runs")
             self._advance = self._stack.enter_context(bar)
-        if self._advance is None and stored:
-            self.say(f"[{self._done}/{self._total}] {stored} stored")
+        self._unreported += stored
         self._draw()
+
+    def _report_stored(self) -> None:
+        if self._advance is None and self._unreported:
+            self.say(f"[{self._done}/{self._total}] {self._unreported} stored")
+        self._unreported = 0
 
     def start(self, workers: int) -> None:
         """Note that runs start, a number of them at a time."""
+        self._report_stored()
         self._starts = deque([self._clock()] * workers)
 
     def finish(self, run: Run, detail: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -103,7 +104,9 @@ class RunEnvironment(NamedTuple):
 
 
 class _Measured(DectoolError):  # noqa: N818 (no error)
-    """Carries the size of the model [byte] out of a training run."""
+    """Carries the size of the model [byte] and its shapes out of a training run."""
+
+    shapes: list[list[int]]
 
 
 @final
@@ -111,7 +114,9 @@ class _Measure(optim.Strategy):
     """Ends a training run as soon as it has a model."""
 
     def init(self, r: optim.Replica) -> State:
-        raise _Measured(r.x.nbytes)
+        measured = _Measured(r.x.nbytes)
+        measured.shapes = [list(parameter.shape) for parameter in r.trained]
+        raise measured
 
     def step(self, r: optim.Replica, s: State) -> State:
         return s
@@ -121,7 +126,8 @@ def _measure(job: Callable[[Path | None], Outcome], directory: Path | None) -> O
     try:
         job(directory)
     except _Measured as measured:
-        return {"bytes": measured.args[0], "inputs": getattr(measured, "inputs", {})}
+        inputs = getattr(measured, "inputs", {})
+        return {"bytes": measured.args[0], "shapes": json.dumps(measured.shapes), "inputs": inputs}
     raise ArgumentError("train did not use its second argument, the strategy; wrap the optimizer")
 
 

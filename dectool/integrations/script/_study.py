@@ -134,7 +134,7 @@ class ScriptRunner(Trainable):
         Returns:
             The entries of :meth:`Metrics.describe`; "uses_gpu"; the "shapes" and "model_bytes" of
             the trained parameters; and the "length", as from :func:`find_length`. A run that
-            dectool 0.4 or older has stored has no shapes, and knows only the given options.
+            dectool 0.4 or older has stored knows only the given options.
         """
         facts = json.loads(outcome.get("facts", "{}"))
         steps = count_steps(outcome)
