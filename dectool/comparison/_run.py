@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from dectool._utils._columns import KEYS
+from dectool._utils._fields import OPTIONAL
 from dectool.metrics import COLUMNS
 
 REACHED = {"steps_to": "step", "time_to": "time", "bytes_to": "bytes", "messages_to": "messages"}
@@ -68,7 +69,7 @@ class Run:
     training: bool = False
     output: str = field(default="", repr=False)
     directory: str = ""
-    length: int | None = None
+    length: int | None = field(default=None, metadata=OPTIONAL)
 
     @property
     def key(self) -> tuple[str, ...]:
