@@ -177,7 +177,7 @@ def _list_forms(job: partial[Any], version: str, hasher: Hasher) -> Iterator[par
     options = {name: value for name, value in options.items() if name != "sampler"}
     for text, limits in itertools.product(_SOLVE[version], (tolerance, _TOLERANCE)):
 
-        def solve() -> None:
+        def solve(*arguments: Any) -> None:
             """Stand for the function, of which only the hash is known."""
 
         hasher.known[id(solve)] = solve, bytes.fromhex(text)
@@ -207,7 +207,7 @@ def _update_solve(outcome: Outcome, tolerance: Mapping[str, float]) -> Outcome:
     records = dict(outcome["records"])
     records.setdefault("gradients", np.full(len(records["step"]), np.nan))
     is_within = [records[name] <= limit for name, limit in tolerance.items()]
-    hits = np.flatnonzero(np.all(is_within, axis=0)) if tolerance else []
+    hits: Any = np.flatnonzero(np.all(is_within, axis=0)) if tolerance else []
     reached = None
     if len(hits):
         reached = {name: column[hits[0]].item() for name, column in records.items()}

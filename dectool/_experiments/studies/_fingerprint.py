@@ -230,7 +230,7 @@ def _is_generated(kind: type, name: str, member: Any) -> bool:
 
 def _describe_own(value: Any) -> Iterator[Any]:
     """Yield the state of one of dectool's objects, without what has its default."""
-    kind = type(value)
+    kind: type = type(value)
     if dataclasses.is_dataclass(value):
         names = [field.name for field in dataclasses.fields(value) if field.init]
         state = {name: getattr(value, name) for name in names}

@@ -63,7 +63,8 @@ def _list_code(tree: ast.Module, flags: int) -> list[CodeType]:
 
 
 def _get_first_line(node: ast.stmt | ast.expr) -> int:
-    return min(part.lineno for part in [node, *getattr(node, "decorator_list", ())])
+    parts: list[ast.stmt | ast.expr] = [node, *getattr(node, "decorator_list", ())]
+    return min(part.lineno for part in parts)
 
 
 def _find_definition(statement: ast.stmt, code: CodeType) -> _Definition | None:
