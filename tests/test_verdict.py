@@ -199,8 +199,19 @@ def test_the_short_answer_names_a_longer_run_in_the_scripts_own_option():
         "local     8       40 s   2.5x     2.000  as good (+0 +- 0)",
         "ddp       6       100 s  1x       2.000",
         "",
+        "The margin is twice the baseline's standard deviation over seeds; --margin sets it.",
         "Use it: dectool run t.py -n 4 --backend mpi --strategy local -- --epochs 8",
     ]
+
+
+def test_seeds_that_vary_widely_excuse_no_large_loss():
+    base = runs("ddp", [0.6, 0.6, 1.4, 0.5, 0.5], 10.0)
+    ranking = rank(runs("local", [1.1, 1.1, 1.9], 4.0), base=base)
+    assert ranking.margin < 0.5
+    assert ranking["local"].quality == "worse"
+    # Both rows have the mean of the first three seeds.
+    assert "1.367" in ranking._summarize()
+    assert "0.8667" in ranking._summarize()
 
 
 @pytest.mark.parametrize(("seconds", "count"), [(10.0, 1), (1.0, 0)])

@@ -430,8 +430,8 @@ def _show(comparison: Comparison, directory: Path, *, as_json: bool) -> None:
     comparison.to_csv(directory / "runs.csv")
     save_table(ranking.to_records(), directory / "ranking.csv")
     if find_spec("matplotlib") is None:
-        print_message(
-            "Warning", "the report needs matplotlib; pip install '.[plot]'", "bold yellow"
-        )
+        (directory / "report.txt").write_text(f"{comparison}\n", encoding="utf-8")
+        text = f"Report: {directory / 'report.txt'}; install matplotlib for one with figures"
+        typer.echo(text, err=as_json)
     else:
         typer.echo(f"Report: {comparison.to_html(directory / 'report.html')}", err=as_json)

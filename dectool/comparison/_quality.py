@@ -23,6 +23,9 @@ _ACCURACY = re.compile(r"(?<![a-z])(acc|accuracy)(?![a-z])")
 _DEVIATIONS = 2.0
 """The default margin, in standard deviations of the baseline's final value over seeds."""
 
+_MOST = 0.1
+"""However much seeds vary, it is at most this share of the final value, or else of the gain."""
+
 _OF_VALUE, _OF_IMPROVEMENT = 0.01, 0.05
 """The default margin is at least the smaller of these shares of the final value and the gain."""
 
@@ -97,8 +100,13 @@ def derive_margin(baseline: Sequence[Run], metric: str) -> Margin:
         origin = f"{_OF_IMPROVEMENT:.0%} of the baseline's improvement"
         floors.append(Margin(_OF_IMPROVEMENT * gain, origin))
     spread = stdev(finals) if len(finals) > 1 else 0.0
+    ceiling = max(
+        Margin(_MOST * abs(median(finals)), f"{_MOST:.0%} of the baseline's value"),
+        Margin(_MOST * gain, f"{_MOST:.0%} of the baseline's improvement"),
+    )
+    noise = Margin(_DEVIATIONS * spread, "twice the baseline's standard deviation over seeds")
     value, origin = max(
-        Margin(_DEVIATIONS * spread, "twice the baseline's standard deviation over seeds"),
+        min(noise, ceiling),
         Margin(_INCREMENTS * _find_increment(curves), "the resolution of the metric"),
         min(floors),
     )

@@ -7,6 +7,7 @@ import textwrap
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from html import escape
+from statistics import mean
 from typing import TYPE_CHECKING, Any
 
 from dectool._display._html import format_html_table
@@ -42,9 +43,8 @@ def summarize(ranking: Ranking) -> str:
         advice = verdict.advice and f"{'Use it' if is_command else 'Next'}: {verdict.advice}"
         if "dectool " not in advice:  # a command stays on one line, to be copied
             advice = _wrap(advice, _SHORT_WIDTH)
-        paragraphs.append(
-            "\n".join(filter(None, [_wrap(judge.find_crossing(), _SHORT_WIDTH), advice]))
-        )
+        remarks = " ".join(filter(None, [_state_margin(ranking, judge), judge.find_crossing()]))
+        paragraphs.append("\n".join(filter(None, [_wrap(remarks, _SHORT_WIDTH), advice])))
     return "\n\n".join(filter(None, paragraphs))
 
 
@@ -96,11 +96,30 @@ def _list_short_rows(ranking: Ranking, judge: Judge) -> list[tuple[str, ...]]:
     else:
         columns.append([f"time to {ranking.target:.4g}", *map(_time_cell, rows)])
     columns.append(["speedup", *(_speedup_cell(ranking, one) for one in rows)])
-    columns.append([ranking._title, *(_cell(one.final, "{:#.4g}".format) for one in rows)])
+    finals = (_cell(value, "{:#.4g}".format) for value in _average_finals(rows))
+    columns.append([ranking._title, *finals])
     if len({len(one.runs) for one in rows}) > 1:
         columns.append(["seeds", *(str(len(one.runs)) for one in rows)])
     columns.append(["against the baseline", *map(_quality_cell, rows)])
     return [*zip(*columns, strict=True)]
+
+
+def _average_finals(rows: Sequence[Standing]) -> Iterator[float]:
+    """Yield each row's mean final value over the seeds that all have, so that rows compare."""
+    shared = set.intersection(*({run.seed for run in row.runs} for row in rows))
+    for row in rows:
+        pairs = zip(row.runs, row.finals, strict=True)
+        values = select_finite([final for run, final in pairs if run.seed in shared or not shared])
+        yield mean(values) if values else math.nan
+
+
+def _state_margin(ranking: Ranking, judge: Judge) -> str:
+    """Return where the margin comes from, unless the user has given it or it decides nothing."""
+    margin = ranking._find_margin(judge._base.runs)
+    is_used = ranking._is_of_whole_runs and len(judge.list_standings()) > 1
+    if ranking._given_margin or not (is_used and math.isfinite(margin.value)):
+        return ""
+    return f"The margin is {margin.origin}; --margin sets it."
 
 
 def _quality_cell(one: Standing) -> str:

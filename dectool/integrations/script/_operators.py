@@ -112,7 +112,9 @@ class _OperatorTimer:
     def synchronize(self) -> None:
         self._ahead = 0.0
 
-    def begin_step(self, optimizer: torch.optim.Optimizer, arguments: StepArguments) -> StepArguments:
+    def begin_step(
+        self, optimizer: torch.optim.Optimizer, arguments: StepArguments
+    ) -> StepArguments:
         self._depth += 1
         args, named = arguments
         if callable(named.get("closure")):
