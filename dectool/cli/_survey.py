@@ -57,19 +57,14 @@ def choose_strategies(baseline: Comparison, network: NetworkModel, ranks: int) -
 
     if get_wait(baseline) < LEAST_WAIT:
         return []
-    steps = _run.count_steps([baseline.runs[0]])
-    shapes = baseline.about["script"]["shapes"]
-    nbytes = baseline.about["script"]["model_bytes"]
-    if not shapes:  # a run stored by 0.4 has only its traffic
-        nbytes = int(_run.final(baseline.runs[0], "bytes") / (2 * (ranks - 1) * steps))
-        shapes = [(nbytes // 4,)]
+    script = baseline.about["script"]
     return shortlist(
-        shapes,
-        nbytes,
+        script["shapes"],
+        script["model_bytes"],
         network,
         ranks,
         step_time=max(_get_step_time(baseline), 1e-9),
-        steps=steps,
+        steps=_run.count_steps([baseline.runs[0]]),
     )
 
 
@@ -110,9 +105,7 @@ def describe(comparison: Comparison, name: str, ranks: int, compute: str) -> Ite
     """
     script = comparison.about["script"]
     ranking = comparison.ranking()
-    facts = [f"{ranks} ranks"]
-    if script["model_bytes"]:
-        facts.append(f"{format_size(script['model_bytes'])} of gradients")
+    facts = [f"{ranks} ranks", f"{format_size(script['model_bytes'])} of gradients"]
     if length := script["length"]:
         facts.append(f"{length['option']} {length['value']:g}")
     facts.append(f"{_run.count_steps([comparison.runs[0]]):,} steps")
