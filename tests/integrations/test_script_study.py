@@ -156,7 +156,8 @@ def test_the_command_starts_no_interpreter_that_would_import_pytorch_again(proje
     line = "compare script.py -n 2 --seeds 1 --strategy ddp"
     output = call(sys.executable, "-m", "dectool", *line.split(), preload=True)
     assert ("import time:" in output) == (start_method() == "spawn")
-    assert "Warning: odd." in output  # a note of the study, which reads Python's own format
+    # A note of the study, which reads Python's own format.
+    assert "Warning: odd." in (project / "dectool-study/comparison.json").read_text()
 
 
 def test_packages_of_another_environment_are_told_by_their_path_alone(monkeypatch):
