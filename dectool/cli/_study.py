@@ -103,7 +103,10 @@ class StudyRequest:
         baseline = self._run_baseline()
         if self.assumes_gpu and not baseline.about["script"]["uses_gpu"]:
             self._assume_gpu(False)
-            baseline = self._run_baseline()
+            try:
+                baseline = self._run_baseline()
+            except Exception:  # it needs a GPU even so, as to select a device
+                self._assume_gpu(True)
         self._print_opening(baseline, is_simulated=True)
         typer.echo(_survey.describe_wait(baseline))
         strategies = _survey.choose_strategies(baseline, self._network, self._ranks)

@@ -426,6 +426,9 @@ def _show(comparison: Comparison, directory: Path, *, as_json: bool) -> None:
         print_json(comparison.about | rows)
     else:
         typer.echo(ranking._summarize())
+    for note in comparison.about.get("assumptions", ()):
+        if note.startswith("Warning: "):
+            print_message("Warning", note.removeprefix("Warning: "), "bold yellow")
     comparison.save(directory / "comparison.json")
     comparison.to_csv(directory / "runs.csv")
     save_table(ranking.to_records(), directory / "ranking.csv")
