@@ -46,6 +46,9 @@ class CollectiveClock(Clock):
     def leave(self, receipt: Pending | None) -> None:
         """Time messages again, and wait for the end of the collective unless it has failed."""
 
+    def note_collective_end(self, *, is_empty: bool) -> None:
+        """Note the end of any collective; one of meta tensors is empty if it is measured."""
+
 
 class Calibrated(ByMessages):
     """Operations of a simulated rank, whose network may have measured collectives."""
@@ -117,11 +120,14 @@ class Calibrated(ByMessages):
                 CollectiveCall(ranks, channel, operation, nbytes, layout, narrow)
             )
         if receipt is None:
-            return on_links()
-        try:
-            result = untimed()
-        except Exception:
-            self.clock.leave(None)
-            raise
-        self.clock.leave(receipt)
+            result = on_links()
+        else:
+            try:
+                result = untimed()
+            except Exception:
+                self.clock.leave(None)
+                raise
+            self.clock.leave(receipt)
+        is_empty = untimed is not on_links and any(isinstance(b, Phantom) for b in buffers)
+        self.clock.note_collective_end(is_empty=is_empty)
         return result

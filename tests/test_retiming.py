@@ -156,15 +156,17 @@ def descends(comm, strategy, steps=8, seed=0, act=lambda comm: None):
 @pytest.fixture
 def trainings(monkeypatch):
     """A list that gets the network of each run that trains."""
-    networks, run = [], TrainingFunction.run
+    run = TrainingFunction.run
 
     @functools.wraps(run)
     def count(*args):
-        networks.append(args[3]["network"])
+        # On the class, since a list that this function refers to would be part of a run's key.
+        TrainingFunction.networks.append(args[3]["network"])
         return run(*args)
 
+    monkeypatch.setattr(TrainingFunction, "networks", [], raising=False)
     monkeypatch.setattr(TrainingFunction, "run", count)
-    return networks
+    return TrainingFunction.networks
 
 
 def study(networks, train=descends, strategies=("ddp",), **options):

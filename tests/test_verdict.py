@@ -199,9 +199,22 @@ def test_the_short_answer_names_a_longer_run_in_the_scripts_own_option():
         "local     8       40 s   2.5x     2.000  as good (+0 +- 0)",
         "ddp       6       100 s  1x       2.000",
         "",
-        "The margin is twice the baseline's standard deviation over seeds; --margin sets it.",
+        "The margin is twice the baseline's standard deviation over seeds, and 0.02 for a certain "
+        "loss;",
+        "--margin sets it.",
         "Use it: dectool run t.py -n 4 --backend mpi --strategy local -- --epochs 8",
     ]
+
+
+def test_a_certain_loss_is_not_excused_by_the_spread_over_seeds():
+    base = runs("ddp", [2.0, 2.1, 1.9], 10.0)
+    others = runs("local", [2.1, 2.21, 1.99], 4.0)
+    assert (rank(others, base=base).margin, rank(others, base=base).decision) == (
+        0.2,
+        "cannot tell",
+    )
+    assert rank(others, base=base)["local"].quality == "worse"
+    assert rank(others, base=base, margin=0.2).decision == "switch"
 
 
 def test_seeds_that_vary_widely_excuse_no_large_loss():

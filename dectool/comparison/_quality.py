@@ -34,10 +34,18 @@ _INCREMENTS = 1.5
 
 
 class Margin(NamedTuple):
-    """By how much a run may end worse and count as equal [metric's units], and its origin."""
+    """By how much a run may end worse and count as equal [metric's units].
+
+    Attributes:
+        value: The margin.
+        origin: Where it comes from, in words.
+        certain: The smaller one for a loss that the paired seeds show for certain. The spread over
+            seeds excuses what it hides, but not that.
+    """
 
     value: float
     origin: str
+    certain: float = math.inf
 
 
 class Difference(NamedTuple):
@@ -105,12 +113,10 @@ def derive_margin(baseline: Sequence[Run], metric: str) -> Margin:
         Margin(_MOST * gain, f"{_MOST:.0%} of the baseline's improvement"),
     )
     noise = Margin(_DEVIATIONS * spread, "twice the baseline's standard deviation over seeds")
-    value, origin = max(
-        min(noise, ceiling),
-        Margin(_INCREMENTS * _find_increment(curves), "the resolution of the metric"),
-        min(floors),
-    )
-    return Margin(float(f"{value:.2g}"), origin)
+    resolution = Margin(_INCREMENTS * _find_increment(curves), "the resolution of the metric")
+    least = max(resolution, min(floors))
+    value, origin, _ = max(least, min(noise, ceiling))
+    return Margin(float(f"{value:.2g}"), origin, float(f"{least.value:.2g}"))
 
 
 def _find_increment(curves: Sequence[Sequence[float]]) -> float:
@@ -136,7 +142,7 @@ def count_samples(runs: Sequence[Run], metric: str) -> int:
 
 
 def pair(
-    runs: Sequence[Run], baseline: Sequence[Run], metric: str, sign: int, margin: float
+    runs: Sequence[Run], baseline: Sequence[Run], metric: str, sign: int, margin: Margin
 ) -> Difference:
     """Test whether some runs end as well as the baseline's: a paired t-test of non-inferiority.
 
@@ -158,10 +164,10 @@ def pair(
     width = float(stdtrit(count - 1, 1 - LEVEL)) * stdev(differences) / math.sqrt(count)
     deficit = sign * center
     quality = UNDECIDED
-    if deficit + width <= margin:
-        quality = BETTER if deficit + width < 0.0 and deficit < -margin else AS_GOOD
-    elif deficit - width > 0.0 and deficit > margin:
+    if deficit - width > 0.0 and deficit > min(margin.value, margin.certain):
         quality = WORSE
+    elif deficit + width <= margin.value:
+        quality = BETTER if deficit + width < 0.0 and deficit < -margin.value else AS_GOOD
     return Difference(center, width, quality)
 
 

@@ -308,7 +308,7 @@ class Ranking:
         )
         difference = Difference(0.0, 0.0, "baseline")
         if runs is not base:
-            difference = pair(runs, base, self.metric, self._sign, self._find_margin(base).value)
+            difference = pair(runs, base, self.metric, self._sign, self._find_margin(base))
         return Standing(
             *(first.algorithm, first.topology, first.network, first.compute, first.settings),
             finals=finals,

@@ -119,7 +119,8 @@ def _state_margin(ranking: Ranking, judge: Judge) -> str:
     is_used = ranking._is_of_whole_runs and len(judge.list_standings()) > 1
     if ranking._given_margin or not (is_used and math.isfinite(margin.value)):
         return ""
-    return f"The margin is {margin.origin}; --margin sets it."
+    certain = f", and {margin.certain:g} for a certain loss" * (margin.certain < margin.value)
+    return f"The margin is {margin.origin}{certain}; --margin sets it."
 
 
 def _quality_cell(one: Standing) -> str:

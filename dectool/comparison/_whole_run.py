@@ -159,7 +159,9 @@ class WholeRunJudge(Judge):
         return f"with {setting} instead of {self._base.length}"
 
     def _state_result(self, one: Standing) -> str:
-        return f"{self._ranking._title} {format_difference(one)}, margin {self.margin:g}"
+        margin = self._ranking._find_margin(self._base.runs)
+        value = min(margin.value, margin.certain) if one.quality == WORSE else margin.value
+        return f"{self._ranking._title} {format_difference(one)}, margin {value:g}"
 
     def _advise_lengths(self) -> str:
         """Return how to let the study try longer runs."""

@@ -9,7 +9,7 @@ from typing import Any, Self, cast, final
 
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
 from dectool.communicator._timeline import Stamp, Timeline
-from dectool.communicator.arrays._packing import Buffer, Layout, Phantom
+from dectool.communicator.arrays._packing import Buffer, Layout
 from dectool.communicator.operations._rounds import Rounds
 from dectool.communicator.windows._cells import Opening, Store
 from dectool.compression import Compressor
@@ -197,6 +197,12 @@ class LoggingClock(SimClock):
             self._frame.add(Call.LEAVE)
         super().leave(receipt)
 
+    def note_collective_end(self, *, is_empty: bool) -> None:
+        """Log the end of a collective that another network may have measured."""
+        if is_empty:
+            self.log.refuse("meta tensors send no messages in a measured collective")
+        self._frame.add(Call.LEAVE)
+
     def _run(self, call: Callable[..., None], *args: object) -> None:
         frame = self._frame
         frame.is_busy = True
@@ -306,20 +312,6 @@ class LoggingOperations(SimOperations):
     def _end_collective(self, outer: Frame) -> None:
         self._frame.end()
         self.task.frame = outer
-
-    def _run_timed(
-        self,
-        operation: str,
-        buffers: Sequence[Buffer],
-        layout: Layout | None,
-        on_links: Callable[[], Sequence[Buffer]],
-        untimed: Callable[[], Sequence[Buffer]],
-    ) -> Sequence[Buffer]:
-        if untimed is not on_links and any(isinstance(buffer, Phantom) for buffer in buffers):
-            self._log.refuse("meta tensors send no messages in a measured collective")
-        result = super()._run_timed(operation, buffers, layout, on_links, untimed)
-        self._frame.add(Call.LEAVE)
-        return result
 
     def ready(self, pending: Sequence[Pending]) -> bool:
         """Test for completion, which depends on the network."""

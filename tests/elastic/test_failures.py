@@ -200,6 +200,7 @@ def test_without_a_policy_a_lost_worker_ends_the_run(elastic):
     ids=["strategy", "model"],
 )
 @pytest.mark.sample(1)
+@pytest.mark.rotating
 def test_a_joiner_with_another_setup_is_refused_by_name(elastic, caplog, other, text):
     def program(comm):
         strategy, width = other if comm.restarts else (optim.AllReduce(), 8)

@@ -103,7 +103,7 @@ def _extend(session: Session) -> Iterator[Request]:
             seeds = [*_add_seeds(session, standing, judge._base)]
             is_equal = standing.quality in (AS_GOOD, BETTER)
             is_close = ranking._sign * standing.difference < judge.margin
-            if is_equal or (is_close and seeds):
+            if is_equal or (is_close and seeds and standing.quality != WORSE):
                 yield from seeds
             elif longer := _lengthen(session, ranking, judge, standing):
                 yield from longer
