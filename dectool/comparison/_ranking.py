@@ -353,7 +353,7 @@ class Ranking:
             yield f"Higher {title} counts as better."
         count = len({run.seed for run in self._runs})
         if count > 1 and self._is_of_whole_runs:
-            yield "Times and final values are medians over the seeds, and differences are means."
+            yield "Times are medians over the seeds, and differences are means."
         elif count > 1:
             yield (
                 f"Values are medians over {count} seeds, with their range. A difference is within "
