@@ -162,7 +162,9 @@ def time_ranks(options: argparse.Namespace, ranks: int) -> tuple[list[Row], str]
     steps = options.steps or (max(30, 600 // ranks) if options.mlp else max(8, 320 // ranks))
     simulated = simulate(options, ranks, steps)
     alone = ["-c", PLAIN] if options.mlp else [TRANSFORMER, "--steps"]
-    parallel, serial, plain = [], [], []
+    parallel = []
+    serial = []
+    plain = []
     for _ in range(options.rounds):
         parallel.append(run_python(options.python, simulated, 2))
         serial.append(run_python(options.python, simulated, 1))

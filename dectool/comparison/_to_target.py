@@ -90,7 +90,8 @@ class TargetJudge(Judge):
         return Verdict(UNCLEAR, sentence, advice=self._repeat("seeds", seeds))
 
     def _judge_slower(self, best: Standing) -> Verdict:
-        name, reached = self._name, math.isfinite(best.time_to_target)
+        name = self._name
+        reached = math.isfinite(best.time_to_target)
         relapsed = [one for one in self._others if self._ranking._has_relapsed(one)]
         # On a noisy plateau, the last value falls on either side of the target by chance.
         if close := [s for s in relapsed if s.final_verdict == NOISE and self._is_quicker(s)]:
@@ -109,7 +110,8 @@ class TargetJudge(Judge):
             and one.time * WORTH**2 < self._base.time_to_target
         ]
         if short and self._about.get("equal") != "time":
-            one, steps = short[0], _run.count_steps(self._base.runs)
+            one = short[0]
+            steps = _run.count_steps(self._base.runs)
             return Verdict(
                 UNCLEAR,
                 f"Cannot tell: {describe(one)} misses {self._goal}, but it ran for only "
@@ -135,7 +137,8 @@ class TargetJudge(Judge):
 
     def _find_settling_time(self, one: Standing) -> float:
         """Return the median time from which a strategy's runs stay at the target [s]."""
-        ranking, times = self._ranking, []
+        ranking = self._ranking
+        times = []
         for run in one.runs:
             hits = _run.find_hits(run, ranking.metric, ranking.target, ranking._sign)
             stays = np.logical_and.accumulate(hits[::-1])[::-1]

@@ -226,7 +226,8 @@ class Judge:
 
     def find_crossing(self) -> str:
         """Return at which bandwidth the winner of :meth:`decide` changes, with the same steps."""
-        one, time = self.best, self._ranking._find_time
+        one = self.best
+        time = self._ranking._find_time
         if one is None or math.isinf(time(one)):
             return ""
         bandwidths = self._ranking._bandwidths

@@ -55,7 +55,8 @@ def describe_probes(probes: Sequence[Run], metric: str, sign: int) -> Iterator[s
 
 def describe_strategies(entries: Sequence[StrategyEntry], faults: bool) -> dict[str, Any]:
     """Return the entries "rounds" and "timed" of a comparison's metadata, for its verdict."""
-    rounds, timed = {}, []
+    rounds = {}
+    timed = []
     for entry in entries:
         strategy = as_strategy(entry.strategy)
         if strategy.round_length and getattr(getattr(strategy, "between", strategy), "momentum", 0):

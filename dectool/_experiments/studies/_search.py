@@ -123,7 +123,8 @@ def _lengthen(
     session: Session, ranking: Ranking, judge: WholeRunJudge, standing: Standing
 ) -> list[Request]:
     """Return the next longer run with one seed or, if that ends as well, with the other seeds."""
-    key, seeds = standing.runs[0].key, session.study.seeds
+    key = standing.runs[0].key
+    seeds = session.study.seeds
     if session.own_length is None or not standing.length:
         return []
     own = session.done[Request(key, seeds[0], session.study.steps)]
