@@ -103,13 +103,13 @@ def derive_margin(baseline: Sequence[Run], metric: str) -> Margin:
     if not curves:
         return Margin(math.nan, "unknown without a final value of the baseline")
     finals = [float(curve[-1]) for curve in curves]
-    floors = [Margin(_OF_VALUE * abs(median(finals)), f"{_OF_VALUE:.0%} of the baseline's value")]
+    floors = [Margin(_OF_VALUE * abs(median(finals)), f"{_OF_VALUE:.0%} of the baseline's median")]
     if gain := median(float(abs(curve[0] - curve[-1])) for curve in curves):
         origin = f"{_OF_IMPROVEMENT:.0%} of the baseline's improvement"
         floors.append(Margin(_OF_IMPROVEMENT * gain, origin))
     spread = stdev(finals) if len(finals) > 1 else 0.0
     ceiling = max(
-        Margin(_MOST * abs(median(finals)), f"{_MOST:.0%} of the baseline's value"),
+        Margin(_MOST * abs(median(finals)), f"{_MOST:.0%} of the baseline's median"),
         Margin(_MOST * gain, f"{_MOST:.0%} of the baseline's improvement"),
     )
     noise = Margin(_DEVIATIONS * spread, "twice the baseline's standard deviation over seeds")

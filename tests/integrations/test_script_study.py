@@ -1,6 +1,7 @@
 """Comparisons of a script: its losses, its output, and its files."""
 
 import json
+import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from types import ModuleType
@@ -211,3 +212,17 @@ def test_the_command_refuses_before_it_runs(project, line, words):
     result = CliRunner().invoke(app, f"compare script.py --strategy ddp {line}".split())
     assert result.exit_code == 2
     assert words in " ".join(result.stderr.split())
+
+
+def test_a_cache_that_a_run_fills_and_renames_is_no_input(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "addaudithook", lambda hook: None)  # it could not be removed
+    root = tmp_path.resolve()
+    watch = _workspace.FileWatch(str(root / "run"), [str(root)])
+    (root / "cache").mkdir()
+    for name in ("cache/info.json", "data.txt"):
+        (root / name).touch()
+    watch._audit("open", (str(root / "cache.incomplete/info.json"), "w", os.O_WRONLY))
+    watch._audit("os.rename", (str(root / "cache.incomplete"), str(root / "cache"), -1, -1))
+    for name in ("cache/info.json", "data.txt"):
+        watch._audit("open", (str(root / name), "r", os.O_RDONLY))
+    assert [path for path in watch.files()[0] if path.startswith(str(root))] == [f"{root}/data.txt"]

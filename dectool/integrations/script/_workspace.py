@@ -128,6 +128,15 @@ class FileWatch:
             self._read.update(self._find_original(path))
         elif event in ("sqlite3.connect", "os.truncate"):
             self.before_write(args[0], keep=True)
+        elif event == "os.rename":
+            self._follow_rename(*map(_to_absolute, args[:2]))
+
+    def _follow_rename(self, old: str | None, new: str | None) -> None:
+        """Note the new names of written files, or a cache would count as an input that changed."""
+        if old is not None and new is not None:
+            old, new = map(os.path.realpath, (old, new))
+            moved = [path for path in self._written if f"{path}/".startswith(f"{old}/")]
+            self._written.update(new + path.removeprefix(old) for path in moved)
 
     def _find_original(self, path: str) -> list[str]:
         """Return the user's file that a path stands for, if it is not one of the run's."""
