@@ -96,6 +96,12 @@ def describe_missing(run: Run, metric: str, labels: Sequence[str]) -> str:
 
 
 def one_per_kind(warnings: Mapping[str, None]) -> list[str]:
-    """Return the warnings without those that differ from an earlier one only in numbers."""
-    kinds = {re.sub(r"[\d.e+-]*\d", "", text): text for text in reversed([*warnings])}
+    """Return the warnings without those that differ from an earlier one only in numbers.
+
+    Example:
+        >>> one_per_kind(dict.fromkeys(["wrote 2 files to a-9f0c", "wrote 13 files to a-b77e"]))
+        ['Warning: wrote 2 files to a-9f0c.']
+    """
+    number = re.compile(r"[\da-f.+-]*\d[\da-f]*")  # also a hash in the name of a cache
+    kinds = {number.sub("", text): text for text in reversed([*warnings])}
     return [f"Warning: {text}." for text in reversed(kinds.values())]
