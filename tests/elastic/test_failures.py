@@ -64,7 +64,6 @@ def test_a_rejoin_equals_its_replay_in_the_simulator(elastic, strategy, caplog):
     assert_equal(real.values, replay.values)
 
 
-@pytest.mark.rotating
 def test_ranks_that_gather_sparse_messages_end_equal_after_a_rejoin(elastic):
     strategy = optim.SparseLoCo(4, keep=4)
     real = run(elastic(), programs.train, strategy, 80, {(0, 6): KILL}, True, n=3)
@@ -83,7 +82,6 @@ def test_a_gossiping_rank_rejoins_with_a_trained_model(elastic, strategy):
     assert len({value["lr"] for value in real.values}) == 1
 
 
-@pytest.mark.rotating
 def test_a_wrapped_model_catches_up_without_computing(elastic):
     real = run(elastic(), programs.train, optim.AllReduce(), 160, {(1, 100): KILL}, True, "wrapper")
     assert_equal(real.values, real.values[:1] * 4)
@@ -200,7 +198,6 @@ def test_without_a_policy_a_lost_worker_ends_the_run(elastic):
     ids=["strategy", "model"],
 )
 @pytest.mark.sample(1)
-@pytest.mark.rotating
 def test_a_joiner_with_another_setup_is_refused_by_name(elastic, caplog, other, text):
     def program(comm):
         strategy, width = other if comm.restarts else (optim.AllReduce(), 8)

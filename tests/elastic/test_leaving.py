@@ -201,7 +201,6 @@ def test_a_script_that_rank_0_has_left_is_reported_and_incomplete(elastic, tmp_p
     assert raised.value.exit_code == 1
 
 
-@pytest.mark.rotating
 def test_children_neither_hide_a_death_nor_outlive_it(elastic):
     def program(comm):
         children = [0, 0]

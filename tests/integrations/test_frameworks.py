@@ -36,6 +36,7 @@ def test_gossip_in_a_script_is_the_same_simulated_and_on_processes(tmp_path):
     assert simulated == weights("plain.py", tmp_path / "mpi", "--strategy=awc", "--backend=mpi")
 
 
+@pytest.mark.rotating
 def test_trainer_exports_the_mean_and_resumes_a_simulated_round_on_processes(tmp_path):
     whole = weights("with_trainer.py", tmp_path / "a", *DILOCO, args=["--own"])
     assert whole[0] == whole[1]

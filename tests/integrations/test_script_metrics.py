@@ -241,7 +241,6 @@ class SummaryWriter:
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_one_run_describes_a_script(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "tensorboardX").mkdir()

@@ -365,6 +365,6 @@ def test_candidates_on_several_cores_give_the_same_plan(monkeypatch):
     monkeypatch.setattr(_parallel, "_WORTH", 0.0)
     monkeypatch.setenv("DECTOOL_CORES", "2")
     spread = plan()
-    assert started == [2]
+    assert started == [2, 2]  # the default candidates, and those that the search adds
     assert [one.step_time for one in spread] == [one.step_time for one in here]
     assert str(spread) == str(here)
