@@ -104,7 +104,10 @@ class StateAssembler:
     def add(self, piece: Message) -> None:
         """Copy the next piece to its place."""
         for part in map(np.asarray, piece.buffers):
-            target = self._unfilled.popleft()
+            # It stays in the queue until it is full, since another thread asks for completion.
+            target = self._unfilled[0]
             target[: len(part)] = part
             if len(part) < len(target):
-                self._unfilled.appendleft(target[len(part) :])
+                self._unfilled[0] = target[len(part) :]
+            else:
+                self._unfilled.popleft()

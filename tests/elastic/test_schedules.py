@@ -306,3 +306,21 @@ def test_a_transfer_holds_only_a_window_of_the_state():
     assert phantom.nbytes == 14
     for got, sent in zip(arrays, buffers, strict=True):
         np.testing.assert_array_equal(got, sent, strict=True)
+
+
+def test_a_state_is_not_complete_while_its_last_bytes_are_copied():
+    seen = []
+
+    class Watched(np.ndarray):
+        def __setitem__(self, index, value):
+            seen.append(assembler.is_complete)  # as the program's thread may ask meanwhile
+            super().__setitem__(index, value)
+
+    state = np.arange(4, dtype=np.uint8)
+    assembler = _transfer.StateAssembler([describe_buffer(state)])
+    assembler._unfilled[0] = assembler._unfilled[0].view(Watched)
+    for part in (state[:1], state[1:]):
+        assembler.add(Message([part], None))
+    assert seen == [False, False]
+    assert assembler.is_complete
+    assert assembler.message.buffers[0].tolist() == [0, 1, 2, 3]
