@@ -366,7 +366,8 @@ def _study(
     else:
         given = {name: settings.pop(name) for name in _OF_SCRIPTS if name in settings}
         trainer, found = ScriptRunner.of(checked_options(subject, **given)), Printed(metrics)
-        metrics, more = found.names, {"read": found.read, "find_timed_metric": found.find_timed}
+        metrics = found.names
+        more = {"read": found.read, "find_timed_metric": found.find_timed}
         more["describe"] = partial(trainer.describe, found)
         more["lengthen"] = partial(lengthen, trainer.options.args)
         for name in (name for text in trainer.options.args for name in placeholders(text)):

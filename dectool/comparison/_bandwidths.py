@@ -178,8 +178,10 @@ def _find_root(function: Callable[[float], float], low: float, high: float) -> f
         >>> round(_find_root(lambda x: max(x - 5.0, 1.0) - 3.0, 1.0, 1000.0), 6)
         8.0
     """
-    kept, at_kept = low, function(low)
-    latest, at_latest = high, function(high)
+    kept = low
+    at_kept = function(low)
+    latest = high
+    at_latest = function(high)
     negligible = 1e-9 * min(abs(at_kept), abs(at_latest))
     for _ in range(_MOST_ITERATIONS):
         if abs(at_latest) <= negligible or abs(latest - kept) <= _PRECISION * latest:
@@ -188,6 +190,8 @@ def _find_root(function: Callable[[float], float], low: float, high: float) -> f
         if ((value := function(guess)) < 0.0) == (at_latest < 0.0):
             at_kept /= 2
         else:
-            kept, at_kept = latest, at_latest
-        latest, at_latest = guess, value
+            kept = latest
+            at_kept = at_latest
+        latest = guess
+        at_latest = value
     return latest

@@ -64,7 +64,8 @@ def list_assumptions(
 
 def _describe_link(network: NetworkModel) -> str:
     """Return a network in words if a latency and a bandwidth say all about it; else nothing."""
-    latency, rate = getattr(network, "latency", None), getattr(network, "bandwidth", None)
+    latency = getattr(network, "latency", None)
+    rate = getattr(network, "bandwidth", None)
     if not (isinstance(latency, float) and isinstance(rate, float) and math.isfinite(rate)):
         return ""
     is_plain = repr(network) == repr(AlphaBeta(latency, rate))

@@ -238,7 +238,8 @@ def _equalize(session: Session, probes: Sequence[Run]) -> dict[Key, int]:
         for run in here:
             if run.algorithm != baseline:
                 count = _fit_steps(run, budget, session.settings[run.key][0], metric)
-                taken, given = _run.final(run, "step"), study.steps or 1
+                taken = _run.final(run, "step")
+                given = study.steps or 1
                 is_steps = _counts_steps(taken, given)
                 lengths[run.key] = count if is_steps else max(1, int(count * given / taken))
     return lengths
@@ -249,7 +250,8 @@ def _fit_steps(probe: Run, budget: float, entry: StrategyEntry, metric: str) -> 
 
     They also end with an evaluation, unless that costs over a tenth of them.
     """
-    steps, seconds = _run.final(probe, "step"), _run.final(probe, "time")
+    steps = _run.final(probe, "step")
+    seconds = _run.final(probe, "time")
     count = int(steps * min(budget / seconds if seconds else math.inf, _MOST_STEPS) * (1 + 1e-9))
     length = as_strategy(entry.strategy).round_length
     length = length if length is not None and length <= count else 1

@@ -219,4 +219,5 @@ def _has_diverged(run: Run, columns: Sequence[str]) -> bool:
     """Return whether a loss ends as no finite number, or at more than twice its first value."""
     losses = [_run.curve(run, name)[name] for name in columns if "loss" in name.lower()]
     # A loss that starts at or below zero gives no scale.
-    return any(not np.isfinite(one[-1]) or one[-1] > 2 * one[0] > 0 for one in losses if len(one))
+    ends = [(curve[0], curve[-1]) for curve in losses if len(curve)]
+    return any(not np.isfinite(last) or last > 2 * first > 0 for first, last in ends)

@@ -333,7 +333,7 @@ def _mark_times(text: str, patterns: Sequence[re.Pattern[str]]) -> bytearray:
 def _match_pairs(
     column: str, pattern: re.Pattern[str], group: int, text: str
 ) -> Iterator[tuple[Pair, int]]:
-    """Yield the first whole number in each match of a group, and where that group ends."""
+    """Yield the first number in each match of a group, uncut, and where that group ends."""
     for match in pattern.finditer(text):
         if number := _pairs.NUMBER.search(match[group] or ""):
             start, end = match.span(group)
