@@ -31,10 +31,12 @@ def layers(count=3, width=WIDTH, device="cpu"):
 def train(comm, strategy, steps=3, make=layers, sync="backward"):
     torch.set_num_threads(1)
     model = make()
-    kind = torch.optim.AdamW if strategy.name == "QAdam" else torch.optim.SGD
-    optimizer = optim.DistributedOptimizer(
-        kind(model.parameters(), lr=0.1), comm, strategy, model=model, sync=sync
-    )
+    if strategy.name == "QAdam":
+        # With the default eps, the quantization error over the variance of one step overflows.
+        inner = torch.optim.AdamW(model.parameters(), lr=0.1, eps=1.0)
+    else:
+        inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = optim.DistributedOptimizer(inner, comm, strategy, model=model, sync=sync)
     for step in range(steps):
         x = comm.rng("batch", step).standard_normal((4, model[0].in_features))
         model(torch.from_numpy(x).to(model[0].weight)).square().mean().backward()
@@ -381,6 +383,7 @@ COMBINED = [
 def test_processes_match_the_simulator_with_several_buckets(cluster, strategy):
     how = {"topology": SCHEDULE, "ranks_per_node": 2, "args": (strategy,)}
     real, expected = cluster.run(train, **how), dectool.run(train, **how)
+    assert np.abs(expected.values).max() < 1
     assert np.array_equal(real.values, expected.values)
     assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
 
