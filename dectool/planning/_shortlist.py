@@ -84,12 +84,16 @@ def _list_rounds(steps: int) -> list[str]:
     Example:
         >>> _list_rounds(60), _list_rounds(6000)
         (['localsgd:4', 'localsgd:6'], ['localsgd:4', 'localsgd:8', 'diloco:30'])
+        >>> _list_rounds(50)
+        ['localsgd:5']
     """
-    texts = []
+    lengths = []
     for usual in (4, 8):
         if (longest := min(usual, steps // _LEAST_ROUNDS)) > 1:
-            # A run that ends with a round ends with the mean of the models.
             divisors = (every for every in range(longest, usual // 2, -1) if steps % every == 0)
-            texts.append(f"localsgd:{next(divisors, longest)}")
+            lengths.append(next(divisors, longest))
+    # A run that ends with a round ends with the mean of the models.
+    lengths = [every for every in lengths if steps % every == 0] or lengths
+    texts = [f"localsgd:{every}" for every in lengths]
     texts += [f"diloco:{every}" for every in (30, 100) if steps >= _LEAST_OUTER_STEPS * every]
     return list(dict.fromkeys(texts))
