@@ -42,7 +42,7 @@ def is_programs_thread() -> bool:
     return thread is threading.main_thread() or isinstance(thread, threading._DummyThread)
 
 
-class Idle(NamedTuple):
+class IdleState(NamedTuple):
     """The state of an idle rank.
 
     Attributes:
@@ -101,7 +101,7 @@ class DeadlockProbe:
         self._clock = clock
         self.verdict: str | None = None
         self._inbox: deque[tuple[int, int, Note]] = deque()
-        self._state: Idle | None = None
+        self._state: IdleState | None = None
         self._epoch = 0
         self._idle_since = 0.0
         self._tokens: list[Note] = []
@@ -132,7 +132,7 @@ class DeadlockProbe:
             else:
                 (self.verdict,) = fields
 
-    def poll(self, state: Idle | None) -> None:
+    def poll(self, state: IdleState | None) -> None:
         """Advance the proof, given the state after :meth:`collect`; ``None`` if it is not idle."""
         if state is None or len(state.members) < 2 or self.verdict is not None:
             return
@@ -149,7 +149,7 @@ class DeadlockProbe:
         if attempt := self._attempts.get(group):
             self._exchange_markers(state, attempt, ["marker", group, attempt.lap, state.steps])
 
-    def _pass_tokens(self, state: Idle, group: int, now: float) -> None:
+    def _pass_tokens(self, state: IdleState, group: int, now: float) -> None:
         """Add this rank to the tokens that it holds; the lowest rank begins and ends each lap."""
         members = state.members
         place = members.index(self._rank)
@@ -173,7 +173,7 @@ class DeadlockProbe:
             self._ring = group
             self._paths[0](successor, ["token", group, [row]])
 
-    def _exchange_markers(self, state: Idle, attempt: _Attempt, marker: Note) -> None:
+    def _exchange_markers(self, state: IdleState, attempt: _Attempt, marker: Note) -> None:
         """Send the next marker once all earlier ones are here, or conclude after the last."""
         if attempt.epoch is None:
             attempt.epoch = self._epoch

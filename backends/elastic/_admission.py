@@ -34,7 +34,7 @@ _LONGEST_CATCH_UP = 60.0
 """Longest time for which members wait for a joiner whose dry steps are as slow as theirs [s]."""
 
 
-class _Progress(NamedTuple):
+class _ProgressReport(NamedTuple):
     """What a peer tells of its progress; see the attributes of :class:`Admission`."""
 
     highest: int
@@ -164,26 +164,28 @@ class Admission:
         known = self._mailbox.peers.get(rank)
         self._mailbox.answer(peer, call, bool(known and known.start == start and known.ticket))
 
-    def _collect_progress(self) -> dict[Peer, _Progress]:
+    def _collect_progress(self) -> dict[Peer, _ProgressReport]:
         """Ask all peers for their progress; those that are lost meanwhile are left out."""
         mailbox = self._mailbox
         peers = mailbox.others
         answers = mailbox.wait([mailbox.call(peer, "position") for peer in peers])
         pairs = zip(peers, answers, strict=True)
         return {
-            peer: _Progress(*answer) for peer, answer in pairs if not isinstance(answer, Missing)
+            peer: _ProgressReport(*answer)
+            for peer, answer in pairs
+            if not isinstance(answer, Missing)
         }
 
     def _on_position(self, peer: Peer, message: None, call: str) -> None:
         """Answer a peer's question about this worker's progress."""
         with self._mailbox.lock:
             position = self.get_position() if self._me.has_joined else None
-            own = _Progress(
+            own = _ProgressReport(
                 self.highest, self.step, self.trained, position, self.last_unpaused_step
             )
             self._mailbox.answer(peer, call, *own)
 
-    def _subscribe_to_gossip(self, *, holds: bool = False) -> list[_Progress]:
+    def _subscribe_to_gossip(self, *, holds: bool = False) -> list[_ProgressReport]:
         """Make all peers send their gossip from now on; return their positions."""
         # Packets are ordered, so each peer has seen this status when it tells its position.
         self._mailbox.publish(listens=True, holds=holds)

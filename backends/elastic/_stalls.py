@@ -10,7 +10,13 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, final
 
-from dectool.backends._jobs._probe import PATIENCE, DeadlockProbe, Idle, Note, is_programs_thread
+from dectool.backends._jobs._probe import (
+    PATIENCE,
+    DeadlockProbe,
+    IdleState,
+    Note,
+    is_programs_thread,
+)
 from dectool.backends._jobs._report import deadlock, waiting
 from dectool.backends.elastic._peers import Peer, WorkerPhase, WorkerReceipt
 from dectool.communicator._step_counts import count_steps
@@ -90,7 +96,7 @@ class StallWatch:
         waits = [*self._waits.values()]
         return [receipt for wait in waits for receipt in wait() if receipt.source != me] or missing
 
-    def _observe(self) -> Idle | None:
+    def _observe(self) -> IdleState | None:
         """Return the state of the worker, unless anything but a new message could wake it."""
         mesh = self._mesh
         steps = count_steps()
@@ -109,7 +115,7 @@ class StallWatch:
             if not missing or not all(self._is_message(receipt, members) for receipt in missing):
                 return None
         starts = [mesh.peers[rank].start for rank in members]
-        return Idle((self._wakeups, mesh.version), members, steps, starts)
+        return IdleState((self._wakeups, mesh.version), members, steps, starts)
 
     def _is_message(self, receipt: WorkerReceipt, members: Sequence[int]) -> bool:
         """Return whether only a member's program completes a receipt, not a handler or a stream."""

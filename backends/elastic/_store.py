@@ -65,7 +65,7 @@ def open_key_file(directory: str) -> int:
 
 
 @final
-class _FileStore:
+class _KeyValueFile:
     """A file to which the workers of one machine append; the first line with a key counts.
 
     It needs no socket and no lock, and works through its descriptor when its name is deleted.
@@ -105,7 +105,7 @@ class _FileStore:
 
 
 @final
-class _TCPStore:
+class _TCPStoreClient:
     """A client of PyTorch's ``TCPStore``."""
 
     def __init__(self, location: Location, timeout: float) -> None:
@@ -234,8 +234,8 @@ class Keys:
         if self.location.kind == "etcd":
             return Etcd(self.location, self._attempt, self._credentials, RUN)
         if self.location.kind == "tcp":
-            return _TCPStore(self.location, self._attempt)
-        return _FileStore(self.location)
+            return _TCPStoreClient(self.location, self._attempt)
+        return _KeyValueFile(self.location)
 
     def _run_request(
         self, client: _Client | None, key: str, value: bytes | None, answer: Future[bytes | None]

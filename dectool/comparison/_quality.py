@@ -48,7 +48,7 @@ class Margin(NamedTuple):
     certain: float = math.inf
 
 
-class Difference(NamedTuple):
+class PairedDifference(NamedTuple):
     """Final values minus the baseline's of the same seeds.
 
     Attributes:
@@ -143,7 +143,7 @@ def count_samples(runs: Sequence[Run], metric: str) -> int:
 
 def pair(
     runs: Sequence[Run], baseline: Sequence[Run], metric: str, sign: int, margin: Margin
-) -> Difference:
+) -> PairedDifference:
     """Test whether some runs end as well as the baseline's: a paired t-test of non-inferiority.
 
     A seed fixes the initial model and the batches, so paired differences vary far less than the
@@ -157,10 +157,10 @@ def pair(
     differences = select_finite([final - theirs[run.seed] for run, final in finals])
     center = mean(differences) if differences else math.nan
     if any(run.status == "diverged" for run in paired):
-        return Difference(center, math.nan, WORSE)
+        return PairedDifference(center, math.nan, WORSE)
     count = len(differences)
     if count < max(2, len(paired)) or count_samples(baseline, metric) < 2:
-        return Difference(center, math.nan, UNDECIDED)
+        return PairedDifference(center, math.nan, UNDECIDED)
     width = float(stdtrit(count - 1, 1 - LEVEL)) * stdev(differences) / math.sqrt(count)
     deficit = sign * center
     quality = UNDECIDED
@@ -168,7 +168,7 @@ def pair(
         quality = WORSE
     elif deficit + width <= margin.value:
         quality = BETTER if deficit + width < 0.0 and deficit < -margin.value else AS_GOOD
-    return Difference(center, width, quality)
+    return PairedDifference(center, width, quality)
 
 
 def list_finals(runs: Sequence[Run], metric: str) -> tuple[float, ...]:

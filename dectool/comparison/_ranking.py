@@ -23,8 +23,8 @@ from dectool.comparison._bandwidths import Bandwidths, Speedups
 from dectool.comparison._quality import (
     AS_GOOD,
     UNDECIDED,
-    Difference,
     Margin,
+    PairedDifference,
     derive_margin,
     find_sign,
     has_learned,
@@ -306,7 +306,7 @@ class Ranking:
         time, sent, exposed = (
             _median([_run.final(run, name) for run in runs]) for name in _run.COSTS[1:]
         )
-        difference = Difference(0.0, 0.0, "baseline")
+        difference = PairedDifference(0.0, 0.0, "baseline")
         if runs is not base:
             difference = pair(runs, base, self.metric, self._sign, self._find_margin(base))
         return Standing(

@@ -8,7 +8,7 @@ It reads these entries of a comparison's metadata, all optional:
 - "rests_on": phrases that say what the times assume.
 - "rounds": steps per round of each strategy with an outer momentum.
 - "timed": strategies whose values depend on timing.
-- "links": see :class:`Links`.
+- "links": see :class:`LinkModel`.
 - "without_network": names of simulated networks without a model.
 - "ranks": their number.
 - "length": the "option" that sets the length of a run, and the user's "value".
@@ -62,7 +62,7 @@ class Verdict(NamedTuple):
         return f"{text}\nNext: {self.advice}" if self.advice else text
 
 
-class Links(NamedTuple):
+class LinkModel(NamedTuple):
     """A simulated network: its ranks, their time per byte [s], and whether each is a node."""
 
     ranks: int
@@ -208,11 +208,11 @@ class Judge:
 
     # -- other bandwidths --------------------------------------------------------------------------
 
-    def _get_links(self, one: Standing) -> Links | None:
+    def _get_links(self, one: Standing) -> LinkModel | None:
         given = self._about.get("links", {}).get(one.network)
-        return given and Links(*given)
+        return given and LinkModel(*given)
 
-    def _estimate_times(self, one: Standing, links: Links) -> Any:
+    def _estimate_times(self, one: Standing, links: LinkModel) -> Any:
         """Estimate the time that is judged [s] if bytes take each of ``_FACTORS`` longer."""
         exposed, computing = one.exposed * one.time, (1 - one.exposed) * one.time
         sending = one.bytes / links.ranks * links.per_byte

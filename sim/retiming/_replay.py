@@ -56,7 +56,7 @@ def replay(
     return engine.run([program] * size)
 
 
-class _Work(int):
+class _OperatorFlops(int):
     """FLOPs with their operators, as a compute model reads them."""
 
     operators: Sequence[Operator]
@@ -142,7 +142,7 @@ class _Player:
 
     def draw(self, flops: float | None, operators: Sequence[Sequence[Any]]) -> None:
         if flops is not None and operators:
-            work = flops = _Work(flops)
+            work = flops = _OperatorFlops(flops)
             work.operators = [Operator(*fields) for fields in operators]
         self._draws.append(self._ops.clock.draw(flops))
 

@@ -6,7 +6,7 @@ from collections import deque
 
 import pytest
 
-from dectool.backends._jobs._probe import DeadlockProbe, Idle
+from dectool.backends._jobs._probe import DeadlockProbe, IdleState
 
 pytestmark = pytest.mark.slow
 
@@ -52,7 +52,7 @@ class Job:
                     self.deliver(*link, queue.popleft())
             for rank, probe in enumerate(self.probes):
                 probe.collect()
-                state = Idle(self.epochs[rank], self.ranks, self.steps[rank])
+                state = IdleState(self.epochs[rank], self.ranks, self.steps[rank])
                 probe.poll(None if rank in self.busy else state)
                 assert probe.verdict is None or not self.hops, "a message is still in flight"
             if all(self.verdicts):

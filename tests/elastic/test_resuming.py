@@ -15,7 +15,7 @@ from dectool._io._run_directory import ResumeError, RunDirectory, RunRecord
 from dectool._runtime._command import describe_call, describe_script
 from dectool.errors import DataError
 from dectool.optim._checkpoint import _of_run, _storage
-from dectool.optim._checkpoint._manifest import Shard
+from dectool.optim._checkpoint._manifest import ShardPosition
 from dectool.optim._engine import _initial_options
 from tests.elastic.commands import invoke
 
@@ -25,7 +25,7 @@ def save(directory, step, ranks, *, members=(0, 1), reason="interval", shards=No
     path = directory.name_step(step, "ab")
     for rank in ranks:
         flat = _storage.flatten({"common": torch.ones(100), "own": torch.tensor([rank])})
-        shard = shards and Shard(rank // shards, rank % shards, shards)
+        shard = shards and ShardPosition(rank // shards, rank % shards, shards)
         part = _of_run.Part(rank, 4, None, step, reason, members, shard)
         _of_run.publish_part(path, _of_run.write_part(path, flat, part, may_share=True))
         _of_run.prune(directory, members)

@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from dectool.cli._app import app
 from dectool.integrations.script.check._comparison import compare
-from dectool.integrations.script.check._shards import Shards, Sketch
-from dectool.integrations.script.check._trial import OptimizerRecord, Step, TrialRecord
+from dectool.integrations.script.check._shards import ShardLayout, Sketch
+from dectool.integrations.script.check._trial import OptimizerRecord, StepSketches, TrialRecord
 from tests.integrations.launch import SCRIPTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -103,10 +103,10 @@ def test_options_that_write_files_are_refused(check):
 
 def record(gradient, ranks):
     """Return the records of one step of sign descent, by ranks that hold equal shares."""
-    shards = Shards(0)
+    shards = ShardLayout(0)
     tensors = torch.ones_like(gradient), gradient, gradient.sign()
     group = tuple(range(ranks))
-    step = Step(1, *([Sketch(shards.sketch(x, x).bins / ranks, group)] for x in tensors))
+    step = StepSketches(1, *([Sketch(shards.sketch(x, x).bins / ranks, group)] for x in tensors))
     return [TrialRecord(optimizers=[OptimizerRecord("Adam", ["w"], steps=[step])])] * 2
 
 

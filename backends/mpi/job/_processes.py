@@ -129,7 +129,9 @@ class Processes:
         with self._supervisor:
             try:
                 self._streams.send("job", SIZE.pack(settings.size) + content)
-                outcome = self._await(_RunState(settings.size, settings.timeout, settings.observer))
+                outcome = self._await(
+                    _ActiveRun(settings.size, settings.timeout, settings.observer)
+                )
             except BaseException:
                 # The ranks would otherwise continue: they do not see a Ctrl-C here, for example.
                 self.kill()
@@ -182,7 +184,7 @@ class Processes:
         """Make the thread that waits for the ranks kill them."""
         self._is_overdue = True
 
-    def _await(self, run: _RunState) -> Outcome | BaseException:
+    def _await(self, run: _ActiveRun) -> Outcome | BaseException:
         """Print output until the job has completed, failed on all ranks, or run out of time."""
         began = time.monotonic()
         while len(run.settled) < run.size:
@@ -230,7 +232,7 @@ class Processes:
             if line.strip():
                 print(f"[mpiexec] {line}", file=sys.stderr, flush=True)
 
-    def _handle_frames(self, messages: Iterable[RankFrame], run: _RunState | None) -> None:
+    def _handle_frames(self, messages: Iterable[RankFrame], run: _ActiveRun | None) -> None:
         """Handle the frames of ranks and guards."""
         for kind, rank, content in messages:
             if kind == "ended":
@@ -253,7 +255,7 @@ class Processes:
             elif run is not None:
                 run.handle_frame(kind, rank, content)
 
-    def _request_stacks(self, run: _RunState) -> None:
+    def _request_stacks(self, run: _ActiveRun) -> None:
         """Request stack traces from unresponsive ranks, to report where they are busy."""
         silent = run.running
         started = sorted(silent & self._ready)
@@ -353,7 +355,7 @@ class Processes:
                 return
 
 
-class _RunState:
+class _ActiveRun:
     """The state of one run.
 
     Attributes:

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, final
 
-from dectool.backends._jobs._probe import DeadlockProbe, Idle, is_programs_thread
+from dectool.backends._jobs._probe import DeadlockProbe, IdleState, is_programs_thread
 from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._progress_thread import threads_may_call
 from dectool.backends.mpi.messages._receipts import MPIReceipt
@@ -70,7 +70,7 @@ class StallWatch:
         self._engine.receive_final_counts()
         return counter.explain_missed_round(dict(self._engine.final_counts))
 
-    def _observe(self, progress_at: float, missing: Sequence[MPIReceipt]) -> Idle | None:
+    def _observe(self, progress_at: float, missing: Sequence[MPIReceipt]) -> IdleState | None:
         """Return the state of the rank, unless anything but a new message could wake it."""
         engine = self._engine
         steps = count_steps()
@@ -88,4 +88,4 @@ class StallWatch:
             return None
         if engine.windows is not None and engine.windows.is_in_use:
             return None
-        return Idle((progress_at, thread_epoch), range(engine.comm.size), steps)
+        return IdleState((progress_at, thread_epoch), range(engine.comm.size), steps)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from dectool._experiments.studies._session import Key, Request, Session
+from dectool._experiments.studies._session import Key, Request, StudySession
 from dectool.comparison import Ranking, Run, Standing, _run
 from dectool.comparison._quality import AS_GOOD, UNDECIDED
 from dectool.comparison._significance import BETTER, WORSE
@@ -34,7 +34,7 @@ _HOPELESS = 3.0
 """Margins by which one seed must end worse for the other seeds to be pointless."""
 
 
-def make_runs(session: Session) -> None:
+def make_runs(session: StudySession) -> None:
     """Train all that a study needs.
 
     Raises:
@@ -55,13 +55,13 @@ def make_runs(session: Session) -> None:
         session.train(requests)
 
 
-def _list_requests(session: Session, seeds: Sequence[int]) -> list[Request]:
+def _list_requests(session: StudySession, seeds: Sequence[int]) -> list[Request]:
     # Seed by seed, so that an interrupted study has some result for each strategy.
     pairs = itertools.product(seeds, session.settings)
     return [Request(key, seed, session.get_length(key)) for seed, key in pairs]
 
 
-def _start_baseline(session: Session) -> None:
+def _start_baseline(session: StudySession) -> None:
     """Train the baseline alone, so that a script that cannot run fails only once."""
     requests = _list_requests(session, session.study.seeds[:1])
     first = requests[0].key
@@ -92,7 +92,7 @@ def _find_deficit(ranking: Ranking, run: Run, base: Standing) -> float:
 # -- longer runs and more seeds --------------------------------------------------------------------
 
 
-def _extend(session: Session) -> Iterator[Request]:
+def _extend(session: StudySession) -> Iterator[Request]:
     """Yield the next runs of each strategy that could still change the answer."""
     ranking = session.compare().ranking()
     for judge in _list_judges(ranking):
@@ -111,7 +111,7 @@ def _extend(session: Session) -> Iterator[Request]:
                 yield from seeds
 
 
-def _add_seeds(session: Session, standing: Standing, base: Standing) -> Iterator[Request]:
+def _add_seeds(session: StudySession, standing: Standing, base: Standing) -> Iterator[Request]:
     count = next((count for count in _SEEDS if count > len(standing.runs)), 0)
     for seed, own in itertools.product(range(count), (base, standing)):
         request = Request(own.runs[0].key, seed, own.runs[0].length)
@@ -120,7 +120,7 @@ def _add_seeds(session: Session, standing: Standing, base: Standing) -> Iterator
 
 
 def _lengthen(
-    session: Session, ranking: Ranking, judge: WholeRunJudge, standing: Standing
+    session: StudySession, ranking: Ranking, judge: WholeRunJudge, standing: Standing
 ) -> list[Request]:
     """Return the next longer run with one seed or, if that ends as well, with the other seeds."""
     key = standing.runs[0].key
@@ -169,7 +169,9 @@ def _lengthen(
     return []
 
 
-def _list_lengths(session: Session, own: Run, metric: str, above: int, limit: float) -> list[int]:
+def _list_lengths(
+    session: StudySession, own: Run, metric: str, above: int, limit: float
+) -> list[int]:
     """Return the lengths to try, up to a limit; in steps, they end with a round and a metric."""
     given = session.own_length or 1
     unit = 1
@@ -185,7 +187,7 @@ def _list_lengths(session: Session, own: Run, metric: str, above: int, limit: fl
 # -- equal time ------------------------------------------------------------------------------------
 
 
-def _complete_own_length(session: Session) -> Iterator[Request]:
+def _complete_own_length(session: StudySession) -> Iterator[Request]:
     """Yield the other seeds of the user's length for each faster strategy that may end as well.
 
     The run of equal time takes more steps, in which it may overfit.
@@ -212,7 +214,7 @@ def _complete_own_length(session: Session) -> Iterator[Request]:
             yield from (Request(key, seed, study.steps) for seed in study.seeds)
 
 
-def _equalize(session: Session, probes: Sequence[Run]) -> dict[Key, int]:
+def _equalize(session: StudySession, probes: Sequence[Run]) -> dict[Key, int]:
     """Return for each setting the steps that take the baseline's time, from runs of its steps.
 
     Raises:

@@ -35,7 +35,7 @@ class Request(NamedTuple):
 
 
 @final
-class Session:
+class StudySession:
     """Trains the runs that are requested, each once.
 
     Attributes:

@@ -17,7 +17,7 @@ from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._experiments.studies._families import Retiming
 from dectool._experiments.studies._retiming import Stamps, find_obstacle
 from dectool._experiments.studies._search import make_runs
-from dectool._experiments.studies._session import Session
+from dectool._experiments.studies._session import StudySession
 from dectool.algorithms import State
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.comparison import Comparison, Run
@@ -261,7 +261,7 @@ class Study:
             closing(self.trainer.create_workers(places[0].settings)) as workers,
             self.execution.show_progress() as execution,
         ):
-            session = Session(self, places, about, execution, workers)
+            session = StudySession(self, places, about, execution, workers)
             try:
                 make_runs(session)
             except KeyboardInterrupt as interrupt:

@@ -86,7 +86,7 @@ def _spawn(
     return None if join else finished
 
 
-class _Pickler(ForkingPickler):
+class _SpawnPickler(ForkingPickler):
     def reducer_override(self, value: Any) -> Any:
         # Before Python 3.11.5, unpickling such a lock crashes the process.
         if isinstance(value, SemLock) and vars(value)["_semlock"].name is None:
@@ -100,7 +100,7 @@ def _pickle(fn: Callable[..., object], args: Sequence[object], warn: bool) -> by
     starting: Any = types.SimpleNamespace(DupFd=DupFd, duplicate_for_child=lambda fd: fd)
     set_spawning_popen(starting)
     try:
-        return bytes(_Pickler.dumps((fn, args)))
+        return bytes(_SpawnPickler.dumps((fn, args)))
     except (pickle.PicklingError, AttributeError, TypeError, RuntimeError) as error:
         if warn and isinstance(error, RuntimeError):
             warnings.warn(

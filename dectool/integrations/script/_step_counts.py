@@ -35,7 +35,7 @@ from dectool.optim._engine._wrapping import find_innermost
 
 
 @dataclass
-class _Optimizer:
+class _OptimizerInfo:
     """What is known of one of the script's optimizers; finding it in each step would be slow.
 
     Attributes:
@@ -67,7 +67,7 @@ class _Calls:
         count: Number of calls.
     """
 
-    optimizer: _Optimizer
+    optimizer: _OptimizerInfo
     groups: list[dict[str, Any]]
     line: str
     resumed_at: int
@@ -182,7 +182,7 @@ class StepCounter:
         self._checks: list[_EngineCheck] = []
         self._known_engines = 0
         self._calls: dict[tuple[int, int], _Calls] = {}
-        self._optimizers: dict[int, _Optimizer] = {}
+        self._optimizers: dict[int, _OptimizerInfo] = {}
         self._initialized = WeakIdKeyDictionary()
         self._pass_line = ""
         self._selections: list[list[torch.nn.Parameter]] = []
@@ -199,7 +199,7 @@ class StepCounter:
         with _clock.pause_timing():
             count = _read_step_count(optimizer)
         # torch.distributed.checkpoint creates the state with a step, also if it loads nothing.
-        self._optimizers[id(optimizer)] = _Optimizer(
+        self._optimizers[id(optimizer)] = _OptimizerInfo(
             is_innermost=find_innermost(optimizer) == [optimizer],
             may_nest=not type(optimizer).__module__.startswith("torch.optim."),
             resumed_at=0 if count == 1 and optimizer in self._initialized else count,

@@ -20,7 +20,7 @@ STAGING = re.compile(r"pending-[0-9a-f]{16}")
 DATA_FILE = re.compile(r"(rank-\d{4,}|frozen-[0-9a-f]{32})\.safetensors")
 
 
-class Shard(NamedTuple):
+class ShardPosition(NamedTuple):
     """What a rank holds of a model that FSDP shards: which of how many shards, of which worker."""
 
     worker: int
@@ -48,7 +48,7 @@ class Manifest:
         owner: Identifies the framework's checkpoint that this one completes, if any.
         bases: For some rank files, the one that has the tensors which they lack. This and the next
             two are empty before format 4, and outside of the checkpoints of an elastic run.
-        shards: The :class:`Shard` in each rank file.
+        shards: The :class:`ShardPosition` in each rank file.
         run: Why the step was saved ("reason"), by whom ("members"), and whether it "has_model".
     """
 
@@ -70,7 +70,7 @@ class Manifest:
     def saved_ranks(self) -> list[int]:
         """The ranks that have a file and its base, as the other shards of their worker do."""
         names = {name for name in self.files if self.bases.get(name, name) in self.files}
-        shards = {name: Shard(*self.shards[name]) for name in names if name in self.shards}
+        shards = {name: ShardPosition(*self.shards[name]) for name in names if name in self.shards}
         counts = Counter(shard.worker for shard in shards.values())
         names -= {name for name, shard in shards.items() if counts[shard.worker] < shard.total}
         return [rank for rank in range(self.ranks) if rank_file(rank) in names]

@@ -27,7 +27,7 @@ from dectool.optim._checkpoint._manifest import (
     FORMAT,
     MANIFEST,
     Manifest,
-    Shard,
+    ShardPosition,
     checksum,
     rank_file,
     read_manifest,
@@ -55,7 +55,7 @@ class Part(NamedTuple):
     step: int
     reason: Reason
     members: Sequence[int]
-    shard: Shard | None = None
+    shard: ShardPosition | None = None
     checksum: str = ""
     base: str | None = None
 

@@ -13,7 +13,7 @@ import torch
 from dectool.errors import UnsupportedOperation
 from dectool.optim._checkpoint import _storage
 from dectool.optim._checkpoint._locate import locate
-from dectool.optim._checkpoint._manifest import Manifest, Shard, rank_file
+from dectool.optim._checkpoint._manifest import Manifest, ShardPosition, rank_file
 from dectool.optim._checkpoint._storage import Flat
 from dectool.optim._checkpoint._together import LiveRanks
 from dectool.optim._engine._serialization import KEY
@@ -40,7 +40,7 @@ class CheckpointReader:
         directory: Path,
         manifest: Manifest,
         size: int,
-        shard: Shard | None = None,
+        shard: ShardPosition | None = None,
         migrate: Callable[[dict[str, Any], int], dict[str, Any]] | None = None,
     ) -> None:
         self._group = group
@@ -105,7 +105,9 @@ class CheckpointReader:
         """
         manifest = self._manifest
         ranks = manifest.saved_ranks
-        shards = [Shard(*manifest.shards[rank_file(rank)]) for rank in ranks if manifest.shards]
+        shards = [
+            ShardPosition(*manifest.shards[rank_file(rank)]) for rank in ranks if manifest.shards
+        ]
         if self._shard is None and not shards:
             return ranks
         if self._shard is not None and shards and shards[0].total == self._shard.total:

@@ -14,7 +14,7 @@ from dectool.communicator import Communicator
 _FORWARDED = (errors.ArgumentError, errors.ArgumentTypeError, errors.UnsupportedOperation)
 
 
-class _Failure(NamedTuple):
+class _ActionError(NamedTuple):
     """An exception of one rank, as the others receive it."""
 
     kind: str
@@ -26,7 +26,7 @@ class _ActionReport(NamedTuple):
     """What a rank reports of its action; JSON turns it, and its failure, into lists."""
 
     result: Any = None
-    failure: _Failure | None = None
+    failure: _ActionError | None = None
 
 
 class LiveRanks(NamedTuple):
@@ -72,7 +72,7 @@ class LiveRanks(NamedTuple):
         except Exception as error:
             kind = "OSError" if isinstance(error, OSError) else type(error).__name__
             self.gather(
-                _ActionReport(failure=_Failure(kind, getattr(error, "errno", None), str(error)))
+                _ActionReport(failure=_ActionError(kind, getattr(error, "errno", None), str(error)))
             )
             raise
         outcomes = {

@@ -13,7 +13,7 @@ import torch
 
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, UnsupportedOperation
-from dectool.optim._checkpoint._manifest import Shard
+from dectool.optim._checkpoint._manifest import ShardPosition
 from dectool.topology import Schedule, Topology
 
 
@@ -31,9 +31,9 @@ class WorkerGroups(NamedTuple):
     peers: Communicator
 
     @property
-    def shard(self) -> Shard:
+    def shard(self) -> ShardPosition:
         """What this rank holds."""
-        return Shard(int(self.peers.rank), int(self.own.rank), self.own.size)
+        return ShardPosition(int(self.peers.rank), int(self.own.rank), self.own.size)
 
 
 def divide(

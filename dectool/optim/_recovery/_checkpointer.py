@@ -29,7 +29,7 @@ from dectool.optim._checkpoint._of_run import Part, Reason
 from dectool.optim._checkpoint._together import LiveRanks
 from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._recovery._founding import Start, StartFinder
-from dectool.optim._recovery._identity import RunIdentity, Session
+from dectool.optim._recovery._identity import RunIdentity, RunSession
 from dectool.optim._recovery._progress import Progress
 from dectool.optim._recovery._run_state import RunState, logger
 
@@ -64,7 +64,7 @@ class Checkpointer:
         self._workers = workers
         self._averages = averages
         self._identity = RunIdentity(site, progress.rank, site.size, comm._clock.seed)
-        self.session: Session | None = None
+        self.session: RunSession | None = None
         self.resumes_from: str | None = None
         self._place: RunState | None = None  # that of the last step, if it can be saved
         self._is_mid_iteration = False
@@ -87,7 +87,7 @@ class Checkpointer:
             loaded_step: The step of the checkpoint that the program has loaded itself.
         """
 
-        def find(members: Communicator, ranks: Sequence[int]) -> tuple[Session | None, Start]:
+        def find(members: Communicator, ranks: Sequence[int]) -> tuple[RunSession | None, Start]:
             in_world = self._world._list_world_ranks()
             group = LiveRanks(members, [in_world[rank] for rank in ranks])
             founding = self._identity.found(group, loaded_step)
@@ -108,8 +108,8 @@ class Checkpointer:
     def join(self, session: Sequence[Any] | None) -> None:
         """Keep the checkpoints of the session that a peer has described."""
         if session is not None:
-            self._identity.join(Session(*session))
-            self.session = Session(*session)
+            self._identity.join(RunSession(*session))
+            self.session = RunSession(*session)
 
     def check_options(self, state: RunState) -> None:
         """Raise an ``ArgumentError`` if a state was begun with other options, unless forced."""

@@ -18,7 +18,7 @@ from dectool.communicator.operations._site import Site
 from dectool.errors import DataError
 from dectool.optim._checkpoint import _of_run, _storage
 from dectool.optim._checkpoint._locate import LostFileError, gather_steps
-from dectool.optim._checkpoint._manifest import Manifest, Shard
+from dectool.optim._checkpoint._manifest import Manifest, ShardPosition
 from dectool.optim._checkpoint._reader import CheckpointReader
 from dectool.optim._checkpoint._together import LiveRanks
 from dectool.optim._engine import _plain_optimizers
@@ -64,7 +64,13 @@ class StartFinder:
     """
 
     def __init__(
-        self, group: LiveRanks, site: Site, size: int, shard: Shard | None, *, averages: bool
+        self,
+        group: LiveRanks,
+        site: Site,
+        size: int,
+        shard: ShardPosition | None,
+        *,
+        averages: bool,
     ) -> None:
         self._group = group
         self._site = site

@@ -27,7 +27,7 @@ _MOST_REPLACED = 20
 """Number of earlier runs of a name whose leftovers are recognized."""
 
 
-class Session(NamedTuple):
+class RunSession(NamedTuple):
     """A run, from one start of all its workers to their end.
 
     Attributes:
@@ -53,7 +53,7 @@ class Founding(NamedTuple):
         announced: A result of :meth:`Site.find_announced`.
     """
 
-    session: Session | None
+    session: RunSession | None
     mode: str
     has_files: bool
     loaded_steps: Sequence[int]
@@ -135,7 +135,7 @@ class RunIdentity:
         loaded_steps = [survey.loaded_step for survey in surveys]
         return Founding(session, self.mode, has_files, loaded_steps, surveys[0].announced)
 
-    def _take_directory(self, group: LiveRanks, session: Session) -> None:
+    def _take_directory(self, group: LiveRanks, session: RunSession) -> None:
         """Check the command against the run's checkpoints, or set those of another run aside."""
         record = self._directory.read_record()
         paths = self._list_checkpoints()
@@ -200,7 +200,7 @@ class RunIdentity:
             raise ResumeError(f"{text}; wait for it to end, or pass another --name (name=)")
         self._warn("%s, so this one keeps no checkpoint; pass Elastic(name=...)", text)
 
-    def _choose(self, surveys: Sequence[_Survey]) -> Session:
+    def _choose(self, surveys: Sequence[_Survey]) -> RunSession:
         """Return the run that all continue, or a new one; the same on all ranks."""
         known = [survey for survey in surveys if survey.run]
         obsolete = [run for survey in known for run in survey.replaces]
@@ -216,7 +216,7 @@ class RunIdentity:
         proposal = surveys[0].proposal
         run = current[-1][1] if current else proposal[:8]
         replaces = dict.fromkeys([*obsolete, *(other for _, other in current if other != run)])
-        return Session(run, [*replaces][-_MOST_REPLACED:], proposal[8:])
+        return RunSession(run, [*replaces][-_MOST_REPLACED:], proposal[8:])
 
     def _check_command(self, record: RunRecord | None) -> None:
         if self.mode != "auto":
@@ -252,7 +252,7 @@ class RunIdentity:
                 ", and ".join(fixes),
             )
 
-    def _write_record(self, session: Session) -> None:
+    def _write_record(self, session: RunSession) -> None:
         site = self._site
         command = site.command
         code = command.hash_code([*command.sent_code, *_list_modules(command.root)])
@@ -262,7 +262,7 @@ class RunIdentity:
         with suppress(OSError):  # the survey has warned
             self._directory.write_record(self.record)
 
-    def retire_later_steps(self, session: Session) -> None:
+    def retire_later_steps(self, session: RunSession) -> None:
         """Set aside the checkpoints after the step from which a session has continued."""
         for saved in self._directory.list_steps():
             if saved.session == session.token:
@@ -282,7 +282,7 @@ class RunIdentity:
 
     # -- a rank that joins -----------------------------------------------------------------------
 
-    def join(self, session: Session) -> None:
+    def join(self, session: RunSession) -> None:
         """Make the directory hold the run that the members train.
 
         Raises:

@@ -45,7 +45,7 @@ class RunState(TypedDict, total=False):
     setups: dict[int, Setup]
     steppers: dict[int, dict[str, Any]]  # results of Trainable.capture or Trainable.save
     objects: dict[str, object] | None  # the registry's; None in a mere description of the run
-    session: Sequence[Any] | None  # in a message, the fields of the run's Session
+    session: Sequence[Any] | None  # in a message, the fields of the run's RunSession
     is_exact: bool  # whether it is of Trainable.save, and so needs Trainable.resume
     rng: dict[str, Any] | None  # from this rank's own checkpoint, its random generators
     earlier_rng: tuple[int, dict[str, Any]] | None  # the position an iteration before, and theirs

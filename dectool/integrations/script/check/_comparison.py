@@ -23,7 +23,7 @@ _NOISE = 1e-4
 """Share of the gradients' norm below which a tensor's gradient is only a rounding error."""
 
 
-class Difference(NamedTuple):
+class RunDifference(NamedTuple):
     """A difference between two runs.
 
     Attributes:
@@ -66,11 +66,13 @@ def has_moved(ranks: Sequence[TrialRecord]) -> bool:
     )
 
 
-def compare(first: Sequence[TrialRecord], second: Sequence[TrialRecord]) -> Difference:
+def compare(first: Sequence[TrialRecord], second: Sequence[TrialRecord]) -> RunDifference:
     """Return the earliest difference that rounding does not explain, or else the largest."""
     if _describe_steps(first) != _describe_steps(second):
-        return Difference(1.0, np.inf, "the optimizers take other steps, or have other parameters")
-    largest = Difference(0.0, 0.0, "")
+        return RunDifference(
+            1.0, np.inf, "the optimizers take other steps, or have other parameters"
+        )
+    largest = RunDifference(0.0, 0.0, "")
     for difference in _find_differences(first, second):
         if difference.excess > 1:
             return difference
@@ -80,7 +82,7 @@ def compare(first: Sequence[TrialRecord], second: Sequence[TrialRecord]) -> Diff
 
 def _find_differences(
     first: Sequence[TrialRecord], second: Sequence[TrialRecord]
-) -> Iterator[Difference]:
+) -> Iterator[RunDifference]:
     """Yield the differences of each step, optimizer and rank."""
     is_half = any(record.has_half_precision for record in (*first, *second))
     places = sorted(
@@ -115,4 +117,4 @@ def _find_differences(
                 f"{rank}, most in {name} (norm {norms_b[worst]:.4g} instead of "
                 f"{norms_a[worst]:.4g})"
             )
-            yield Difference(float(distance), float(distance / tolerances[is_half]), text)
+            yield RunDifference(float(distance), float(distance / tolerances[is_half]), text)

@@ -38,7 +38,7 @@ class Sketch(NamedTuple):
     ranks: tuple[int, ...]
 
 
-class _Shard(NamedTuple):
+class _ShardIndices(NamedTuple):
     """Where a rank's elements of a tensor belong.
 
     Attributes:
@@ -61,7 +61,7 @@ def is_fsdp1(module: torch.nn.Module) -> bool:
 
 
 @final
-class Shards:
+class ShardLayout:
     """The layout of this rank's parameters.
 
     Args:
@@ -80,7 +80,7 @@ class Shards:
                 self._wrappers[parameter] = wrapper
         return [p for p in root.parameters() if is_sharded(p) or p in self._wrappers]
 
-    def _locate(self, parameter: torch.Tensor, x: Any) -> _Shard:
+    def _locate(self, parameter: torch.Tensor, x: Any) -> _ShardIndices:
         """Return the layout of ``x``, which is a parameter or its gradient."""
         if is_sharded(x):
             mesh = x.device_mesh
@@ -88,10 +88,12 @@ class Shards:
                 mesh.size(k) for k, placement in enumerate(x.placements) if placement.is_replicate()
             )
             indices = _torch_compat.take_shard(torch.arange(x.numel()).view(x.shape), x)
-            return _Shard(indices.flatten(), x.numel(), tuple(mesh.mesh.flatten().tolist()), copies)
+            return _ShardIndices(
+                indices.flatten(), x.numel(), tuple(mesh.mesh.flatten().tolist()), copies
+            )
         indices = torch.arange(x.numel())
         if (wrapper := self._wrappers.get(parameter)) is None:
-            return _Shard(indices, x.numel(), (self._rank,))
+            return _ShardIndices(indices, x.numel(), (self._rank,))
         # FSDP1's whole is the flat parameter, of which an original parameter is a view.
         [flat] = wrapper.params
         ranks = [self._rank]
@@ -99,7 +101,7 @@ class Shards:
             ranks = dist.get_process_group_ranks(wrapper.process_group)
         indices += ranks.index(self._rank) * flat.numel()
         indices += parameter.storage_offset() - flat.storage_offset()
-        return _Shard(indices, len(ranks) * flat.numel(), tuple(ranks))
+        return _ShardIndices(indices, len(ranks) * flat.numel(), tuple(ranks))
 
     def sketch(self, parameter: torch.Tensor, x: torch.Tensor | None) -> Sketch:
         """Return the sketch of a parameter or of its gradient, for which ``None`` is zero."""

@@ -20,7 +20,7 @@ import torch
 from dectool._utils import _torch_compat
 from dectool._utils._training_events import StepArguments, subscribe_to_steps
 from dectool.integrations.script import _clock, _state
-from dectool.integrations.script.check._shards import Shards, Sketch, is_fsdp1
+from dectool.integrations.script.check._shards import ShardLayout, Sketch, is_fsdp1
 from dectool.optim._params._parameters import parameters_of
 
 MOST_IDLE_STEPS = 100
@@ -30,7 +30,7 @@ _MOST_RATIO = 8
 _HALVES = (torch.float16, torch.bfloat16)
 
 
-class Step(NamedTuple):
+class StepSketches(NamedTuple):
     """Sketches of one optimizer's parameters in one step.
 
     Attributes:
@@ -62,7 +62,7 @@ class OptimizerRecord:
     names: list[str] = field(default_factory=list)
     count: int = 0
     idle: int = 0
-    steps: list[Step] = field(default_factory=list)
+    steps: list[StepSketches] = field(default_factory=list)
 
 
 @dataclass
@@ -108,7 +108,7 @@ class _Recorder:
         self._rank = rank
         self._trial = trial
         self._program = os.getpid(), threading.get_ident()
-        self._shards = Shards(rank.comm.rank)
+        self._shards = ShardLayout(rank.comm.rank)
         self._modules = weakref.WeakSet[torch.nn.Module]()
         self._names: dict[int, str] = {}
         self._records = weakref.WeakKeyDictionary[torch.optim.Optimizer, OptimizerRecord]()
@@ -228,7 +228,7 @@ class _Recorder:
             self._before = None
             pairs = zip(self._sketch(optimizer, gradients=False), weights, strict=True)
             updates = [new._replace(bins=new.bins - old.bins) for new, old in pairs]
-            record.steps.append(Step(record.count, weights, gradients, updates))
+            record.steps.append(StepSketches(record.count, weights, gradients, updates))
         records = self.record.optimizers
         taken = [len(other.steps) for other in records]
         most = max(other.count - min(other.idle, MOST_IDLE_STEPS) for other in records)

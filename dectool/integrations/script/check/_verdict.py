@@ -87,7 +87,7 @@ class ScriptCheck:
         return "unsafe" if self.faults else "undecided" if self.doubts else "safe"
 
 
-class _Run(NamedTuple):
+class _FinishedRun(NamedTuple):
     """A run that has finished: its report, each rank's record, and all its warnings."""
 
     report: ScriptReport
@@ -179,7 +179,7 @@ class _Checker:
             self._explain(difference.text, plain, again)
         return None if result.faults else max(record.idle for record in optimizers if record.steps)
 
-    def _explain(self, difference: str, plain: _Run, again: _Run) -> None:
+    def _explain(self, difference: str, plain: _FinishedRun, again: _FinishedRun) -> None:
         """Blame a difference on the strategy, unless the script also differs from itself."""
         # A script whose own noise is near the tolerance exceeds it by chance.
         if (noise := compare(plain.records, again.records)).excess > 0.25:
@@ -226,7 +226,9 @@ class _Checker:
             elif text not in result.doubts:
                 result.notes.append(text)
 
-    def _run(self, strategy: Any, trial: Trial, reasons: list[str], how: str) -> _Run | None:
+    def _run(
+        self, strategy: Any, trial: Trial, reasons: list[str], how: str
+    ) -> _FinishedRun | None:
         """Run the script in a directory of its own; an error is added to ``reasons``."""
         origin = Path.cwd()
         with (
@@ -242,7 +244,7 @@ class _Checker:
             job = partial(_run_here, options, work, self.result.ranks, self.settings)
             [(_, outcome)] = self.workers.run([job], 1)
             try:
-                finished: _Run = outcome()
+                finished: _FinishedRun = outcome()
             except Exception as error:
                 notes = "; ".join(getattr(error, "__notes__", ()))
                 text = f"{type(error).__name__}: {error}" + (f" ({notes})" if notes else "")
@@ -271,7 +273,7 @@ def _move(options: Options, origin: Path, work: Path) -> Options:
     return options._replace(target=target, args=tuple(map(move, options.args)))
 
 
-def _run_here(options: Options, work: Path, n: int, settings: dict[str, Any]) -> _Run:
+def _run_here(options: Options, work: Path, n: int, settings: dict[str, Any]) -> _FinishedRun:
     """Run a script as the last thing that this process does."""
     assert options.isolation is not None
     os.chdir(work)
@@ -285,4 +287,4 @@ def _run_here(options: Options, work: Path, n: int, settings: dict[str, Any]) ->
     for observed in ranks:  # the warnings of a rank are in its output
         warned += re.findall(r"RuntimeWarning: (.*)", "".join(observed.output.values()))
     records = [observed.trial for observed in ranks]
-    return _Run(ScriptReport(report.result, report.warnings), records, warned)
+    return _FinishedRun(ScriptReport(report.result, report.warnings), records, warned)
