@@ -217,17 +217,18 @@ class Comparison:
 
     def _select_best_runs(self) -> list[Run]:
         """Return the runs of each combination's best swept setting, by the default column."""
-        metric, runs = self._column(), _run.with_sizes_apart(self.runs)
+        metric = self._column()
+        runs = _run.with_sizes_apart(self.runs)
         base = [run for run in runs if run.algorithm == runs[0].algorithm]
         groups = best_settings(runs, metric, find_sign(base, metric, self.about.get("maximize")))
         return [run for group in groups for run in group]
 
     def groups(self) -> dict[tuple[str, ...], list[Run]]:
         """Return the runs grouped by combination; runs in a group differ only in the seed."""
-        found: dict[tuple[str, ...], list[Run]] = {}
+        groups: dict[tuple[str, ...], list[Run]] = {}
         for run in self.runs:
-            found.setdefault(run.key, []).append(run)
-        return found
+            groups.setdefault(run.key, []).append(run)
+        return groups
 
     def to_pandas(self) -> pd.DataFrame:
         """Return one row per run: names, seed, status, cost to meet the tolerance, last metrics.
@@ -348,7 +349,8 @@ class Comparison:
             shown = Comparison(best, self.about) if swept else self
             usual = "time" if "duration" in self.about else "step"
             return draw_comparison(shown, y, x or usual, ax, line)
-        ranking, timed = self.ranking(y), any(_run.final(run, "time") > 0.0 for run in best)
+        ranking = self.ranking(y)
+        timed = any(_run.final(run, "time") > 0.0 for run in best)
         x = "time" if x == "seconds" else x or ("time" if timed else "step")
         if x not in COSTS:
             raise ArgumentError(f"x={x!r} is no cost of training; {nearest(x, COSTS)}")
@@ -389,7 +391,7 @@ class Comparison:
         from dectool.plotting import _studies
 
         if not (runs := [run for run in self if name in run.settings]):
-            swept = [*dict.fromkeys(one for run in self for one in run.settings)]
+            swept = [*dict.fromkeys(key for run in self for key in run.settings)]
             raise ArgumentError(f"{name!r} was not swept; the sweep has {listing(swept)}")
         ranking = self.ranking(y)
         y = ranking.metric

@@ -30,7 +30,8 @@ _SHOWN = {
 """Columns that a notebook shows, and their titles."""
 
 _FAILED = ("refused", "diverged")
-_MOST_ROWS, _MOST_REASONS = 20, 6
+_MOST_ROWS = 20
+_MOST_REASONS = 6
 
 
 def html(comparison: Comparison) -> str:
@@ -62,7 +63,8 @@ def html(comparison: Comparison) -> str:
     table = table_of(
         names, len(groups), lambda i: [columns[name][i] for name in names], whole=_MOST_ROWS
     )
-    title, notes = repr(comparison).strip("<>"), []
+    title = repr(comparison).strip("<>")
+    notes = []
     seeds = len({run.seed for run in comparison.runs})
     costs = [head for name, head in _SHOWN.items() if name in REACHED and head in names]
     if costs:
@@ -96,12 +98,12 @@ def _name(run: Run) -> str:
 
 def _reasons(failed: Sequence[Run]) -> list[str]:
     """Return a line for each reason for which runs were refused or diverged, with these runs."""
-    found: dict[tuple[str, str], list[Run]] = {}
+    by_reason: dict[tuple[str, str], list[Run]] = {}
     for run in failed:
         reason = run.error or (ended_by(run.records) if run.records else "no record")
-        found.setdefault((run.status, reason), []).append(run)
+        by_reason.setdefault((run.status, reason), []).append(run)
     lines = []
-    for (status, reason), runs in found.items():
+    for (status, reason), runs in by_reason.items():
         names = list(dict.fromkeys(map(_name, runs)))
         lines.append(f"{status}: {listing(names, most=3)}: {reason}")
     more = len(lines) - _MOST_REASONS

@@ -14,7 +14,8 @@ from dectool.comparison import _run
 from dectool.comparison._run import Run
 from dectool.comparison._significance import BETTER, LEVEL, WORSE, select_finite
 
-AS_GOOD, UNDECIDED = "as good", "undecided"
+AS_GOOD = "as good"
+UNDECIDED = "undecided"
 
 _HIGHER = re.compile(r"(?<![a-z])(acc|accuracy|top_?\d|f1|auc|bleu|rouge|reward|score)(?![a-z])")
 _LOSS = re.compile(r"loss(?!_?scale)|(?<![a-z])(ppl|perplexity|err|error)(?![a-z])")
@@ -26,8 +27,9 @@ _DEVIATIONS = 2.0
 _MOST = 0.1
 """However much seeds vary, it is at most this share of the final value, or else of the gain."""
 
-_OF_VALUE, _OF_IMPROVEMENT = 0.01, 0.05
-"""The default margin is at least the smaller of these shares of the final value and the gain."""
+# The default margin is at least the smaller of these shares of the final value and the gain.
+_OF_VALUE = 0.01
+_OF_IMPROVEMENT = 0.05
 
 _INCREMENTS = 1.5
 """The default margin of a count, such as an accuracy, is at least so many of its increments."""
@@ -67,7 +69,8 @@ def has_learned(runs: Sequence[Run], metric: str, sign: int) -> bool:
 
     def improves(run: Run) -> bool:
         values = sign * np.asarray((run.records or {}).get(metric, ()), float)
-        values, width = values[np.isfinite(values)], _run.window(run, metric)
+        values = values[np.isfinite(values)]
+        width = _run.window(run, metric)
         if len(values) < 2:
             return True
         setbacks = (moves := np.diff(values))[moves > 0]

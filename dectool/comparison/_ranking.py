@@ -167,7 +167,7 @@ class Ranking:
         labels = (self._about.get("script") or {}).get("labels", {})
         self._title: str = labels.get(metric) or _run.spell(metric)
         best = best_settings(runs, metric, self._sign)
-        self._baselines = [one for one in best if one[0].algorithm == self.baseline]
+        self._baselines = [group for group in best if group[0].algorithm == self.baseline]
         if not self._baselines:
             names = nearest(self.baseline, {run.algorithm for run in runs})
             raise ArgumentError(f"baseline={baseline!r} is not in the comparison; {names}")
@@ -179,12 +179,12 @@ class Ranking:
         self.margin = self._find_margin(self._baselines[0]).value
         places = list(dict.fromkeys(group[0].key[2:4] for group in best))
 
-        def order(one: Standing) -> tuple[float, ...]:
-            value = math.inf if math.isnan(one.final) else self._sign * one.final
-            place = places.index((one.network, one.compute))
+        def order(standing: Standing) -> tuple[float, ...]:
+            value = math.inf if math.isnan(standing.final) else self._sign * standing.final
+            place = places.index((standing.network, standing.compute))
             if self._is_of_whole_runs:
-                return place, self._find_time(one), value
-            return place, one.time_to_target, one.steps_to_target, value
+                return place, self._find_time(standing), value
+            return place, standing.time_to_target, standing.steps_to_target, value
 
         self._rows = sorted(map(self._standing, best), key=order)
         self._other_lengths = sorted(map(self._standing, self._group(other_lengths)), key=order)
@@ -222,11 +222,11 @@ class Ranking:
         """Return the judge of each network and compute model that has the baseline."""
         judges: dict[str, Judge] = {}
         names = _run.distinguishing(self._runs)
-        for base in (one for one in self if one.final_verdict == "baseline"):
+        for base in (standing for standing in self if standing.final_verdict == "baseline"):
             place = base.network, base.compute
             rows = [*self, *self._other_lengths] if self._is_of_whole_runs else self._rows
             others = [s for s in rows if (s.network, s.compute) == place and s is not base]
-            name = ", ".join(getattr(base, one) for one in names)
+            name = ", ".join(getattr(base, field) for field in names)
             kind = WholeRunJudge if self._is_of_whole_runs else TargetJudge
             judges[name] = kind(self, base, others, self._about)
         return judges
@@ -242,19 +242,21 @@ class Ranking:
     def _find_margin(self, base: Sequence[Run]) -> Margin:
         return self._given_margin or derive_margin(base, self.metric)
 
-    def _list_times(self, one: Standing) -> Sequence[float]:
+    def _list_times(self, standing: Standing) -> Sequence[float]:
         """Return for each seed the time that is judged [s]: in all, or to a given target."""
-        return [_run.final(run, "time") for run in one.runs] if self._own_target else one.times
+        if self._own_target:
+            return [_run.final(run, "time") for run in standing.runs]
+        return standing.times
 
-    def _find_time(self, one: Standing) -> float:
+    def _find_time(self, standing: Standing) -> float:
         """Return the median time that is judged [s]; infinite unless the strategy does as well."""
         if not self._is_of_whole_runs:
-            return one.time_to_target
+            return standing.time_to_target
         # Where the noise is unknown, the mean is all there is to go by.
-        deficit = self._sign * one.difference
-        is_close = one.quality == UNDECIDED and deficit <= self.margin
-        is_equal = is_close or one.quality in (AS_GOOD, BETTER, "baseline")
-        return one.time if is_equal and math.isfinite(one.time) else math.inf
+        deficit = self._sign * standing.difference
+        is_close = standing.quality == UNDECIDED and deficit <= self.margin
+        is_equal = is_close or standing.quality in (AS_GOOD, BETTER, "baseline")
+        return standing.time if is_equal and math.isfinite(standing.time) else math.inf
 
     def _has_learned(self, runs: Sequence[Run]) -> bool:
         return not runs[0].training or has_learned(runs, self.metric, self._sign)
@@ -269,30 +271,35 @@ class Ranking:
         """Return the standing at a position, or the first of a strategy."""
         if not isinstance(key, str):
             return self._rows[key]
-        for one in self:
-            if one.strategy == key:
-                return one
+        for standing in self:
+            if standing.strategy == key:
+                return standing
         raise ArgumentError(f"no strategy {key!r}; {nearest(key, {s.strategy for s in self})}")
 
     def _worst(self, runs: Sequence[Run]) -> float:
-        found = [self._sign * one for one in list_finals(runs, self.metric) if math.isfinite(one)]
-        return self._sign * max(found, default=math.nan)
+        finals = [
+            self._sign * final for final in list_finals(runs, self.metric) if math.isfinite(final)
+        ]
+        return self._sign * max(finals, default=math.nan)
 
     def _costs(self, runs: Sequence[Run], level: float, column: str) -> tuple[float, ...]:
         firsts = (_run.first_reaching(run, self.metric, level, self._sign) for run in runs)
         return tuple(first[column] if first else math.inf for first in firsts)
 
-    def _has_relapsed(self, one: Standing) -> bool:
+    def _has_relapsed(self, standing: Standing) -> bool:
         """Return whether a strategy misses the target although most seeds meet it on the way."""
-        met = [_run.find_hits(run, self.metric, self.target, self._sign).any() for run in one.runs]
-        missed = math.isinf(one.time_to_target) and math.isfinite(one.final)
+        met = [
+            _run.find_hits(run, self.metric, self.target, self._sign).any() for run in standing.runs
+        ]
+        missed = math.isinf(standing.time_to_target) and math.isfinite(standing.final)
         return missed and 2 * sum(map(bool, met)) > len(met)
 
     def _standing(self, runs: Sequence[Run]) -> Standing:
         first = runs[0]
         beside = [group for group in self._baselines if group[0].key[2:4] == first.key[2:4]]
         base = (beside or self._baselines)[0]
-        finals, times = list_finals(runs, self.metric), self._costs(runs, self.target, "time")
+        finals = list_finals(runs, self.metric)
+        times = self._costs(runs, self.target, "time")
         level = self.target if median(times) < math.inf else self._worst(runs)
         ours, theirs = (self._costs(group, level, "time") for group in (runs, base))
         if self._is_of_whole_runs:
@@ -300,7 +307,7 @@ class Ranking:
                 tuple(select_finite([_run.final(run, "time") for run in group])) or (math.inf,)
                 for group in (runs, base)
             )
-        timed = all(0.0 < median(one) < math.inf for one in (ours, theirs))
+        timed = all(0.0 < median(costs) < math.inf for costs in (ours, theirs))
         base_finals = list_finals(base, self.metric)
         verdict = judge(finals, base_finals, self._sign)
         time, sent, exposed = (
@@ -333,7 +340,8 @@ class Ranking:
     # -- notes -------------------------------------------------------------------------------------
 
     def _definitions(self) -> Iterator[str]:
-        metric, title = self.metric, self._title
+        metric = self.metric
+        title = self._title
         sample = next(run for run in self._runs if metric in (run.records or ()))
         if math.isnan(self.target):
             yield f"The baseline, {self.baseline}, has no final {title}, so there is no target."
@@ -371,7 +379,9 @@ class Ranking:
             yield f"The {title} is a trailing mean over {width * np.median(steps):g} steps."
         elif len(steps) and np.median(steps) > 1 and not self._is_of_whole_runs:
             yield f"The {title} is logged every {np.median(steps):g} steps; times are no finer."
-        lengths = {one.strategy: n for one in self if (n := _run.count_steps(one.runs))}
+        lengths = {
+            standing.strategy: n for standing in self if (n := _run.count_steps(standing.runs))
+        }
         if sample.training and len(set(lengths.values())) > 1:
             yield f"Steps in a run: {listing([f'{n:,} ({name})' for name, n in lengths.items()])}."
 
@@ -390,27 +400,33 @@ class Ranking:
                 f"All seeds of {listing([*dict.fromkeys(same)])} end with the same value, so the "
                 "noise is unknown; make the training depend on the seed."
             )
-        relapsed = [*dict.fromkeys(one.strategy for one in self if self._has_relapsed(one))]
+        relapsed = [
+            *dict.fromkeys(standing.strategy for standing in self if self._has_relapsed(standing))
+        ]
         if relapsed and not self._is_of_whole_runs:
             yield f"At the target for a while, but not at the end: {listing(relapsed)}."
-        if not any(one.time > 0.0 for one in self):
+        if not any(standing.time > 0.0 for standing in self):
             yield "No time elapsed; give the simulation a network and a compute model."
-        if controls := [one for one in self if one.strategy == CONTROL]:
-            others = [one for one in self if one.strategy != CONTROL and math.isfinite(one.final)]
+        if controls := [standing for standing in self if standing.strategy == CONTROL]:
+            others = [
+                standing
+                for standing in self
+                if standing.strategy != CONTROL and math.isfinite(standing.final)
+            ]
             verdicts = {s.strategy: judge(s.finals, controls[0].finals, self._sign) for s in others}
             for verdict, words in ((WORSE, "Worse than"), (NOISE, "Within noise of")):
-                if names := [name for name, one in verdicts.items() if one == verdict]:
+                if names := [name for name, judged in verdicts.items() if judged == verdict]:
                     yield f"{words} training without communication: {listing(names)}."
         edges = [f"{s.strategy} ({edge})" for s in self for edge in self._edges(s)]
         if edges:
-            found = listing([*dict.fromkeys(edges)])
-            yield f"The best value is at an end of the sweep, so a better may lie beyond: {found}."
+            listed = listing([*dict.fromkeys(edges)])
+            yield f"The best value is at an end of the sweep, so a better may lie beyond: {listed}."
 
-    def _edges(self, one: Standing) -> Iterator[str]:
-        for name, value in one.settings.items():
-            tried = {run.settings[name] for run in self._runs if run.algorithm == one.strategy}
+    def _edges(self, standing: Standing) -> Iterator[str]:
+        for name, value in standing.settings.items():
+            tried = {run.settings[name] for run in self._runs if run.algorithm == standing.strategy}
             numbers = len(tried) > 1 and all(type(v) in (int, float) for v in tried)
-            if numbers and math.isfinite(one.final) and value in (min(tried), max(tried)):
+            if numbers and math.isfinite(standing.final) and value in (min(tried), max(tried)):
                 yield f"{name}={value}"
 
     # -- output ------------------------------------------------------------------------------------
@@ -432,20 +448,23 @@ class Ranking:
 
     def to_records(self) -> list[dict[str, Any]]:
         """Return one dict per standing, with medians and the range of the final values."""
-        swept = dict.fromkeys((name for one in self for name in one.settings), math.nan)
+        swept = dict.fromkeys((name for standing in self for name in standing.settings), math.nan)
         names = ("time_to_target", "steps_to_target", "level", "speedup", "time_verdict", "final")
         return [
             {
-                **{name: getattr(one, name) for name in ("strategy", *KEYS[1:])},
+                **{name: getattr(standing, name) for name in ("strategy", *KEYS[1:])},
                 **swept,
-                **one.settings,
-                **{name: getattr(one, name) for name in names},
-                "final_min": min(select_finite(one.finals), default=math.nan),
-                "final_max": max(select_finite(one.finals), default=math.nan),
-                **{k: getattr(one, k) for k in ("final_verdict", "time", "bytes", "exposed")},
-                **{k: getattr(one, k) for k in ("difference", "uncertainty", "quality", "length")},
+                **standing.settings,
+                **{name: getattr(standing, name) for name in names},
+                "final_min": min(select_finite(standing.finals), default=math.nan),
+                "final_max": max(select_finite(standing.finals), default=math.nan),
+                **{k: getattr(standing, k) for k in ("final_verdict", "time", "bytes", "exposed")},
+                **{
+                    k: getattr(standing, k)
+                    for k in ("difference", "uncertainty", "quality", "length")
+                },
             }
-            for one in self
+            for standing in self
         ]
 
     def to_pandas(self) -> pd.DataFrame:
@@ -485,8 +504,8 @@ def best_settings(runs: Sequence[Run], metric: str, sign: int) -> list[list[Run]
         groups.setdefault(run.key[: len(KEYS)], {}).setdefault(run.key, []).append(run)
 
     def badness(group: list[Run]) -> tuple[float, float]:
-        found = select_finite(list_finals(group, metric))
-        return 1 - len(found) / len(group), sign * sum(found) / max(1, len(found))
+        finals = select_finite(list_finals(group, metric))
+        return 1 - len(finals) / len(group), sign * sum(finals) / max(1, len(finals))
 
     return [min(settings.values(), key=badness) for settings in groups.values()]
 

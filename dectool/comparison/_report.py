@@ -86,7 +86,7 @@ def html(comparison: Comparison, ranking: Ranking) -> str:
     """Return the report."""
     about = comparison.about
     title = escape(f"Comparison on {about.get('problem', '')}")
-    assumptions = "".join(f"<li>{escape(one)}</li>" for one in about.get("assumptions", ()))
+    assumptions = "".join(f"<li>{escape(phrase)}</li>" for phrase in about.get("assumptions", ()))
     sections = {
         "Result": ranking._html(),
         "Figures": "\n".join(_figures(comparison, ranking)),
@@ -113,7 +113,8 @@ def _text(text: str) -> str:
 
 
 def _runs(comparison: Comparison) -> str:
-    rows, first = comparison._rows(), comparison.runs[0]
+    rows = comparison._rows()
+    first = comparison.runs[0]
     names = [name for name in rows[0] if len({format_cell(row[name]) for row in rows}) > 1]
     names = [name for name in names or rows[0] if name not in ("error", "directory")]
     metrics = list_columns(comparison.runs)
@@ -145,14 +146,14 @@ def _name_metric(run: Run, metric: str) -> str:
 def _choose_costs(comparison: Comparison) -> list[str]:
     """Return the costs to draw the ranked metric against; no two give the same picture."""
     tables = [run.records for run in comparison if run.records]
-    ends = {x: np.array([max(one[x], default=0) for one in tables], float) for x in _CAPTIONS}
+    ends = {x: np.array([max(table[x], default=0) for table in tables], float) for x in _CAPTIONS}
     if comparison._is_training and ends["time"].any():
         del ends["bytes"]  # their effect is the exposed communication, which has its own figure
     chosen: list[str] = []
     for x, totals in ends.items():
         with np.errstate(all="ignore"):
             ratios = [totals / ends[shown] for shown in chosen]
-        if totals.any() and not any(one.max() <= _SAME_SHAPE * one.min() for one in ratios):
+        if totals.any() and not any(ratio.max() <= _SAME_SHAPE * ratio.min() for ratio in ratios):
             chosen.append(x)
     return chosen
 
@@ -160,7 +161,8 @@ def _choose_costs(comparison: Comparison) -> list[str]:
 def _figures(comparison: Comparison, ranking: Ranking) -> Iterator[str]:
     from dectool.plotting._studies import draw_speedups, draw_step_times
 
-    metric, first = ranking.metric, comparison.runs[0]
+    metric = ranking.metric
+    first = comparison.runs[0]
 
     def spell_axis(plot: Callable[..., Axes], y: str) -> Callable[[Axes], None]:
         def draw(ax: Axes) -> None:
@@ -202,11 +204,13 @@ def _figures(comparison: Comparison, ranking: Ranking) -> Iterator[str]:
 
 def _split_step_times(comparison: Comparison, ranking: Ranking) -> dict[str, tuple[float, float]]:
     """Return the computation and the exposed communication per step of each standing [s]."""
-    names, times = ["strategy", *distinguishing(comparison.runs)], {}
-    for one in ranking:
-        if one.exposed >= 0.0 and (steps := count_steps(one.runs)):
-            parts = (1 - one.exposed) * one.time / steps, one.exposed * one.time / steps
-            times[", ".join(getattr(one, name) for name in names)] = parts
+    names = ["strategy", *distinguishing(comparison.runs)]
+    times = {}
+    for standing in ranking:
+        if standing.exposed >= 0.0 and (steps := count_steps(standing.runs)):
+            computing = (1 - standing.exposed) * standing.time / steps
+            exposed = standing.exposed * standing.time / steps
+            times[", ".join(getattr(standing, name) for name in names)] = (computing, exposed)
     return times
 
 
@@ -214,10 +218,12 @@ def _figure(draw: Callable[[Any], object], caption: str, height: float = 4.2) ->
     matplotlib = require("matplotlib", extra="plot", purpose="a report")
     from matplotlib.figure import Figure
 
-    figure, content = Figure(figsize=(6.4, height), layout="constrained"), io.BytesIO()
+    figure = Figure(figsize=(6.4, height), layout="constrained")
+    content = io.BytesIO()
     draw(figure.add_subplot())
     with matplotlib.rc_context({"svg.hashsalt": "dectool"}):
         figure.savefig(content, format="svg", metadata={"Date": None})
-    data, text = base64.b64encode(content.getvalue()).decode(), escape(caption)
+    data = base64.b64encode(content.getvalue()).decode()
+    text = escape(caption)
     image = f'<img alt="{text}" src="data:image/svg+xml;base64,{data}">'
     return f"<figure>{image}<figcaption>{text}</figcaption></figure>"

@@ -144,10 +144,10 @@ def distinguishing(runs: Sequence[Run]) -> list[str]:
     def count(*names: str) -> int:
         return len({(run.algorithm, *map(vars(run).get, names)) for run in runs})
 
-    found: list[str] = []
+    chosen: list[str] = []
     for name in KEYS[1:]:
-        found += [name] * (count(*found, name) > count(*found))
-    return found
+        chosen += [name] * (count(*chosen, name) > count(*chosen))
+    return chosen
 
 
 def is_training_loss(run: Run, metric: str) -> bool:

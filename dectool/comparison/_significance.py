@@ -8,7 +8,10 @@ from typing import Any
 
 import numpy as np
 
-BETTER, WORSE, NOISE, UNKNOWN = "better", "worse", "within noise", "noise unknown"
+BETTER = "better"
+WORSE = "worse"
+NOISE = "within noise"
+UNKNOWN = "noise unknown"
 
 LEVEL = 0.05
 

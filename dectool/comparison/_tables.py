@@ -84,22 +84,25 @@ def _list_short_rows(ranking: Ranking, judge: Judge) -> list[tuple[str, ...]]:
     if ranking._about.get("equal") == "time":
         # The verdict may be about the user's own length, which is not that of the ranking.
         first = rows[0]
-        same = (one for one in ranking if one.runs[0].key[:4] == first.runs[0].key[:4])
-        rows[1:1] = [one for one in same if one is not first]
+        same = (
+            standing for standing in ranking if standing.runs[0].key[:4] == first.runs[0].key[:4]
+        )
+        rows[1:1] = [standing for standing in same if standing is not first]
     columns = [["strategy", *map(describe, rows)]]
-    if len({one.strategy for one in rows}) < len({(one.strategy, one.topology) for one in rows}):
-        columns.append(["topology", *(one.topology for one in rows)])
+    strategies = {standing.strategy for standing in rows}
+    if len(strategies) < len({(standing.strategy, standing.topology) for standing in rows}):
+        columns.append(["topology", *(standing.topology for standing in rows)])
     if option := (ranking._about.get("length") or {}).get("option"):
-        columns.append([option.strip("-="), *(str(one.length) for one in rows)])
+        columns.append([option.strip("-="), *(str(standing.length) for standing in rows)])
     if ranking._is_of_whole_runs:
-        columns.append(["time", *(_cell(one.time, duration) for one in rows)])
+        columns.append(["time", *(_cell(standing.time, duration) for standing in rows)])
     else:
         columns.append([f"time to {ranking.target:.4g}", *map(_time_cell, rows)])
-    columns.append(["speedup", *(_speedup_cell(ranking, one) for one in rows)])
+    columns.append(["speedup", *(_speedup_cell(ranking, standing) for standing in rows)])
     finals = (_cell(value, "{:#.4g}".format) for value in _average_finals(rows))
     columns.append([ranking._title, *finals])
-    if len({len(one.runs) for one in rows}) > 1:
-        columns.append(["seeds", *(str(len(one.runs)) for one in rows)])
+    if len({len(standing.runs) for standing in rows}) > 1:
+        columns.append(["seeds", *(str(len(standing.runs)) for standing in rows)])
     columns.append(["against the baseline", *map(_quality_cell, rows)])
     return [*zip(*columns, strict=True)]
 
@@ -123,17 +126,19 @@ def _state_margin(ranking: Ranking, judge: Judge) -> str:
     return f"The margin is {margin.origin}{certain}; --margin sets it."
 
 
-def _quality_cell(one: Standing) -> str:
+def _quality_cell(standing: Standing) -> str:
     """Return how a strategy ends, as "worse (-0.8 +- 0.3)"; nothing for the baseline."""
-    if lost := _count_lost(one):
+    if lost := _count_lost(standing):
         return ", ".join(lost)
-    if one.quality == "baseline":
+    if standing.quality == "baseline":
         return ""
-    return "-" if math.isnan(one.difference) else f"{one.quality} ({format_difference(one)})"
+    if math.isnan(standing.difference):
+        return "-"
+    return f"{standing.quality} ({format_difference(standing)})"
 
 
-def _count_lost(one: Standing) -> list[str]:
-    lost = Counter(r.status for r in one.runs if r.status in ("diverged", "failed", "refused"))
+def _count_lost(standing: Standing) -> list[str]:
+    lost = Counter(r.status for r in standing.runs if r.status in ("diverged", "failed", "refused"))
     return [f"{count} {status}" for status, count in lost.items()]
 
 
@@ -142,35 +147,40 @@ def _list_columns(ranking: Ranking) -> Columns:
     is_training = ranking._runs[0].training
     columns = {("", "strategy" if is_training else "algorithm"): [s.strategy for s in ranking]}
     for name in _run.distinguishing(ranking._runs):
-        columns["", name] = [getattr(one, name) for one in ranking]
-    for name in dict.fromkeys(name for one in ranking for name in one.settings):
-        columns["best", name] = [str(one.settings.get(name, "")) for one in ranking]
+        columns["", name] = [getattr(standing, name) for standing in ranking]
+    for name in dict.fromkeys(name for standing in ranking for name in standing.settings):
+        columns["best", name] = [str(standing.settings.get(name, "")) for standing in ranking]
     target = "target" if math.isnan(ranking.target) else f"{ranking.target:.4g}"
-    verdicts = ["-" if math.isnan(one.final) else one.final_verdict for one in ranking]
+    verdicts = [
+        "-" if math.isnan(standing.final) else standing.final_verdict for standing in ranking
+    ]
     if ranking._is_of_whole_runs:
-        columns["", "time"] = [_cell(one.time, duration) for one in ranking]
-        columns["", "steps"] = [f"{_run.count_steps(one.runs):,}" for one in ranking]
-        verdicts = [_quality_cell(one) or "baseline" for one in ranking]
+        columns["", "time"] = [_cell(standing.time, duration) for standing in ranking]
+        columns["", "steps"] = [f"{_run.count_steps(standing.runs):,}" for standing in ranking]
+        verdicts = [_quality_cell(standing) or "baseline" for standing in ranking]
     else:
-        columns["time to", target] = [_time_cell(one) for one in ranking]
+        columns["time to", target] = [_time_cell(standing) for standing in ranking]
         columns["steps to", target] = [_cell(s.steps_to_target, "{:,.0f}".format) for s in ranking]
     columns |= {
-        ("", "speedup"): [_speedup_cell(ranking, one) for one in ranking],
-        ("final", ranking._title): [_final_cell(one) for one in ranking],
+        ("", "speedup"): [_speedup_cell(ranking, standing) for standing in ranking],
+        ("final", ranking._title): [_final_cell(standing) for standing in ranking],
         ("final value", "vs baseline"): verdicts,
-        ("data", "sent"): [_cell(one.bytes, format_size) for one in ranking],
+        ("data", "sent"): [_cell(standing.bytes, format_size) for standing in ranking],
     }
     if is_training:
         columns["exposed", "communication"] = [_cell(s.exposed, "{:.0%}".format) for s in ranking]
     return columns
 
 
-def _speedup_cell(ranking: Ranking, one: Standing) -> str:
-    if math.isnan(one.speedup):
+def _speedup_cell(ranking: Ranking, standing: Standing) -> str:
+    if math.isnan(standing.speedup):
         return "-"
-    text = f"{one.speedup:.3g}x" if one.speedup < 999 else f"{one.speedup:.0f}x"
-    text += f" to {one.level:.4g}" * (one.level != ranking.target and not ranking._is_of_whole_runs)
-    return text + f", {NOISE}" * (one.time_verdict == NOISE and one.final_verdict != "baseline")
+    text = f"{standing.speedup:.3g}x" if standing.speedup < 999 else f"{standing.speedup:.0f}x"
+    if standing.level != ranking.target and not ranking._is_of_whole_runs:
+        text += f" to {standing.level:.4g}"
+    if standing.time_verdict == NOISE and standing.final_verdict != "baseline":
+        text += f", {NOISE}"
+    return text
 
 
 def _format_paragraph(line: str) -> str:
@@ -186,20 +196,21 @@ def _cell(value: float, write: Any) -> str:
     return str(write(value)) if math.isfinite(value) else "-"
 
 
-def _time_cell(one: Standing) -> str:
-    reached, count = len(select_finite(one.times)), len(one.times)
+def _time_cell(standing: Standing) -> str:
+    reached = len(select_finite(standing.times))
+    count = len(standing.times)
     part = f" ({reached} of {count} seeds)" * (0 < reached < count)
-    if one.time_to_target == math.inf:
+    if standing.time_to_target == math.inf:
         return f"not reached (only {reached} of {count})" if reached else "not reached"
-    return (duration(one.time_to_target) if one.time > 0.0 else "-") + part
+    return (duration(standing.time_to_target) if standing.time > 0.0 else "-") + part
 
 
-def _final_cell(one: Standing) -> str:
-    found = select_finite(one.finals)
-    cells = [f"{one.final:#.4g}"] if found else []
-    if len(found) > 1:
-        cells[0] += f" ({min(found):#.4g} to {max(found):#.4g})"
-    return ", ".join([*cells, *_count_lost(one)]) or "-"
+def _final_cell(standing: Standing) -> str:
+    finals = select_finite(standing.finals)
+    cells = [f"{standing.final:#.4g}"] if finals else []
+    if len(finals) > 1:
+        cells[0] += f" ({min(finals):#.4g} to {max(finals):#.4g})"
+    return ", ".join([*cells, *_count_lost(standing)]) or "-"
 
 
 def list_failures(runs: Sequence[_run.Run]) -> Iterator[str]:

@@ -34,7 +34,9 @@ from dectool.comparison._significance import BETTER, LEVEL, welch
 if TYPE_CHECKING:
     from dectool.comparison._ranking import Ranking, Standing
 
-SWITCH, STAY, UNCLEAR = "switch", "do not switch", "cannot tell"
+SWITCH = "switch"
+STAY = "do not switch"
+UNCLEAR = "cannot tell"
 
 LEAST_ROUNDS = 100
 """Rounds below which an outer optimizer has not settled."""
@@ -80,10 +82,13 @@ class Judge:
     def __init__(
         self, ranking: Ranking, base: Standing, others: Sequence[Standing], about: Mapping[str, Any]
     ) -> None:
-        self._ranking, self._base, self._about = ranking, base, about
-        self._others = [one for one in others if one.strategy != CONTROL]
-        self._controls = [one for one in others if one.strategy == CONTROL]
-        self._name, self._seeds = describe(base), len(base.runs)
+        self._ranking = ranking
+        self._base = base
+        self._about = about
+        self._others = [standing for standing in others if standing.strategy != CONTROL]
+        self._controls = [standing for standing in others if standing.strategy == CONTROL]
+        self._name = describe(base)
+        self._seeds = len(base.runs)
         self.best: Standing | None = None
 
     def _judge(self) -> Verdict:
@@ -105,7 +110,8 @@ class Judge:
 
     def find_obstacle(self) -> Verdict | None:
         """Return the verdict if the baseline alone settles it."""
-        base, name = self._base, self._name
+        base = self._base
+        name = self._name
         if not math.isfinite(base.final):
             sentence = f"Cannot tell: the baseline, {name}, has diverged or failed."
             return Verdict(UNCLEAR, sentence, advice="make it train; the notes name the runs")
@@ -136,23 +142,24 @@ class Judge:
             return Verdict(UNCLEAR, "Cannot tell: no time elapsed.", advice="pass a network")
         return None
 
-    def _count_settings(self, one: Standing) -> int:
+    def _count_settings(self, standing: Standing) -> int:
         runs = self._ranking._runs
-        return len({run.key for run in runs if run.key[:4] == one.runs[0].key[:4]})
+        return len({run.key for run in runs if run.key[:4] == standing.runs[0].key[:4]})
 
-    def _is_sooner(self, one: Standing) -> bool:
+    def _is_sooner(self, standing: Standing) -> bool:
         """Return whether a lead in time is beyond noise, allowing for the choice of the best."""
-        ours, theirs = map(self._ranking._list_times, (one, self._base))
-        if not (one.speedup > WORTH and all(0.0 < time < math.inf for time in ours)):
+        ours, theirs = map(self._ranking._list_times, (standing, self._base))
+        if not (standing.speedup > WORTH and all(0.0 < time < math.inf for time in ours)):
             return False
-        tries = max(1.0, self._count_settings(one) / self._count_settings(self._base))
+        tries = max(1.0, self._count_settings(standing) / self._count_settings(self._base))
         level = LEVEL / tries / len({other.strategy for other in self._others})
         logs = [[math.log(time) for time in times if time > 0.0] for times in (ours, theirs)]
         return welch(logs[0], logs[1], 1, level) == BETTER
 
     def _judge_few_rounds(self, reason: str) -> Verdict | None:
         """Return the verdict if a strategy has lost before its outer momentum could settle."""
-        if not (few := [one for one in self._others if self._count_rounds(one) < LEAST_ROUNDS]):
+        few = [standing for standing in self._others if self._count_rounds(standing) < LEAST_ROUNDS]
+        if not few:
             return None
         # This is below 1 at equal time.
         share = _run.count_steps(self._base.runs) / max(1, _run.count_steps(few[0].runs))
@@ -162,14 +169,15 @@ class Judge:
             advice = self._repeat("steps", steps)
         return Verdict(UNCLEAR, f"Cannot tell: {reason}, but the run is too short.", (), advice)
 
-    def _get_round_length(self, one: Standing) -> int:
+    def _get_round_length(self, standing: Standing) -> int:
         """Return the steps per round of an outer momentum; 0 without one."""
-        name = ", ".join([one.strategy, *one.runs[0].key[4:]])
+        name = ", ".join([standing.strategy, *standing.runs[0].key[4:]])
         return int(self._about.get("rounds", {}).get(name, 0))
 
-    def _count_rounds(self, one: Standing) -> float:
-        length, steps = self._get_round_length(one), _run.count_steps(one.runs)
-        return steps // length if length and math.isfinite(one.final) else math.inf
+    def _count_rounds(self, standing: Standing) -> float:
+        length = self._get_round_length(standing)
+        steps = _run.count_steps(standing.runs)
+        return steps // length if length and math.isfinite(standing.final) else math.inf
 
     def _state_assumptions(self) -> Iterator[str]:
         if (phrases := self._about.get("rests_on")) and self._base.network != "real":
@@ -187,60 +195,66 @@ class Judge:
                 yield "The baseline is untuned: no learning rate was swept."
             elif edges := [*self._ranking._edges(self._base)]:
                 yield f"The baseline may be untuned: its best {edges[0]} is at an end of the sweep."
-        for one in self.list_standings():
-            if one is not self._base and (rounds := self._count_rounds(one)) < LEAST_ROUNDS:
+        for standing in self.list_standings():
+            if (
+                standing is not self._base
+                and (rounds := self._count_rounds(standing)) < LEAST_ROUNDS
+            ):
                 yield (
-                    f"{describe(one)} had only {rounds:.0f} rounds, and its outer momentum needs "
-                    f"about {LEAST_ROUNDS} to settle."
+                    f"{describe(standing)} had only {rounds:.0f} rounds, and its outer momentum "
+                    f"needs about {LEAST_ROUNDS} to settle."
                 )
         if model := self._about.get("extrapolated"):
             yield f"This extrapolates: times are those of {model}, and losses those of your model."
         time = self._ranking._find_time
-        if any(time(one) <= time(best) < math.inf for one in self._controls):
+        if any(time(standing) <= time(best) < math.inf for standing in self._controls):
             yield "Training without any communication does as well, and as soon."
 
     def list_standings(self) -> list[Standing]:
         """Return one standing of each strategy of this place, the baseline's last."""
         chosen: dict[tuple[str, str], Standing] = {}
-        for one in filter(None, (self.best, *self._others, *self._controls)):
-            chosen.setdefault((one.strategy, one.topology), one)
+        for standing in filter(None, (self.best, *self._others, *self._controls)):
+            chosen.setdefault((standing.strategy, standing.topology), standing)
         return [*chosen.values(), self._base]
 
     # -- other bandwidths --------------------------------------------------------------------------
 
-    def _get_links(self, one: Standing) -> LinkModel | None:
-        given = self._about.get("links", {}).get(one.network)
+    def _get_links(self, standing: Standing) -> LinkModel | None:
+        given = self._about.get("links", {}).get(standing.network)
         return given and LinkModel(*given)
 
-    def _estimate_times(self, one: Standing, links: LinkModel) -> Any:
+    def _estimate_times(self, standing: Standing, links: LinkModel) -> Any:
         """Estimate the time that is judged [s] if bytes take each of ``_FACTORS`` longer."""
-        exposed, computing = one.exposed * one.time, (1 - one.exposed) * one.time
-        sending = one.bytes / links.ranks * links.per_byte
+        exposed = standing.exposed * standing.time
+        computing = (1 - standing.exposed) * standing.time
+        sending = standing.bytes / links.ranks * links.per_byte
         if not links.is_flat:  # most bytes stay within nodes
             sending = min(sending, exposed)
-        latency, hidden = max(0.0, exposed - sending), max(0.0, sending - exposed)
+        latency = max(0.0, exposed - sending)
+        hidden = max(0.0, sending - exposed)
         if exposed < 0.1 * sending:  # all of it is hidden, so more would be
-            latency, hidden = exposed, max(computing, sending)
+            latency = exposed
+            hidden = max(computing, sending)
         times = computing + latency + np.maximum(0.0, sending * _FACTORS - hidden)
-        return times * self._ranking._find_time(one) / one.time
+        return times * self._ranking._find_time(standing) / standing.time
 
     def find_crossing(self) -> str:
         """Return at which bandwidth the winner of :meth:`decide` changes, with the same steps."""
-        one = self.best
+        standing = self.best
         time = self._ranking._find_time
-        if one is None or math.isinf(time(one)):
+        if standing is None or math.isinf(time(standing)):
             return ""
         bandwidths = self._ranking._bandwidths
         try:
-            factor = bandwidths.find_crossing(self._ranking, one, self._base)
+            factor = bandwidths.find_crossing(self._ranking, standing, self._base)
         except NoLogError:
-            return self._estimate_crossing(one)
+            return self._estimate_crossing(standing)
         if factor is None:
             return ""
-        winner = self._name if time(one) < time(self._base) else describe(one)
-        doubt = bandwidths.find_doubt([one, self._base])
+        winner = self._name if time(standing) < time(self._base) else describe(standing)
+        doubt = bandwidths.find_doubt([standing, self._base])
         basis = f", {state_assumption(doubt)}" if doubt else ""
-        return f"On {bandwidths.describe(one.network, factor)}, {winner} would win{basis}."
+        return f"On {bandwidths.describe(standing.network, factor)}, {winner} would win{basis}."
 
     def list_speedups(self) -> Speedups:
         """Return the speedup against bandwidth of each strategy that does as well."""
@@ -249,7 +263,9 @@ class Judge:
         curves: dict[str, dict[float, float]] = {}
         order = [*dict.fromkeys(run.algorithm for run in ranking._runs)]
         self.decide()
-        others = [one for one in self.list_standings()[:-1] if one.strategy != CONTROL]
+        others = [
+            standing for standing in self.list_standings()[:-1] if standing.strategy != CONTROL
+        ]
         for other in sorted(others, key=lambda other: order.index(other.strategy)):
             curves[describe(other)] = {}
             if math.isfinite(ranking._find_time(other)) and other.speedup > 0.0:
@@ -258,12 +274,13 @@ class Judge:
         doubt = bandwidths.find_doubt([self._base, *self._others])
         return Speedups(self._name, bandwidths.rates.get(self._base.network), curves, doubt)
 
-    def _estimate_crossing(self, one: Standing) -> str:
+    def _estimate_crossing(self, standing: Standing) -> str:
         """Do :meth:`find_crossing` for runs without logs, from their bytes and exposed time."""
-        links, timed = self._get_links(one), self._about.get("timed", ())
-        if not links or one.strategy in timed or self._base.strategy in timed:
+        links = self._get_links(standing)
+        timed = self._about.get("timed", ())
+        if not links or standing.strategy in timed or self._base.strategy in timed:
             return ""
-        wins = self._estimate_times(one, links) < self._estimate_times(self._base, links)
+        wins = self._estimate_times(standing, links) < self._estimate_times(self._base, links)
         here = len(_FACTORS) // 2
         if not (links.per_byte and len(changes := np.flatnonzero(wins != wins[here]))):
             return ""
@@ -272,7 +289,7 @@ class Judge:
         if links.is_flat:
             rate = format_bits(1 / links.per_byte / factor, 2)
             where = f"links {'below' if factor > 1 else 'above'} {rate}"
-        winner = self._name if wins[here] else describe(one)
+        winner = self._name if wins[here] else describe(standing)
         return f"On {where}, {winner} would win (estimated from the same runs)."
 
     # -- commands ----------------------------------------------------------------------------------
@@ -283,26 +300,28 @@ class Judge:
             return f"repeat the comparison with {option}={value}"
         return replace_option(command, f"--{option}", str(value))
 
-    def _advise(self, one: Standing) -> str:
+    def _advise(self, standing: Standing) -> str:
         """Return how to use a strategy."""
         about = self._about
         if about.get("extrapolated"):
-            return f"confirm {describe(one)} on the large model"
-        values = {"steps": one.length, **one.settings}
-        links = self._get_links(one)
+            return f"confirm {describe(standing)} on the large model"
+        values = {"steps": standing.length, **standing.settings}
+        links = self._get_links(standing)
         ranks = about.get("ranks") or (links.ranks if links else None)
-        arguments = about.get("arguments", {}).get(str(one.length))
-        strategy = fill(one.strategy, one.settings)
+        arguments = about.get("arguments", {}).get(str(standing.length))
+        strategy = fill(standing.strategy, standing.settings)
         if command := make_run_command(
             about.get("command", ""), strategy, values, ranks, arguments
         ):
             return command
         if about.get("backend", "sim") in ("mpi", "elastic"):
             return ""
-        return f"confirm {describe(one)} on your cluster, with backend='mpi'"
+        return f"confirm {describe(standing)} on your cluster, with backend='mpi'"
 
 
-def describe(one: Standing) -> str:
+def describe(standing: Standing) -> str:
     """Return a strategy's name with all its best values, as "diloco:30,lr=0.7 (best lr=0.01)"."""
-    rest = ", ".join(f"{k}={v}" for k, v in one.settings.items() if f"{{{k}}}" not in one.strategy)
-    return fill(one.strategy, one.settings) + f" (best {rest})" * bool(rest)
+    rest = ", ".join(
+        f"{k}={v}" for k, v in standing.settings.items() if f"{{{k}}}" not in standing.strategy
+    )
+    return fill(standing.strategy, standing.settings) + f" (best {rest})" * bool(rest)

@@ -30,11 +30,11 @@ class WholeRunJudge(Judge):
             return []
         limit = self.find_time_limit()
         leading = [
-            one
-            for one in self._others
-            if one.time < limit and all(run.status == "completed" for run in one.runs)
+            standing
+            for standing in self._others
+            if standing.time < limit and all(run.status == "completed" for run in standing.runs)
         ]
-        return sorted(leading, key=lambda one: one.time)
+        return sorted(leading, key=lambda standing: standing.time)
 
     def find_time_limit(self) -> float:
         """Return the time [s] that a run must stay below to change the answer."""
@@ -44,8 +44,8 @@ class WholeRunJudge(Judge):
         return count_samples(self._base.runs, self._ranking.metric) > 1
 
     def _find_proven(self) -> Standing | None:
-        equal = [one for one in self._others if one.quality in (AS_GOOD, BETTER)]
-        return min(filter(self._is_sooner, equal), key=lambda one: one.time, default=None)
+        equal = [standing for standing in self._others if standing.quality in (AS_GOOD, BETTER)]
+        return min(filter(self._is_sooner, equal), key=lambda standing: standing.time, default=None)
 
     def _depends_on_tuning(self) -> bool:
         # A lead at the same length comes from the network, whatever the learning rate.
@@ -62,57 +62,68 @@ class WholeRunJudge(Judge):
             )
             return Verdict(SWITCH, sentence, (), self._advise(proven))
         if better := [s for s in self._others if s.quality == BETTER and s.speedup * WORTH > 1]:
-            self.best = min(better, key=lambda one: self._ranking._sign * one.difference)
+            self.best = min(better, key=lambda standing: self._ranking._sign * standing.difference)
             return self._judge_better(self.best)
         leading = [s for s in self._others if s.speedup > WORTH and math.isfinite(s.difference)]
-        leading.sort(key=lambda one: (one.quality == WORSE, self._ranking._sign * one.difference))
-        for one in leading:
-            if verdict := self._judge_leader(one):
-                self.best = one
+        leading.sort(
+            key=lambda standing: (
+                standing.quality == WORSE,
+                self._ranking._sign * standing.difference,
+            )
+        )
+        for standing in leading:
+            if verdict := self._judge_leader(standing):
+                self.best = standing
                 return verdict
         return self._judge_losers(leading)
 
-    def _judge_better(self, one: Standing) -> Verdict:
+    def _judge_better(self, standing: Standing) -> Verdict:
         """Return the verdict on a strategy that ends better, but no sooner."""
         gain = (
-            f"{self._name_length(one)} it ends better than {self._name} in about the same time "
-            f"({self._state_result(one)})"
+            f"{self._name_length(standing)} it ends better than {self._name} in about the same "
+            f"time ({self._state_result(standing)})"
         )
-        steps, theirs = (_run.count_steps(s.runs) for s in (one, self._base))
+        steps, theirs = (_run.count_steps(s.runs) for s in (standing, self._base))
         if steps <= WORTH * theirs and self._count_settings(self._base) == 1:
             return Verdict(
                 UNCLEAR,
-                f"Cannot tell whether to switch to {describe(one)}: {gain}, which another "
+                f"Cannot tell whether to switch to {describe(standing)}: {gain}, which another "
                 "learning rate may do for the baseline too.",
                 advice="sweep the learning rate, as with --sweep lr=1e-3,3e-3,1e-2",
             )
-        return Verdict(SWITCH, f"Switch to {describe(one)}: {gain}.", (), self._advise(one))
+        return Verdict(
+            SWITCH, f"Switch to {describe(standing)}: {gain}.", (), self._advise(standing)
+        )
 
-    def _judge_leader(self, one: Standing) -> Verdict | None:
+    def _judge_leader(self, standing: Standing) -> Verdict | None:
         """Return the verdict if a faster strategy is neither proven nor refuted."""
         lead = (
-            f"Cannot tell: {self._name_length(one)}, {describe(one)} ends {one.speedup:.3g} times "
-            f"sooner than {self._name}"
+            f"Cannot tell: {self._name_length(standing)}, {describe(standing)} ends "
+            f"{standing.speedup:.3g} times sooner than {self._name}"
         )
-        result = self._state_result(one)
-        if any(run.status == "diverged" for run in one.runs):
+        result = self._state_result(standing)
+        if any(run.status == "diverged" for run in standing.runs):
             return None  # whatever the other seeds show
-        if any(run.status == "failed" for run in one.runs):
+        if any(run.status == "failed" for run in standing.runs):
             sentence = f"{lead} ({result}), but some of its runs have failed."
             return Verdict(UNCLEAR, sentence, advice="repair them; the notes have the error")
         if self._seeds > 1 and not self._has_noise():
             sentence = f"{lead} ({result}), but all seeds give the same values."
             return Verdict(UNCLEAR, sentence, advice="make the training depend on the seed")
-        if one.quality != WORSE:
-            doubt = "it may end worse" if one.quality == UNDECIDED else "its lead is within noise"
-            doubt = "there is only one seed" if len(one.runs) == 1 else doubt
-            advice = self._repeat("seeds", max(3, 2 * len(one.runs)))
-            if one.quality == UNDECIDED and len(one.runs) > 1:
+        if standing.quality != WORSE:
+            doubt = (
+                "it may end worse" if standing.quality == UNDECIDED else "its lead is within noise"
+            )
+            doubt = "there is only one seed" if len(standing.runs) == 1 else doubt
+            advice = self._repeat("seeds", max(3, 2 * len(standing.runs)))
+            if standing.quality == UNDECIDED and len(standing.runs) > 1:
                 advice = f"accept a larger margin, or add seeds: {advice}"
             return Verdict(UNCLEAR, f"{lead}, but {doubt} ({result}).", (), advice)
-        if self._about.get("equal") == "time" or self._find_exhaustion(one):
+        if self._about.get("equal") == "time" or self._find_exhaustion(standing):
             return None
-        if any(s.runs[0].key == one.runs[0].key and s.time > one.time for s in self._others):
+        if any(
+            s.runs[0].key == standing.runs[0].key and s.time > standing.time for s in self._others
+        ):
             return None  # its longer run decides
         sentence = f"{lead}, but worse ({result}). A longer run may end as well."
         return Verdict(UNCLEAR, sentence, (), self._advise_lengths())
@@ -142,26 +153,26 @@ class WholeRunJudge(Judge):
             return Verdict(UNCLEAR, sentence, advice=self._repeat("seeds", 3))
         return Verdict(STAY, f"Do not switch from {self._name}: {reason}.")
 
-    def _find_exhaustion(self, one: Standing) -> str:
-        return str(self._about.get("exhausted", {}).get(", ".join(one.runs[0].key), ""))
+    def _find_exhaustion(self, standing: Standing) -> str:
+        return str(self._about.get("exhausted", {}).get(", ".join(standing.runs[0].key), ""))
 
-    def _name_length(self, one: Standing) -> str:
+    def _name_length(self, standing: Standing) -> str:
         """Return the length of a strategy's runs in the user's terms, as "with --epochs 8"."""
         option = (self._about.get("length") or {}).get("option")
-        if not option or one.length is None:
-            steps = _run.count_steps(one.runs)
+        if not option or standing.length is None:
+            steps = _run.count_steps(standing.runs)
             same = "the same " * (steps == _run.count_steps(self._base.runs))
             return f"in {same}{steps:,} steps"
         is_flag = option.startswith("-") and not option.endswith("=")
-        setting = f"{option.rstrip('=')}{' ' if is_flag else '='}{one.length}"
-        if one.length == self._base.length:
+        setting = f"{option.rstrip('=')}{' ' if is_flag else '='}{standing.length}"
+        if standing.length == self._base.length:
             return f"with the same {setting}"
         return f"with {setting} instead of {self._base.length}"
 
-    def _state_result(self, one: Standing) -> str:
+    def _state_result(self, standing: Standing) -> str:
         margin = self._ranking._find_margin(self._base.runs)
-        value = min(margin.value, margin.certain) if one.quality == WORSE else margin.value
-        return f"{self._ranking._title} {format_difference(one)}, margin {value:g}"
+        value = min(margin.value, margin.certain) if standing.quality == WORSE else margin.value
+        return f"{self._ranking._title} {format_difference(standing)}, margin {value:g}"
 
     def _advise_lengths(self) -> str:
         """Return how to let the study try longer runs."""
@@ -177,8 +188,9 @@ class WholeRunJudge(Judge):
         return "pass seeds=None and omit equal, so that longer runs are tried"
 
 
-def format_difference(one: Standing) -> str:
+def format_difference(standing: Standing) -> str:
     """Return a standing's difference from the baseline, as "-0.12 +- 0.3"."""
-    uncertainty = one.uncertainty * (one.uncertainty > 1e-9 * abs(one.difference))  # no roundoff
+    exceeds_roundoff = standing.uncertainty > 1e-9 * abs(standing.difference)
+    uncertainty = standing.uncertainty * exceeds_roundoff
     width = "" if math.isnan(uncertainty) else f" +- {uncertainty:.2g}"
-    return f"{one.difference:+.2g}{width}"
+    return f"{standing.difference:+.2g}{width}"

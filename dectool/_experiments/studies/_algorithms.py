@@ -90,22 +90,23 @@ def compare_algorithms(
     algorithms = named("algorithms", algorithms, lambda a: a.name)
     planned = []
     methods = _swept(algorithms, sweep, is_size=sizes != [None])
-    grid = itertools.product(methods, *(one.items() for one in places.values()))
+    grid = itertools.product(methods, *(choices.items() for choices in places.values()))
     for ((name, algorithm, values), *place), seed in itertools.product(grid, seeds):
         (graph, network, compute), models = zip(*place, strict=True)
-        swept = {key: format_swept(one) for key, one in values.items()}
+        swept = {key: format_swept(value) for key, value in values.items()}
         run = Run(name, graph, network, compute, seed, "", settings=swept)
         n = None if sizes == [None] else values["n"]
         own = {**given(n, seed), "topology": graph_of(graph, problems[n, seed].size, seed)}
         own |= {"network": models[1], "compute": models[2], "seed": seed}
         planned.append((run, (algorithm, problems[n, seed]), own))
-    sampler, trials = sampler or _resumed_sampler(planned), []
+    sampler = sampler or _resumed_sampler(planned)
+    trials = []
     for run, solved, own in planned:
         final = _with_files(run, solved, _with_sampler(solved, own, sampler))
         trials.append(Trial(run, partial(_solve, run, *solved, limits, final)))
-    by_seed = {seed: one for (_, seed), one in problems.items()}
+    by_seed = {seed: instance for (_, seed), instance in problems.items()}
     kinds = {"algorithms": algorithms, **places, "problems": by_seed}
-    parts = {f"{kind}[{k!r}]": one for kind, many in kinds.items() for k, one in many.items()}
+    parts = {f"{kind}[{k!r}]": part for kind, many in kinds.items() for k, part in many.items()}
     runs = execution.run(trials, lambda run, end: dataclasses.replace(run, **end), parts | options)
     timed = "duration" in options
     length = {"duration": float(options["duration"])} if timed else {"steps": int(options["steps"])}
@@ -156,7 +157,8 @@ def _options_of(
     problem: Problem, seed: int, needed: Sequence[str], options: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the options for a problem, whose optimum is computed here once for all processes."""
-    own, stop = dict(options), options["stop"]
+    own = dict(options)
+    stop = options["stop"]
     columns = [*needed, *(stop if isinstance(stop, Mapping) else ())]
     if "among" in own:
         own["among"] = check_among(own["among"], problem.size)
@@ -174,7 +176,7 @@ def _sizes(sweep: Sweep, problem: Any, topologies: Mapping[str, Any]) -> list[in
     """Return the swept numbers of ranks, or ``[None]``; "n" may also be a hyperparameter."""
     if "n" not in sweep or not any(map(callable, topologies.values())):
         return [None]
-    fixed = [f"topologies[{name!r}]" for name, one in topologies.items() if not callable(one)]
+    fixed = [f"topologies[{name!r}]" for name, graph in topologies.items() if not callable(graph)]
     for name in ["problem"] * (not callable(problem)) + fixed:
         raise ArgumentError(f"n is swept, but {name} has a fixed size; {_OF_SIZE}")
     return [check_int("sweep['n']", n, 1) for n in sweep["n"]]
@@ -182,7 +184,8 @@ def _sizes(sweep: Sweep, problem: Any, topologies: Mapping[str, Any]) -> list[in
 
 def _create(what: str, function: Callable[..., Any], usual: str, n: int, seed: int) -> Any:
     """Call a function with those of ``n`` and ``seed`` that it names, and always with ``usual``."""
-    values, signature = {"n": n, "seed": seed}, inspect.signature(function)
+    values = {"n": n, "seed": seed}
+    signature = inspect.signature(function)
     names = signature.parameters.keys() - getattr(function, "keywords", {}).keys()
     named = {name: value for name, value in values.items() if name in names}
     first = next(iter(signature.parameters), None)
@@ -203,24 +206,26 @@ def _swept(
     """Return each algorithm with each combination of its swept values, and of "n" if a size."""
     from dectool.algorithms import Algorithm
 
-    found, known = [], set[str]()
-    for name, one in algorithms.items():
-        if not isinstance(one, Algorithm):
+    variants = []
+    known = set[str]()
+    for name, algorithm in algorithms.items():
+        if not isinstance(algorithm, Algorithm):
             raise ArgumentTypeError(
-                f"algorithms[{name!r}] is {one!r}; pass an instance, such as "
+                f"algorithms[{name!r}] is {algorithm!r}; pass an instance, such as "
                 "algorithms.EXTRA(lr=0.1)"
             )
-        own: Any = one
+        own: Any = algorithm
         fields = [f.name for f in dataclasses.fields(own)] if dataclasses.is_dataclass(own) else []
         known.update(used := fields + ["n"] * is_size)
         for values in combinations(sweep, used):
             changes = {key: value for key, value in values.items() if key in fields}
-            found.append((name, dataclasses.replace(own, **changes) if changes else one, values))
+            variant = dataclasses.replace(own, **changes) if changes else algorithm
+            variants.append((name, variant, values))
     for name in sweep.keys() - known:
         hint = nearest(name, known) if known else "declare it as a field of a dataclass"
         hint = _OF_SIZE if name == "n" else hint
         raise ArgumentError(f"{name} is swept, but no algorithm has it; {hint}")
-    return found
+    return variants
 
 
 def _solve(

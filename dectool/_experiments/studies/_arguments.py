@@ -66,7 +66,7 @@ def check_sweep(sweep: Any) -> Sweep:
     """Return the distinct values of each swept name."""
     if not isinstance(sweep, Mapping | None):
         raise ArgumentTypeError(f"sweep is {sweep!r}; expected a dict such as {{'lr': [0.1, 0.3]}}")
-    found = {}
+    checked = {}
     for name, values in (sweep or {}).items():
         if not (isinstance(name, str) and name.isidentifier()) or name in _RESERVED:
             raise ArgumentError(
@@ -75,10 +75,12 @@ def check_sweep(sweep: Any) -> Sweep:
             )
         if isinstance(values, str) or not isinstance(values, Iterable):
             raise ArgumentTypeError(f"sweep[{name!r}] is {values!r}; expected a list of values")
-        found[name] = [one.item() if isinstance(one, np.generic) else one for one in values]
-        if not 0 < len(found[name]) == len(set(map(format_swept, found[name]))):
+        checked[name] = [
+            value.item() if isinstance(value, np.generic) else value for value in values
+        ]
+        if not 0 < len(checked[name]) == len(set(map(format_swept, checked[name]))):
             raise ArgumentError(f"sweep[{name!r}] is {values!r}; list one or more distinct values")
-    return found
+    return checked
 
 
 def combinations(sweep: Sweep, used: Collection[str]) -> list[dict[str, Any]]:
@@ -104,7 +106,7 @@ def format_swept(value: Any) -> Any:
 
 def placeholders(text: str) -> list[str]:
     """Return the names that a text has in single braces."""
-    return [found[2] for found in _PLACEHOLDER.finditer(text) if found[2]]
+    return [match[2] for match in _PLACEHOLDER.finditer(text) if match[2]]
 
 
 def filled(text: str, values: Mapping[str, Any]) -> str:
@@ -114,4 +116,4 @@ def filled(text: str, values: Mapping[str, Any]) -> str:
         >>> filled('--lr={lr} {{step}} {"a": 1}', {"lr": 0.1})
         '--lr=0.1 {step} {"a": 1}'
     """
-    return _PLACEHOLDER.sub(lambda found: found[1] or str(values[found[2]]), text)
+    return _PLACEHOLDER.sub(lambda match: match[1] or str(values[match[2]]), text)

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 def list_premises(places: Sequence[RunEnvironment], *, is_script: bool, large: bool) -> list[str]:
     """Return short phrases for the verdict: what holds in all places of a simulated study."""
     phrases = [f"{places[0].settings['n']} ranks"]
-    settings, (_, network, compute) = places[0].settings, places[0].names
+    settings = places[0].settings
+    _, network, compute = places[0].names
     if len({place.names[1] for place in places}) == 1 and settings["network"] is not None:
         rate = get_bandwidth(settings["network"]) if _describe_link(settings["network"]) else None
         phrases[0] += f" at {format_rate(rate)}" if rate else f" on {shorten(network, 40)}"
@@ -42,7 +43,8 @@ def list_assumptions(
     place: RunEnvironment, *, simulated: bool, is_script: bool, large: bool
 ) -> Iterator[str]:
     """Yield the notes on the cluster of one place."""
-    settings, (_, network, compute) = place.settings, place.names
+    settings = place.settings
+    _, network, compute = place.names
     if not simulated:
         hosts = listing(settings["hosts"]) if settings.get("hosts") else "this machine"
         yield f"Real runs: {settings['n']} processes on {hosts}."

@@ -43,7 +43,7 @@ def on_executor(jobs: Sequence[Job], executor: Any, pack: Callable[[Job], bytes]
 
 def _as_done(futures: list[Any]) -> Results:
     done: queue.SimpleQueue[int] = queue.SimpleQueue()
-    polled = {k for k, one in enumerate(futures) if not hasattr(one, "add_done_callback")}
+    polled = {k for k, future in enumerate(futures) if not hasattr(future, "add_done_callback")}
     for number in set(range(len(futures))) - polled:
         futures[number].add_done_callback(lambda _, number=number: done.put(number))
     for _ in futures:

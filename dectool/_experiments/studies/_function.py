@@ -45,9 +45,10 @@ class TrainingFunction(Trainable):
     def uses(self, name: str) -> bool:
         """Return whether the function has an argument of this name."""
         parameters = list(inspect.signature(self.train).parameters.values())
-        if name != "seed" and any(one.kind is one.VAR_KEYWORD for one in parameters):
+        takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+        if name != "seed" and takes_any:
             return True
-        return name in [one.name for one in parameters[2:]]
+        return name in [parameter.name for parameter in parameters[2:]]
 
     def create_workers(self, settings: Mapping[str, Any]) -> WorkerPool:
         """Return workers whose server has imported PyTorch."""
@@ -66,7 +67,7 @@ class TrainingFunction(Trainable):
                 result = run(_follow, args=(self.train, strategy, dict(values)), **settings)
         finally:
             torch.set_num_threads(threads)
-        ranks = [one for one in result.values if one is not None]
+        ranks = [returned for returned in result.values if returned is not None]
         logs = [log for log, _ in ranks]
         curves = next((curves for _, curves in ranks if curves is not None), None)
         if curves is None and any(log.values for log in logs):
@@ -110,7 +111,8 @@ def _with_marks(records: dict[str, Any], logs: list[RankLog]) -> dict[str, Any]:
     start = max(log.marks[0][0] for log in logs), sum(log.marks[0][1] for log in logs)
     time = np.maximum(0.0, records["time"] - start[0])
     sent = np.maximum(0.0, records["bytes"] - start[1])
-    exposed = np.mean([np.interp(time, one[:, 0], one[:, 2]) for one in since_start(logs)], axis=0)
+    exposed_by_rank = [np.interp(time, marks[:, 0], marks[:, 2]) for marks in since_start(logs)]
+    exposed = np.mean(exposed_by_rank, axis=0)
     costs = dict(zip(COSTS, (records["step"], time, sent, exposed), strict=True))
     return costs | {name: column for name, column in records.items() if name not in costs}
 
@@ -119,7 +121,8 @@ def _follow(
     comm: Communicator, train: Callable[..., Any], strategy: Any, values: dict[str, Any]
 ) -> tuple[RankLog, optim.Curves | None] | None:
     """Train as one rank; a rank that has restarted after a crash has no complete log."""
-    costs, is_late = costs_of(comm), comm._operations.rejoining
+    costs = costs_of(comm)
+    is_late = comm._operations.rejoining
     timings = costs.timings = []
 
     def marks() -> list[Spent]:
@@ -129,7 +132,8 @@ def _follow(
         """Return the steps that a resumed run had taken before its first real one here."""
         return 0 if costs.last_dry_step is None else costs.last_dry_step.position
 
-    result, logged = train(comm, strategy, **values), dict[str, dict[int, float]]()
+    result = train(comm, strategy, **values)
+    logged = dict[str, dict[int, float]]()
     curves = result if isinstance(result, optim.Curves) else None
     pairs: list[tuple[Any, Any]] = []
     if isinstance(result, Iterator):
@@ -199,16 +203,16 @@ def _by_step(result: Any, steps: int, skipped: int) -> Iterable[tuple[Any, Any]]
 
 def _metrics(item: Any) -> dict[str, float]:
     """Return the numbers of a loss, a dict of metrics or ``None``."""
-    found = {}
-    for name, one in item.items() if isinstance(item, Mapping) else [("loss", item)]:
-        if name == "step" or (isinstance(item, Mapping) and isinstance(one, str)):
+    metrics = {}
+    for name, reported in item.items() if isinstance(item, Mapping) else [("loss", item)]:
+        if name == "step" or (isinstance(item, Mapping) and isinstance(reported, str)):
             continue  # steps are counted anyway, and labels are no metrics
-        value = one.item() if getattr(one, "shape", None) in ((), (1,)) else one
+        value = reported.item() if getattr(reported, "shape", None) in ((), (1,)) else reported
         if not isinstance(value, Real | None) or not isinstance(name, str) or name in COSTS:
             raise ArgumentError(
-                f"train reported {name}={one!r:.60}; expected a loss, None, or a dict of numbers "
-                f"by name (other than {', '.join(COSTS[1:])})"
+                f"train reported {name}={reported!r:.60}; expected a loss, None, or a dict of "
+                f"numbers by name (other than {', '.join(COSTS[1:])})"
             )
         if value is not None:
-            found[name] = float(value)
-    return found
+            metrics[name] = float(value)
+    return metrics

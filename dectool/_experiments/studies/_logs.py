@@ -35,8 +35,8 @@ class RankLog(NamedTuple):
 def since_start(logs: Sequence[RankLog]) -> list[Any]:
     """Return the marks of each rank, counted from when the last rank began to train."""
     marks = [np.asarray(log.marks, np.float64) for log in logs]
-    start = max(one[0, 0] for one in marks)
-    return [np.maximum(0.0, one - [start, *one[0, 1:]]) for one in marks]
+    start = max(rows[0, 0] for rows in marks)
+    return [np.maximum(0.0, rows - [start, *rows[0, 1:]]) for rows in marks]
 
 
 def curves_of(logs: Sequence[RankLog], name: str) -> Curves:
@@ -56,9 +56,9 @@ def curves_of(logs: Sequence[RankLog], name: str) -> Curves:
     ranks = {"step": np.tile(np.array(steps, float), (len(logs), 1)), "time": time, "bytes": sent}
     masks = {}
     for metric in metrics:
-        found = [[log.values.get(metric, {}).get(step) for step in steps] for log in logs]
-        ranks[metric] = np.array(found, np.float64)
-        masks[metric] = np.array([[one is not None for one in row] for row in found], bool)
+        table = [[log.values.get(metric, {}).get(step) for step in steps] for log in logs]
+        ranks[metric] = np.array(table, np.float64)
+        masks[metric] = np.array([[value is not None for value in row] for row in table], bool)
     return Curves({**ranks, "exposed": exposed}, name, masks)
 
 

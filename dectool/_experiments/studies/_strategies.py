@@ -44,7 +44,7 @@ def entries(
     if control:
         given[CONTROL] = optim.LocalSGD(_NEVER)
     common = [name for name in sweep if trainer.uses(name)]
-    own = {name: _swept_by(one) for name, one in given.items()}
+    own = {name: _swept_by(spec) for name, spec in given.items()}
     for name in sweep:
         if name not in common and not any(name in names for names in own.values()):
             raise ArgumentError(
@@ -52,14 +52,14 @@ def entries(
                 f"{{{name}}} into a script's arguments or a strategy, or add the argument {name} "
                 "to a training function"
             )
-    for name, one in given.items():
+    for name, spec in given.items():
         if missing := [key for key in own[name] if key not in sweep]:
             raise ArgumentError(
                 f"the strategy {name} needs {missing[0]}, but the sweep has {listing([*sweep])}; "
                 f"add it, as in --sweep {missing[0]}=1,2"
             )
         for values in combinations(sweep, [*common, *own[name]]):
-            made = one(**{key: values[key] for key in own[name]}) if _is_factory(one) else one
+            made = spec(**{key: values[key] for key in own[name]}) if _is_factory(spec) else spec
             text = filled(made, values) if isinstance(made, str) else None
             made = made if text is None else parse(text)
             strategy, graph = made if isinstance(made, tuple) and len(made) == 2 else (made, None)
@@ -76,7 +76,7 @@ def _is_factory(given: Any) -> bool:
 def _swept_by(given: Any) -> list[str]:
     if _is_factory(given):
         parameters = inspect.signature(given).parameters.values()
-        return [one.name for one in parameters if one.default is one.empty]
+        return [parameter.name for parameter in parameters if parameter.default is parameter.empty]
     return placeholders(given) if isinstance(given, str) else []
 
 

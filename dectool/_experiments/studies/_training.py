@@ -178,9 +178,11 @@ class Study:
         option: Mapping[str, Any] | None = None,
     ) -> Trial:
         """Return a run to be made; without ``steps``, a script's ``option`` sets its length."""
-        names, settings = place.names, {**place.settings, "seed": seed}
+        names = place.names
+        settings = {**place.settings, "seed": seed}
         if entry.topology is not None:
-            names, settings["topology"] = (entry.topology.name, *names[1:]), entry.topology
+            names = (entry.topology.name, *names[1:])
+            settings["topology"] = entry.topology
         values = {k: v for k, v in {**entry.values, "seed": seed}.items() if self.trainer.uses(k)}
         if self.steps is not None:
             values["steps"] = length = length or self.steps
@@ -239,15 +241,15 @@ class Study:
         """Return the size of the trained parameters [byte], from the start of one run."""
         entry = StrategyEntry("model size", _Measure(), self.entries[0].values)
         run, job, *_ = self.make_trial(entry, place, 0)
-        found: list[int] = []
+        sizes: list[int] = []
 
         def finish(run: Run, outcome: Outcome) -> Run:
-            found.append(outcome["bytes"])
+            sizes.append(outcome["bytes"])
             return run
 
         quiet = replace(self.execution, progress=False)
         quiet.run([Trial(run, partial(_measure, job))], finish, {"train": self.trainer})
-        return found[0]
+        return sizes[0]
 
     def run(self, places: Sequence[RunEnvironment], about: Mapping[str, Any]) -> Comparison:
         """Return the comparison, whose metadata extend ``about``.
