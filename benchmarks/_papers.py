@@ -2,6 +2,10 @@
 
 A link has 88% of its nominal rate, as TCP has in the presets. Where a baseline is published,
 ``collective_efficiency`` is fitted to it. Messages between neighbors keep the link's speed.
+
+Two results need care. For SGP, the fit assigns all of the baseline's loss to the collective and
+none to the link, which overstates the speedup. On 32 GPUs, decent-dp's published steps are shorter
+than the assumed links allow.
 """
 
 from __future__ import annotations

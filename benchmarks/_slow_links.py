@@ -1,6 +1,17 @@
 """Published runs over slow links, beside the planned times and their ranges.
 
 Nothing is fitted, and links have their nominal rates, as in a plan for which nothing is measured.
+
+Five points lie outside their ranges:
+
+- diloco-measured's DDP at 50 and 200 Mbit/s, for an unknown reason. Its DiLoCo reduces the same
+  bytes in less than three quarters of the time.
+- ft-diloco with rounds of one step at 1 Gbit/s. At every rate, its rounds take 4 to 6 s longer than
+  planned.
+- PCCL on two continents, whose links are not those of the preset.
+- Covenant-72B, which uploads an update once to object storage, where ``SparseLoCo`` sends it to 19
+  peers. Even one upload takes twice the published time at the quoted rate, so that run also had
+  faster links or overlapped them.
 """
 
 from __future__ import annotations

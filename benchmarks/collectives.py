@@ -2,7 +2,7 @@
 
 Each call takes the result of the last one if the shapes allow it. Every broadcast has another root,
 since a fixed root of MPI's own would run ahead of the others. Sums are compared, as MPI has no
-mean. The rivals write into arrays that are reused; ours return new ones.
+mean. The baselines write into arrays that are reused; ours return new ones.
 """
 
 from __future__ import annotations

@@ -11,6 +11,10 @@ simulator orders any two patterns of a cluster correctly whose measured times di
 The second part calibrates two hosts, then plans and measures the training steps of 8 strategies on
 2 models at 2 rates. Its goals are a median error of 10 %, and the measured order of any two
 strategies that differ by 15 %.
+
+Known causes of errors: eight ranks copy and sum on the machine's few cores, which the fabric does
+not time, and a window's ``get`` is slower than simulated when its request queues behind data on its
+TCP connection. Steps that compress or send during the computation vary by up to half between runs.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ Hosts are network namespaces of this machine, each with one rank and one link of
 either direction. In a ring of two hosts an array goes to one neighbor, in a ring of four to two.
 The share is the payload that a rank sends per second over the rate of its link. The link also
 carries Ethernet, IP and TCP headers, so with packets of 9000 bytes at most 0.993 can be reached.
-The rival is mpi4py's ``Isend`` and ``Irecv`` of the same arrays, with the same average. Both have
-their own processes and connections: TCP's rate depends for seconds on earlier losses, so on a
+The baseline is mpi4py's ``Isend`` and ``Irecv`` of the same arrays, with the same average. Both
+have their own processes and connections: TCP's rate depends for seconds on earlier losses, so on a
 common connection each would affect the other.
 """
 

@@ -2,6 +2,10 @@
 
 This is a training function for ``dectool compare``, which spares each run the start of a script.
 The commands are in ``docs/benchmarks.md``.
+
+The byte-level model has 2 layers, and trains with AdamW on 8 x 32 bytes per rank and step. The text
+is 800 kB of the documentation and source code that come with Python, NetworkX, NumPy and SciPy, so
+the losses depend slightly on their versions. They are those of rank 0's model.
 """
 
 from __future__ import annotations

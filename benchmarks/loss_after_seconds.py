@@ -1,9 +1,9 @@
 """Loss after equal seconds on slow links, measured on four hosts and predicted by the simulator.
 
-The same loop trains a perceptron of a million parameters on the digits of scikit-learn, on four
+The same loop trains an MLP of a million parameters on the digits of scikit-learn, on four
 network namespaces with links of 100 Mbit/s, and on four simulated ranks. The simulator is told the
 links and how long a step takes without communication, and nothing else. Times are those of training
-alone; the loss is that of the mean model on all digits. The manual has the figure:
+alone; the loss is that of the mean model on all digits. The command plots both curves:
 
     python -m benchmarks.loss_after_seconds loss.svg
 """

@@ -3,6 +3,8 @@
 Two processes train an MLP with SGD (or the optimizer that the strategy needs), each strategy in new
 processes. Memory is counted in copies of the model, and the allocator returns freed arrays at once.
 
+Pages of a neighbor's shared memory count too.
+
     python -m benchmarks.memory
 """
 

@@ -1,6 +1,6 @@
 """Neighbor averages of processes on one machine, against code written by hand.
 
-The rivals are mpi4py's ``Isend``/``Irecv`` with an average in NumPy, the same with
+The baselines are mpi4py's ``Isend``/``Irecv`` with an average in NumPy, the same with
 ``Ineighbor_alltoall``, and the memory limit: the time in which all ranks at once copy as many bytes
 as an average over d neighbors must read and write. That is (3 + d) / 2 copies: the rank's own value
 is read and written for the neighbors, d values are read, and the result is written.

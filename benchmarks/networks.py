@@ -1,7 +1,7 @@
 """Gradients of 64 copies of a network on the stacked backend, against one copy with all samples.
 
 Both do the same arithmetic, but the copies read and write 64 times as many parameters. The second
-rival takes the same gradients in a loop over the copies, each by PyTorch's own ``backward``.
+baseline takes the same gradients in a loop over the copies, each by PyTorch's own ``backward``.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 Constants of a cluster are fitted to its all-reduce baseline only. Every other point is a
 prediction, with the strategies and settings that the authors describe.
+
+The docstring of each part says what it fits or assumes, and ``_published`` has the sources. In the
+comparison with BAGUA, ``AWC("minmax8")`` stands in for its low-precision rule, because it has the
+same traffic and overlaps it. Streaming DiLoCo sends 8 fragments every 104 steps, since 8 does not
+divide the paper's 100. Its published values are simulated, and are left out of the median error.
 """
 
 from __future__ import annotations

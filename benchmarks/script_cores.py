@@ -2,8 +2,11 @@
 
 A transformer of 1.4 million parameters trains on 4, 16 and 40 ranks. Each round runs the simulation
 on two cores and on one, and the steps of all ranks in one plain process. A ratio is the median over
-the rounds, with its range. ``--memory`` measures the peak memory of a transformer of 30 million
+the rounds, with its range. ``--memory`` measures the peak memory of a transformer of 32 million
 parameters on 8 ranks instead.
+
+The number of steps over all ranks is fixed. Each rank builds its model and touches its memory for
+the first time, so the ratio to the plain process grows with the ranks.
 
     python -m benchmarks.script_cores
     python -m benchmarks.script_cores --wrapper fsdp --ranks 16

@@ -1,7 +1,7 @@
 """Messages per CPU-second of the discrete-event simulation.
 
-The rivals are loops written directly on SimPy, with the same ring, the same network model and the
-same payloads, but without blocking ranks, so they show the cost of SimPy alone.
+The baselines are loops written directly on SimPy, with the same ring, the same network model and
+the same payloads, but without blocking ranks, so they show the cost of SimPy alone.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Speed of the stacked backend against the matrix products that it consists of.
 
-The first rival is SciPy's ``W @ X`` alone. The second is a step of D-PSGD written in NumPy for this
-problem only.
+The first baseline is SciPy's ``W @ X`` alone. The second is a step of D-PSGD written in NumPy for
+this problem only.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The script is ``examples/train_lm.py``. The simulator is told the rate of the links, and measures
 the computation itself. The hosts need root.
 
+Most real runs are faster than simulated, probably because the emulated link passes a burst of up to
+72 KiB after each pause.
+
     python -m benchmarks.study_hosts [MBIT_PER_SECOND [REPORT.html]]
 """
 

@@ -4,6 +4,9 @@ Each task is trained with DDP, with two strategies that have equal results and f
 with two that end worse. Every set of three seeds is then judged as a study of its own, so the
 studies overlap. A worse strategy is judged with a margin of half its mean deficit over all seeds.
 The constants of the rule were checked on the tasks of ``--development``, which judge nothing.
+
+The studies get no further seeds or steps. The strategies with equal results send 8-bit or fp16
+gradients; the worse ones average only twice in a run, or train half as long.
 """
 
 from __future__ import annotations

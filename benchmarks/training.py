@@ -4,6 +4,9 @@ Each way to train has its own model and optimizer in the same single-threaded pr
 forward, backward and fused AdamW. A short sweep selects each baseline, which is then timed again,
 in turn with the strategies. dectool runs with its defaults and ``sync="backward"``.
 
+The sweep covers DDP's bucket size and ``static_graph``, with ``gradient_as_bucket_view=True`` and
+the communication hook that matches the strategy.
+
     python -m benchmarks.training
     python -m benchmarks.training --goals    # 2 hosts at 1 Gbit/s, the median of three runs
 """

@@ -5,6 +5,9 @@ parameters trains with each strategy in turn, in the same processes; steps of ro
 over a whole round, and alternate with as many steps without communication. Eager DiLoCo sends
 while it computes, so its rounds follow each other, between rounds without communication.
 
+The baseline is DDP with float32 gradients, buckets of 4 MB and ``gradient_as_bucket_view=True``.
+``AWC`` sends to one neighbor.
+
     python -m benchmarks.training_hosts
 """
 

@@ -3,6 +3,9 @@
 The CSV file has one run per row, with the columns source, model, gpu, gpus, network, batch, seq,
 accumulate, precision, sharding, checkpointing, kernels, optimizer, step_s, memory_gb and note.
 Each source is judged with the constant and the range that the other sources give.
+
+A row must match its run's code. For example, llm-foundry uses a fused loss and may reduce in
+bfloat16, and BERT under Apex's level O2 trains in float16 with master weights.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Verdicts of ``theory.compare`` on correct runs, and on runs with a planted mistake.
+"""Verdicts of ``theory.compare`` on correct runs, and on runs with a deliberate error.
 
 Every built-in algorithm that ``theory.predict`` accepts runs on three real datasets, for three
 numbers of steps. Those with a compressor run with the identity. No correct run may disagree, and a

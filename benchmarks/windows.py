@@ -1,6 +1,6 @@
 """One-sided windows of two processes, on one machine and between hosts.
 
-The rivals are a memory copy of the same bytes, and mpi4py's ``Win.Allocate`` with ``Put`` and
+The baselines are a memory copy of the same bytes, and mpi4py's ``Win.Allocate`` with ``Put`` and
 ``Flush`` under a permanent lock of all, in the same run. A target waits in a receive, or computes
 in NumPy for as long as the puts take, without calling dectool or MPI. "Visible" is the time from
 the start of a put until a computing target has the new value in its memory.

@@ -1,7 +1,7 @@
 """The ``dectool`` command.
 
-Subcommands: ``run``, ``compare``, ``plan``, ``solve``, ``topology``, ``data``, ``calibrate`` and
-``doctor``.
+Subcommands: ``run``, ``compare``, ``plan``, ``solve``, ``topology``, ``data``, ``calibrate``,
+``doctor`` and ``status``.
 """
 
 from dectool.cli._app import app, main

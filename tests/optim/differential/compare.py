@@ -1,6 +1,11 @@
 """Compares optim.DistributedDataParallel with PyTorch's class over Gloo, on generated programs.
 
-torchrun --standalone --nproc-per-node=2 -m tests.optim.differential.compare FIRST COUNT
+``AllReduce`` must give bitwise identical weights. ``ATC`` and ``DiLoCo`` with rounds of one step
+must agree up to rounding, or reject the optimizer; programs that are not linear in the gradients
+get equal batches on both ranks for that. Before a second backward pass, a program tells DDP's
+reducer to expect it, so that DDP averages it too.
+
+    torchrun --standalone --nproc-per-node=2 -m tests.optim.differential.compare FIRST COUNT
 """
 
 import collections
