@@ -1,5 +1,8 @@
 """Makes a model's cross entropy cost what a fused or chunked implementation does.
 
+Whatever lies between the last linear layer and the loss, such as a conversion or a soft cap, counts
+as part of the fused kernel.
+
 This module imports PyTorch: import it lazily from modules that work without.
 """
 

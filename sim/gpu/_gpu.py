@@ -26,7 +26,8 @@ _CODECS = {
     "topk": (5.0, 1.0, 8),
 }
 """Compressors with a GPU kernel: memory traffic of compression and of decompression, per
-uncompressed byte, and kernels per compression. See "GPU arrays" in docs/architecture.md."""
+uncompressed byte, and kernels per compression. The traffic follows from the kernels' passes over
+the data: one for the casts and "sign", two for "qsgd" and "minmax8", and five for "topk"."""
 
 HOST_CODEC, HOST_COPY = 1e9, 12e9
 """Assumed rates of other compressors, which run on the host, and of the copy to it [byte/s]."""
@@ -42,8 +43,9 @@ class GPU(ComputeModel):
 
     An operator takes ``launch`` plus the larger of its FLOPs over the effective peak rate and its
     memory traffic over the effective bandwidth. The host issues operators ahead of the device,
-    which waits for it if they are small. Compression and sums queue on the same device. See
-    :doc:`/reference/gpu_model` for the sources of the defaults, and for the error.
+    which waits for it if they are small. The host waits for the device once per pass. Compression
+    and sums queue on the same device, and 16-bit values are timed as reduced in 16 bits. See
+    :doc:`/accuracy` for the sources of the presets' constants, and for the error.
 
     As the ``compute`` of a run, it times the operators of :func:`dectool.optim.count_flops`, or a
     plain FLOP count at the fastest rate.
