@@ -64,6 +64,19 @@ class WindowUse(NamedTuple):
 class Trace:
     """Timeline of a run, recorded by ``run(..., trace=True)`` on backend "sim" or "mpi".
 
+    On "mpi", each process keeps its events in memory until the run ends, and the trace differs from
+    a simulated one in these ways:
+
+    - All time in which a rank is not blocked counts as compute, including the copying of arrays.
+    - A message lasts until the receiving process takes delivery, which a rank that computes may
+      delay. A put or get between hosts lasts until the reply has arrived.
+    - An operation in shared memory appears as the messages that it replaces, from the time at
+      which all inputs are ready until it ends.
+    - A transfer by NCCL or CUDA IPC has its size but no duration.
+    - Clocks are aligned with rank 0 at the start, to within half a round trip. Drift is not
+      corrected.
+    - Links are not measured: ``links`` is empty, and ``bottleneck`` is ``None``.
+
     Attributes:
         spans: Every span, in the order of recording.
         messages: Every message.

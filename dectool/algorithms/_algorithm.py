@@ -96,6 +96,11 @@ StepSize = float | Callable[[int], float]
 class State(Mapping[str, Any]):
     """Immutable state of an algorithm: named values, including the iterate ``x``.
 
+    Checkpoints store the types that :doc:`/reference/file_formats` lists, and raise an error for
+    other objects. A view of another field is stored as a copy, so the two are independent after a
+    resume. A state may also hold a :class:`dectool.Window`. The history then has only the window's
+    name, and the run cannot be resumed.
+
     Example:
         >>> s = State(x=1.0, y=2.0)
         >>> s.x, dict(s.replace(x=3.0))
@@ -206,7 +211,9 @@ class Algorithm(abc.ABC):
         may_rest: Whether a step size of 0 is allowed, which performs only the averaging.
         vectorized: Whether "stacked" may pass plain arrays with one row per rank, such as x of
             shape (n, d), without any check. The code must then use only elementwise operations and
-            operations along the last axis, as all built-in algorithms do.
+            operations along the last axis, as all built-in algorithms do. Only ``comm.rng`` then
+            draws the same random numbers on every backend, and a ``channel`` requires code that
+            also works on one rank.
         shards, needs_whole: Whether it can train a model that FSDP shards, or why not; see
             :class:`dectool.optim.Traits`.
     """

@@ -913,7 +913,8 @@ class Communicator:
 
         On several nodes with several ranks, "auto" is node-aware, and otherwise "flat". It reduces
         within each node first, so that each of N nodes sends 2 (N - 1) / N arrays. A compressor
-        then applies only between nodes.
+        then applies only between nodes. Up to 64 KiB, where latency dominates, uncompressed arrays
+        go whole through one rank per node.
 
         If ranks fail and :attr:`missing` is not "error", the reduction is over the survivors, which
         all get the same result and the same :attr:`members`.

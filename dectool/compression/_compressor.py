@@ -220,6 +220,20 @@ class Compressor(abc.ABC):
     * contraction δ: :math:`E\|C(x) - x\|^2 \le (1 - \delta) \|x\|^2`,
     * variance ω: :math:`E\,C(x) = x` and :math:`E\|C(x) - x\|^2 \le \omega \|x\|^2`.
 
+    Half-precision inputs are processed in float32, and float64 inputs in float64. Every operation
+    is rounded separately and sums have a fixed order, so the C and NumPy kernels produce identical
+    payloads with any number of threads; :class:`LowRank` is the exception. Wire formats are
+    little-endian, and an empty vector has an empty payload.
+
+    For each vector, the random compressors draw from ``rng`` as follows:
+
+    * :class:`QSGD`, :class:`Natural` and stochastic :class:`Moniqua` draw one ``random()`` per
+      element, in the compute dtype. It has 24 bits (53 for float64), so QSGD is unbiased up to
+      :math:`2^{-24}` of a level.
+    * :class:`RandomK` draws one 64-bit integer, the seed that is sent.
+    * :class:`LowRank` and :class:`WarmStart` draw r ``standard_normal()`` values per column.
+    * ``a | b`` draws for a, and then for b on the values kept.
+
     Attributes:
         fixed_size: Whether the payload size depends only on the number of elements.
         uses_rng: Whether ``compress`` draws random numbers.

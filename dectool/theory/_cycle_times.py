@@ -39,7 +39,12 @@ def cycle_time(
 
     By max-plus spectral theory, all :math:`T_i(k) / k` converge to the maximum cycle mean: the sum
     of c + d along a circuit divided by the number of steps that it spans, maximized over circuits.
-    Without delays, this is the slowest rank's compute time on any connected graph.
+    Without delays, this is the slowest rank's compute time on any connected graph. The transient
+    can last many more steps than the graph's diameter.
+
+    The delays assume a network with ``port="parallel"``. If a rank sends its messages one after
+    another, the delay of the j-th is j times the transmission time plus the latency, provided that
+    the port is idle again by the next step.
 
     Args:
         topology: A strongly connected graph, in which each rank waits for its in-neighbors; or a

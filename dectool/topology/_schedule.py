@@ -34,7 +34,9 @@ class Schedule:
     Args:
         make: Function of the step k >= 0 that returns a Topology. It must depend only on k, so that
             any step can be requested, in any order, by every rank. In a run, the generators that
-            it draws from are seeded by the run's seed and k.
+            it draws from are seeded by the run's seed and k. Creating one without a seed
+            raises a ``TopologyError``, since the ranks would disagree. Up to 64 steps of a period
+            are drawn once, by the caller.
         size: Number of ranks, the same at every step.
         period: Number of steps after which the schedule repeats, or None if it does not.
         name: Name for messages.

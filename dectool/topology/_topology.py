@@ -336,7 +336,8 @@ class Topology:
 
         For weights "fastest_mixing" (among doubly stochastic W >= 0 on the graph) and
         "fastest_averaging" (of any sign): the difference between ``rho`` and the objective value of
-        a dual feasible point.
+        a dual feasible point. It is typically 1e-9 to 1e-6 on graphs of up to 500 ranks and edges,
+        and a few percent or less on larger ones.
 
         Raises:
             TopologyError: The weights come from another rule.

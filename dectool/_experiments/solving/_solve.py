@@ -115,7 +115,7 @@ def solve(
         channel: A function ``(x, source, dest, step)`` that returns what rank ``dest`` receives
             when ``source`` sends the array ``x``, such as an attack or noise. If it has a parameter
             ``rng``, it gets a seeded generator. It applies to every operation, and makes "stacked"
-            run on "sim"; see :doc:`/fault_injection`.
+            run on "sim"; see the note below, and :doc:`/stragglers`.
         seed: Seed for all sources of randomness.
         x0: Initial iterates, of shape ``(n, *shape)``, or ``shape`` to use the same on all ranks;
             default: the problem's initial points, usually zeros. Without a problem, only a vector
@@ -123,15 +123,19 @@ def solve(
         batch_size: Number of samples per stochastic gradient; default: the whole shard. A minibatch
             is a deterministic function of the seed, the rank and the number of earlier draws.
         sampler: Generator of the minibatches: "philox", or "legacy" for those of dectool 0.4 and
-            earlier, which is slower. Default: "philox", or the one that ``resume`` has used.
+            earlier, which is slower. Default: "philox", or the one that ``resume`` has used, which
+            is "legacy" for a history without ``about["sampler"]``.
         metrics: Further columns to record, such as ``{"accuracy": accuracy}``. Each function gets
             the iterates of all ranks, of shape ``(n, *shape)``, and returns a number, or one per
             rank, of which the mean is recorded. Rows of crashed ranks are NaN. A function with a
             second required parameter, as in ``lambda X, state: ...``, also gets a copy of the whole
-            state, in the form of ``history.state``.
+            state, in the form of ``history.state``. Metrics take no simulated time. On "mpi" and
+            "elastic", they run in the process of rank 0.
         among: The ranks by which the run is judged, such as the honest ones: their numbers, or a
             boolean mask; default: all. The built-in metrics, ``stop`` and divergence are those of
             these ranks, relative to their own optimum, and so is the mean of a metric per rank.
+            The other ranks may hold any value, even NaN. The column "alive" counts the live ranks
+            among them, and the metrics are NaN while it is 0.
         optimum: Whether to compute the minimizer, which "gap" and the distances need; they are NaN
             without it. Default: if ``problem.has_optimum``, or if ``stop`` names one of them.
         record_every: Logging interval in steps; the first and the last step are always recorded.
@@ -175,7 +179,29 @@ def solve(
         UnsupportedOperation: The algorithm is asynchronous and cannot run on "stacked", or cannot
             be resumed.
         KeyboardInterrupt: The user has interrupted the run. The exception's ``history`` has the
-            records so far; it is ``None`` on "mpi", where they end with the processes.
+            records so far; it is ``None`` on "mpi", where they end with the processes. In a
+            notebook, get it as ``sys.last_value.history``. Its state usually has only ``x``, so
+            pass ``checkpoint`` to a run that you may want to resume.
+
+    Note:
+        A ``channel`` is called for each array of a message, which need not be an iterate: gradient
+        tracking also sends its tracker, and push-sum its weight.
+
+        - ``x`` is a NumPy copy, which the function may change. It is the decompressed value, times
+          its factor in ``dst_weights``. The result has the shape of ``x`` or is one number, and is
+          converted to its dtype.
+        - ``source`` and ``dest`` are ranks of the whole run, and always differ. ``step`` counts
+          from 0, and is 0 in ``init``.
+        - The function runs on the receiver, or on the writer of a window, and gets that rank's
+          step. It cannot read other messages, and checkpoints do not store what it keeps.
+        - In a collective, it gets the value or term of each ``source`` as if it came directly, and
+          never a partial sum. An all-reduce thus takes n (n - 1) calls, and ranks can get different
+          results. On real processes it also sends each term to each rank, which is not counted.
+        - In a compressed reduction, it gets the uncompressed term, and the honest result moves by
+          the weighted change of each term.
+        - Barriers, fences, locks and ``split`` are not altered. bfloat16 and meta tensors raise
+          ``UnsupportedOperation``, as does a hierarchical average in a run that continues without
+          lost ranks.
 
     Example:
         >>> import dectool

@@ -38,7 +38,9 @@ class Buckets(_tree.ArrayGroup, Sequence[Bucket]):
 
     ``views`` are the arrays within; write to them, or make them the parameters of a model. Every
     operation of a communicator takes all buckets (one message each; neighbor operations send all
-    before they wait for the first, collectives go bucket by bucket) or a single one.
+    before they wait for the first, collectives go bucket by bucket) or a single one. The results
+    are bitwise identical to sending the arrays one by one, unless all-reduce selects another
+    algorithm for the larger message.
 
     Buckets of one layout add, subtract, multiply and divide element by element, and so do buckets
     and numbers: ``x - 0.1 * g``.

@@ -46,7 +46,16 @@ class Window:
 
     Created by :meth:`Communicator.window`. Neighbors write slots and read values at any time, while
     the owner computes; the owner uses its slots when it calls :meth:`update` or :meth:`collect`.
-    Reads and writes of a value are atomic.
+    Reads and writes of a value are atomic. Operations from one rank to another are applied in call
+    order, and those from different ranks in arrival order.
+
+    Leaving the ``with`` block calls :meth:`fence`; on an exception, the window closes at once.
+    A put, accumulate or add counts as one message per destination. A get counts as one per source,
+    with its bytes charged to the requesting rank. Lock traffic and replies are not counted.
+
+    In the simulator, a write becomes visible when its message arrives, a get returns the value at
+    the time its request arrives, and acknowledgments take no time. With push-sum, the simulator
+    raises a ``WindowError`` if mass is not conserved up to rounding.
 
     A window keeps its topology when ``comm.topology`` changes, because removing an edge would
     orphan the content of its slot.

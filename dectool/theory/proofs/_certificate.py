@@ -288,6 +288,13 @@ class Certificate:
     the calls since then, and ψ has one entry for each gradient among them. With ``bands``, the
     disagreement is split along the eigenvectors of W, and each part has the Q of its eigenvalue.
 
+    To evaluate V, divide each of the ``fields`` of ``system.period[k]`` by its entry of ``units``,
+    and take P, Q and the weights from ``unknowns[k]``. If ``system.centered`` is not empty, first
+    subtract the mean of those combinations of the state. For a gradient u at y, with the Bregman
+    divergence f from the limit,
+
+    .. math:: \psi = \Big((L - \mu)(f - \tfrac\mu2 \|y\|^2) - \tfrac12 \|u - \mu y\|^2\Big) / L^2
+
     Attributes:
         rate: V falls by the square of this factor in every step, from step
             ``system.first_step + memory`` on.
