@@ -104,6 +104,17 @@ def compare(
     and a training run that raises an exception "failed"; neither ends the study. The results do not
     depend on the number of processes.
 
+    The metrics of a training function are averaged over the ranks that report them and never crash.
+    One named "loss" is taken to be the training loss. Blocks of ``optimizer.averaged()`` count
+    toward neither time nor bytes.
+
+    A script's metric belongs to the last optimizer step before it was reported, and is the mean
+    over the ranks that report it. The default metric must change during the run, and have a value
+    in its last quarter. Totals are preferred to the values of single batches, validation to test
+    data, and an accuracy to a loss. A name that training and evaluation share means the
+    evaluation's, but "loss" is always the training loss, as a trailing mean over a twentieth of the
+    run.
+
     Args:
         algorithms: Algorithms or strategies, as a list or a mapping by name; the first is the
             baseline. For training, each may also be a pair with its topology, a text such as
@@ -111,14 +122,16 @@ def compare(
         problem: A problem, or a function of ``seed``, of the swept number of ranks ``n``, or of
             both that returns one. Or a function ``train(comm, strategy)``, which returns
             :meth:`dectool.optim.Record.curves`, or yields a loss or a dict of metrics whenever it
-            has one. Or the path of a script for ``torchrun``.
+            has one. Or the path of a script for ``torchrun``. The function may also return a dict
+            by step, a list with one loss per step, or a dict of final metrics.
         topologies: Topologies, as a list or a mapping; required for a problem. There, each may also
             be a function of ``n`` and optionally ``seed``, such as ``topology.ring``.
         steps: Number of steps per run; a problem needs this or ``duration``. For training, it
             replaces ``{steps}`` in a script's ``args``, or is the function's argument ``steps``.
-        equal: For training with ``steps``: "time" gives each strategy the steps that fit into
-            the baseline's time, which one more run of each setting measures; "steps" gives all the
-            same. Default: "time", unless ``seeds`` is ``None`` and there is no ``target``.
+        equal: For training with ``steps``: "time" gives each strategy the steps that fit into the
+            baseline's time, which one more run of each setting measures; "steps" gives all the
+            same. Default: "time", unless ``seeds`` is ``None`` and there is no ``target``. At equal
+            time, a strategy gets whole rounds, and at most 100 times the baseline's steps.
         duration: Time per run [s], for asynchronous algorithms; see :func:`dectool.solve`.
         networks: Network models, as a list or a mapping; default: messages arrive instantly.
         computes: Compute-time models, as a list or a mapping; default: gradients take no time, and
@@ -130,7 +143,8 @@ def compare(
         sweep: Values to try, by name: a hyperparameter of the algorithms, an argument of ``train``,
             or ``{name}`` in a strategy or in the ``args`` of a script. ``train`` and ``args`` may
             also take the ``seed``. For a problem, "n" is the number of ranks; figures and rankings
-            keep its values apart, instead of choosing the best.
+            keep its values apart, instead of choosing the best. In ``args``, double braces stand
+            for literal ones.
         metric: For a function, the metric to rank by; default: the first whose name has "val" or
             "test", else "loss". For a script, names that it prints or logs, such as "Val Acc", or
             regular expressions such as ``r"val loss (\S+)"``; the first is ranked. Default: a
@@ -185,6 +199,7 @@ def compare(
         executor: Any ``concurrent.futures`` executor to submit the runs to, for example on multiple
             machines: ``mpi4py.futures.MPIPoolExecutor()``, a Dask client's ``get_executor()``,
             submitit or joblib's loky. Its workers need dectool. Default: processes on this machine.
+            For a script, the workers must share a file system with the caller.
         margin: By how much a strategy may end worse than the baseline and count as equal, in the
             metric's units; default: derived from the baseline's runs, and stated in the verdict.
         **settings: ``topology``, ``network`` or ``compute`` for a single one. For a problem,

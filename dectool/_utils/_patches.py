@@ -3,7 +3,7 @@
 Code applies a patch through its row, which refuses a name that it does not list. This module has
 the rows that can affect a user's own process. Those of ``integrations``, and others that apply only
 in the processes of a script, belong in ``_script_patches.py``. Neither module imports a target.
-``docs/reference/patches.md`` is generated from both, so the texts are Markdown, and
+The lists in ``docs/reference/script_runtime.md`` come from both, so the texts are Markdown, and
 ``tests/patches.py`` compares both with the installed libraries.
 """
 

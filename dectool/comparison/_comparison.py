@@ -46,7 +46,10 @@ class Comparison:
     Attributes:
         runs: All runs, including those with status "refused" or "failed".
         about: Metadata of the comparison: problem, backend, steps and tolerance; for training,
-            metric, target, margin, maximize, assumptions and command.
+            metric, target, margin, maximize, assumptions and command. For a script, the entry
+            "script" has what the baseline's first run has shown: the "metric", the "labels" of all
+            metrics and the "lines" of their final values, the "length", the "shapes" and
+            "model_bytes" of the trained parameters, and "uses_gpu".
     """
 
     _bandwidths = Bandwidths()  # without runs, so it stays empty
@@ -181,6 +184,27 @@ class Comparison:
         margin: float | None = None,
     ) -> Ranking:
         """Compare each strategy, at its best swept setting, with a baseline.
+
+        **Ending as well.** Final values are paired by seed. A strategy is "as good" if the
+        one-sided 95% bound of the mean difference, by Student's t, is within the margin. It is
+        "better" or "worse" if the mean is beyond the margin and its sign is certain, and otherwise
+        "undecided". With a target, final values are compared by Welch's t-test at the 5% level.
+
+        **The default margin** is the largest of these, rounded to two digits:
+
+        - twice the standard deviation of the baseline's final value over the seeds, but at most a
+          tenth of that value or of its improvement, whichever is larger;
+        - 1% of that value, or 5% of its improvement since the first evaluation if that is less;
+        - one and a half increments of a metric that counts, such as an accuracy on few samples.
+
+        If a strategy certainly ends worse, only the last two apply.
+
+        **Ending sooner.** The speedup must exceed 1.05, and Welch's t-test must confirm it. To
+        allow for the choice of the best, its level of 5% is divided by the number of strategies,
+        and by how many times more settings the strategy has than the baseline.
+
+        A training run has diverged if a loss ends as NaN, as infinity, or above twice its first
+        value.
 
         Args:
             metric: The column to rank by; default: that of :meth:`plot`.

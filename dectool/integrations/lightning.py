@@ -54,6 +54,10 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
     resumes exactly, also in the middle of a round. That state is used only with the weights and
     step that it was saved with. Weight averaging (EMA, SWA) follows the mean model.
 
+    Only checkpoints from the end of an epoch resume exactly, since Lightning restarts the data
+    loader when it resumes within one. The ranks' states are saved only to local paths, and not with
+    ``ZeroRedundancyOptimizer``; without them, all ranks resume from ``NAME.ckpt``.
+
     Loggers get ``time`` [s, virtual in a
     simulation], ``bytes_sent`` and ``consensus_distance`` at each validation and at the end.
 

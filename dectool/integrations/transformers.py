@@ -51,6 +51,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     Unless the strategy averages gradients, ``average_tokens_across_devices`` is turned off, as it
     would synchronize the ranks in every step.
 
+    Under ``mpiexec`` and ``srun``, call :func:`dectool.init` before creating ``TrainingArguments``.
+    The ranks' states do not repeat frozen weights, such as the base model of LoRA.
+
     Args:
         *args: Arguments of ``transformers.Trainer``.
         strategy: The strategy; default: ``AllReduce()``. ``dectool run --strategy`` overrides it.

@@ -48,6 +48,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
     loaded too; a small edit, such as clamping, counts as part of the local step. Calls that replace
     or cast the parameters, such as ``load_state_dict(assign=True)``, must come before wrapping.
 
+    The strategy extends its state to new or unfrozen parameters, except that algorithms and
+    asynchronous strategies restart. Parameters that you freeze are averaged once, and then no
+    longer sent. Trained parameters share one flat buffer per dtype, so views of them stay valid
+    only until their set changes. If no rank has a gradient for a parameter, its ``.grad`` stays
+    ``None``.
+
+    Forwarded methods that update the parameters, such as SAM's ``first_step``, bypass the strategy.
+
     If FSDP2 shards the parameters, the ranks of its mesh form one worker, and the strategy runs
     between the workers; see :doc:`/sharding`.
 

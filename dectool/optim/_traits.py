@@ -36,10 +36,14 @@ class Traits(NamedTuple):
         own_codec: Whether it compresses without a compressor.
         warmup: The value of its argument ``warmup``, the number of uncompressed first steps.
         shards: What it needs of a shard, to run on a model that FSDP shards. With "elements", it
-            treats each element by itself, so sharding does not change the result. With "blocks",
-            it treats groups of elements together, and forms them within the shard. With "rows",
-            it also needs whole rows of each matrix, which FSDP1's flat parameters lack. With
-            ``None``, it is refused. See :doc:`/sharding`.
+            treats each element by itself, so sharding does not change the result. With "blocks", it
+            treats groups of elements together, and forms them within the shard. With "rows", it
+            also needs whole rows of each matrix, which FSDP1's flat parameters lack. With ``None``,
+            it is refused. See :doc:`/sharding`. On shards, ``r.trained`` holds the rank's shards,
+            which may be empty, and ``r.comm`` connects the ranks that hold the same shards.
+            Decisions for the whole worker must not depend on a shard's values, on timing, or on
+            ``r.comm.rng`` without ``shared=True``. A custom algorithm sets a class attribute
+            ``shards``.
         needs_whole: Why it cannot run on shards, and what to use instead, for the error message.
     """
 

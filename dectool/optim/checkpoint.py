@@ -124,6 +124,8 @@ def load(
     ranks share, such as DiLoCo's outer momentum, and resets the rest. RNG states, including those
     of registered generators, are then not restored.
 
+    After a simulated crash, a rank that has no file starts from the mean model of those that saved.
+
     Args:
         path: The directory that was passed to :func:`save`, or that of an elastic run.
         optimizer: A distributed optimizer with the same model, parameter groups and strategy.

@@ -205,9 +205,10 @@ class Plan:
         Args:
             train: Function ``train(comm, strategy)``. It returns ``Record.curves()`` with a column
                 "loss" or a dict of losses by step, or returns or yields one loss per step (``None``
-                where it is not evaluated). A rank that does not evaluate may return nothing.
-                Report a validation loss: a rank's training loss favors strategies that let it
-                overfit its own shard. PyTorch's global generator is seeded anew for each run.
+                where it is not evaluated). A rank that does not evaluate may return nothing. Report
+                a validation loss: a rank's training loss favors strategies that let it overfit its
+                own shard. PyTorch's global generator is seeded anew for each run. All candidates
+                get the same hyperparameters, unless the function looks at ``strategy``.
             target: The loss that the mean over ranks is to reach.
             seeds: Number of runs of each candidate.
             names: The candidates to train; default: the :attr:`finalists`, and the best of each

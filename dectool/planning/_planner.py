@@ -69,8 +69,8 @@ def plan(
         network: A :class:`dectool.sim.Fabric`, a cluster file or the name of a preset; default:
             the ``sites``, or one GPU.
         step_time: Time of a training step on one GPU without communication, in seconds or with a
-            unit, such as "530ms". Default: derived from the GPU and the batch; a given
-            time rescales that.
+            unit, such as "530ms". Default: derived from the GPU and the batch; a given time
+            rescales that. Unlike ``measured``, it does not carry over to another batch.
         measured: A step that was timed on one worker with the same code and GPU, which corrects
             the model and narrows the ranges: "1.21s", or "1.21s@1x4096" for another batch. As in
             "1.21s@1x4096,n=8,model=llama-3.2-1b", it may differ also in its ranks (with
@@ -80,27 +80,33 @@ def plan(
             It times the step, compression and each strategy's arithmetic. Default: the cluster's.
             Without ``network``, "8xh100" also gives the number of GPUs at each site.
         candidates: Strategies, or pairs of a strategy and its topology; in a mapping, the keys name
-            them. Default: those that suit the network, each with its fastest collective, and
-            the shortest rounds that keep the GPUs about 90% busy.
-        inputs: A batch for a module: a tensor, a tuple of arguments or a dict of keyword
-            arguments. Its operators tell the step's time and memory, and when each gradient is
-            ready. Without it, ``step_time`` is required.
+            them. Default: those that suit the network, each with its fastest collective, and the
+            shortest rounds that keep the GPUs about 90% busy. A custom strategy must work on meta
+            tensors, so it cannot branch on values; its :class:`dectool.optim.Traits` give its
+            group.
+        inputs: A batch for a module: a tensor, a tuple of arguments or a dict of keyword arguments.
+            Its operators tell the step's time and memory, and when each gradient is ready. Without
+            it, ``step_time`` is required. A model on the meta device may depend on the values of
+            integer inputs that are on the CPU, such as an attention mask.
         batch: For a name or a configuration, the samples per GPU and pass, or the samples and the
-            tokens of each (for images, the side), as in "2x4096". "max" or "max*4096" selects
-            the most samples that fit without being tight.
+            tokens of each (for images, the side), as in "2x4096". "max" or "max*4096" selects the
+            most samples that fit without being tight. For speech, the second number counts the
+            tokens of a transcript (Whisper) or the audio samples (wav2vec 2.0).
         accumulate: Forward and backward passes per step.
         dtype: The dtype of parameters and gradients; default: a module's own, else float32, as in
             mixed-precision training.
         autocast: Whether float32 parameters compute in mixed precision.
         optimizer: "adamw", "fused-adamw", "adam", "sgd" (with momentum), or a function that
             returns an optimizer of some parameters.
-        shard: The ranks over which FSDP2 shards the model: each "node", "all", or a number that
-            is a multiple of a node's. They form one worker, and strategies run between workers.
-            "optimizer" shards only the optimizer's state, over all ranks (ZeRO-1). Default:
-            none, unless the model needs it; "none" never shards.
+        shard: The ranks over which FSDP2 shards the model: each "node", "all", or a number that is
+            a multiple of a node's. They form one worker, and strategies run between workers.
+            "optimizer" shards only the optimizer's state, over all ranks (ZeRO-1). Default: none,
+            unless the model needs it; "none" never shards. With "all" or "optimizer" there is one
+            worker, so only the baseline is planned.
         checkpointing: Activation checkpointing of each block: "full", or "selective", which keeps
             the results of attention and of every second matrix product. A fraction, such as 0.5 or
-            "1/3", recomputes that share of the blocks in full.
+            "1/3", recomputes that share of the blocks in full. Blocks are the members of the
+            outermost ``ModuleList`` or ``Sequential``.
         master_weights: Whether the optimizer keeps float32 copies of 16-bit parameters.
         tf32: Whether float32 matrix products use TF32; default: as PyTorch's settings say.
         compile: Whether elementwise operators are fused, by ``torch.compile`` or by hand.
@@ -109,7 +115,8 @@ def plan(
             "softmax" or ``True``, a fused or chunked loss makes no float32 copies of the logits.
             With "linear", it includes that layer, and the logits exist only in chunks.
         reduce_dtype: The dtype in which FSDP2 reduces gradients, as in its
-            ``MixedPrecisionPolicy``; default: ``dtype``.
+            ``MixedPrecisionPolicy``; default: ``dtype``. If your policy sets only ``param_dtype``,
+            PyTorch reduces in that type, so pass it here.
         lora: Rank of LoRA adapters on all linear layers of the blocks; the rest is frozen.
         tokens: Tokens to train on, such as "100B"; each prediction then has a duration.
         samples: The same in samples.

@@ -30,7 +30,7 @@ def _list(targets: tuple[str, ...]) -> str:
 
 def fill(app: Any, name: str, source: list[str]) -> None:
     """Put the tables into their page."""
-    if name == "reference/patches":
+    if name == "reference/script_runtime":
         app.env.note_reread()  # the page depends on the code
         for kind, module in (("library", _patches), ("script", _script_patches)):
             source[0] = source[0].replace(f"<!-- {kind} patches -->", table(module))

@@ -67,6 +67,18 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
     belongs to the wrapper, so it survives a new optimizer, and ``optimizer.state_dict()`` holds a
     copy of it.
 
+    A further backward pass inside ``no_sync()``, or through ``module`` only, leaves its gradients
+    local until the next average. If an optimizer steps with them, the replicas drift apart, with a
+    warning. ``torch.autograd.grad`` never communicates.
+
+    Several wrappers may share an optimizer, and a wrapper may have several. The parameters of each
+    optimizer then have their own rounds, so a GAN's critic may step more often than its generator.
+    Optimizers that have a parameter in common share their rounds, and each of their steps counts.
+    If one optimizer is replaced by several, the first to step keeps the strategy's state.
+
+    Layers may be unfrozen or added later. A new wrapper, a copy of this one, or a cast or move of
+    the module restarts the strategy. ``join()`` and PyTorch's ``Join`` allow uneven inputs.
+
     Args:
         module: The model. Rank 0's parameters and buffers are broadcast.
         strategy: A strategy, such as ``AllReduce()`` or ``DiLoCo()``.

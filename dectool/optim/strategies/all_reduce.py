@@ -29,6 +29,11 @@ class AllReduce(Strategy[State]):
     several ranks per node they are reduced within the node first. A compressor applies to each
     bucket, and only between nodes.
 
+    On the CPU cores of a single host, buckets are sent after the backward pass, which they would
+    only slow down. Between hosts, the mean of a CPU gradient may replace the memory of ``.grad``,
+    which stays the same tensor object. A run with error feedback resumes with the bucket size of
+    its checkpoint.
+
     Args:
         algorithm: All-reduce algorithm; see :meth:`dectool.Communicator.allreduce`. "flat" turns
             the hierarchy off. With ``sync="step"``, error feedback and no ``bucket_bytes``, "auto"

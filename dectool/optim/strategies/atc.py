@@ -28,7 +28,10 @@ class ATC(GossipStrategy):
         overlap: Whether ``step()`` only starts the average, and each layer waits for its part in
             the next forward pass. Training gives the same result, but parameters that you read
             directly after ``step()`` are not averaged yet. A forward pass, ``state_dict()`` or
-            ``optimizer.synchronize()`` completes them. Requires ``model=``.
+            ``optimizer.synchronize()`` completes them. Requires ``model=``. Modifying parameters
+            before they are complete raises an error, and a forward pass must not use a module's
+            parameters before it calls that module. ``torch.compile`` breaks its graph at each
+            module with parameters.
 
     References:
         A. H. Sayed, Foundations and Trends in Machine Learning 7(4-5), 2014.

@@ -24,6 +24,12 @@ class AWC(GossipStrategy):
     neighbor and step. With a compressor it sends the difference from the copy that its neighbors
     hold, or on a schedule the compressed model, as :class:`ATC` does.
 
+    Between hosts, sending starts with the forward pass, so modify parameters directly after
+    ``step()``, not between the forward pass and ``step()``. If the first iteration modifies them
+    there, as ``Embedding(max_norm=)`` does, they are sent during ``step()`` instead. If
+    :class:`DistributedOptimizer` has no ``model``, or a compiled one, sending starts with the first
+    gradient.
+
     Args:
         compressor: A low-error compressor, or its name, such as "minmax8" or "cast:bfloat16".
 
