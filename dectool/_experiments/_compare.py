@@ -120,10 +120,10 @@ def compare(
             baseline. For training, each may also be a pair with its topology, a text such as
             ``"diloco:every={h}"`` or ``"awc@ring"``, or a function of swept values.
         problem: A problem, or a function of ``seed``, of the swept number of ranks ``n``, or of
-            both that returns one. Or a function ``train(comm, strategy)``, which returns
-            :meth:`dectool.optim.Record.curves`, or yields a loss or a dict of metrics whenever it
-            has one. Or the path of a script for ``torchrun``. The function may also return a dict
-            by step, a list with one loss per step, or a dict of final metrics.
+            both that returns one. Or the path of a script for ``torchrun``. Or a function
+            ``train(comm, strategy)``, which yields a loss or a dict of metrics whenever it has one.
+            It may instead return :meth:`dectool.optim.Record.curves`, a dict by step, a list with
+            one loss per step, or a dict of final metrics.
         topologies: Topologies, as a list or a mapping; required for a problem. There, each may also
             be a function of ``n`` and optionally ``seed``, such as ``topology.ring``.
         steps: Number of steps per run; a problem needs this or ``duration``. For training, it
