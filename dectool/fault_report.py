@@ -94,7 +94,13 @@ class FaultReport:
         """Return the report on a clock on which every step takes one second.
 
         Replayed with ``compute=sim.Constant(1.0)`` and no network model, ranks are lost and rejoin
-        after the same steps as in the real run.
+        after the same steps as in the real run. With k backward passes per step, let each take 1/k
+        seconds.
+
+        The simulation is then bitwise identical to the real run if a rank died in the middle of a
+        step, batches depend only on the rank and the step, and the strategy is synchronous. It is
+        approximate after the rejoin of a rank that gossips, after a second rejoin, and if the donor
+        was not the lowest member, because another was on the joiner's machine.
 
         Example:
             >>> outage = Outage(2, "was killed by SIGKILL", 31.7, None, 40, None)

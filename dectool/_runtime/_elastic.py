@@ -39,7 +39,8 @@ class Elastic(BaseCluster):
     Args:
         join: Where sites meet: "HOST:PORT" of the first, or "etcd://HOST:PORT/NAME" ("etcds://"
             for TLS). Default: this machine only, or in :func:`init` the launcher's ``MASTER_ADDR``
-            and ``MASTER_PORT``.
+            and ``MASTER_PORT``. The first command on HOST starts the store, and keeps it while any
+            rank runs. A site is on HOST if that is one of its addresses, or its ``address``.
         slots: The ranks that this site starts, such as ``range(8, 16)``; default: all.
         address: Name or address at which others reach this machine, such as its public address;
             default: that of the interface on which it listens.
@@ -59,11 +60,13 @@ class Elastic(BaseCluster):
         store_timeout: Time [s] for which a worker waits for the store when it needs it.
         shutdown_timeout: Time [s] that workers get to save and end, as after SIGTERM.
         max_restarts: Number of times in a row that a worker is restarted without rejoining, or
-            after exceptions that are less than ten minutes apart.
+            after exceptions that are less than ten minutes apart. The delay before a restart
+            doubles from 0.25 s to 30 s.
         queue_bytes: Limit of the messages in flight to each peer, and of those that have arrived
             before they are received; default: a quarter of the machine's memory.
         checkpoint_dir: Where each site keeps a directory for each run.
-        name: The name of that directory; default: one from the program and its arguments.
+        name: The name of that directory; default: one from the program and its arguments. The name
+            of a live run is refused; an unnamed second run instead warns, and keeps no checkpoints.
         checkpoint_every: Time [s] between checkpoints. One is also written when a site stops early.
         resume: Whether a run continues from its checkpoint. With ``True``, another script, number
             of workers or learning rate raises an error, and a finished run is followed by a new

@@ -288,7 +288,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             **objects: Objects with ``state_dict`` and ``load_state_dict``, such as an EMA; tensors,
                 arrays, dicts, lists, deques, sets and dataclasses that are not frozen, which are
                 restored in place; and random generators, which continue as described in
-                :doc:`/reference/failures`.
+                :doc:`/reference/elastic`.
 
         Raises:
             ArgumentTypeError: An object cannot be restored in place, such as a number.

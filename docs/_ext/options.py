@@ -14,7 +14,7 @@ def section(command: Any, name: str) -> str:
     """Return Markdown with what ``--help`` prints for a command."""
     context = command.context_class(command, info_name=name)
     usage = " ".join([name, *command.collect_usage_pieces(context)])
-    lines = [f"## {name}", f"\n```text\n{usage}\n```\n", _escape(command.help), ""]
+    lines = [f"### {name}", f"\n```text\n{usage}\n```\n", _escape(command.help), ""]
     lines += ["| option | meaning |", "|---|---|"]
     for option, text in filter(None, (one.get_help_record(context) for one in command.params)):
         option = option.replace("|", r"\|")
@@ -36,7 +36,7 @@ def sections() -> str:
 
 def fill(app: Any, name: str, source: list[str]) -> None:
     """Put the tables into their page."""
-    if name == "reference/options":
+    if name == "cli":
         app.env.note_reread()  # the page depends on the code
         source[0] = source[0].replace("<!-- command options -->", sections())
 

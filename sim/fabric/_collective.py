@@ -43,6 +43,14 @@ class CollectiveTimes:
 
     ``dectool calibrate`` writes these; see :doc:`/simulator`.
 
+    A measured collective starts when its last rank calls it, and takes the measured time,
+    interpolated by size. Collectives of the same ranks run one after another, and share the NICs
+    with other traffic meanwhile. Their results are bitwise identical to those on any other network.
+
+    A collective that spans several sites, or that is called with another ``algorithm`` than the
+    default, is simulated as messages instead. Replacing a fabric's ``nic`` or ``intra_node`` drops
+    the collectives that were measured on that link.
+
     Args:
         operation: "allreduce", "allgather", "reduce_scatter" or "alltoall".
         times: Time by size, as for :class:`Link`. The size is that of the larger of a rank's input

@@ -81,6 +81,11 @@ class Fabric(NetworkModel):
     one value for all nodes or a list with one per node. A bandwidth stands for a :class:`Link`
     without latency.
 
+    ``theory.seconds_per_round`` and ``theory.cost_to_accuracy`` simulate the sharing of links.
+    ``link_seconds`` assumes an idle fabric, and ``bucket_bytes="auto"`` that every rank sends to
+    the opposite half of the cluster. A crash frees the bandwidth of the rank's outgoing messages; a
+    message that is lost for another reason still occupies its route.
+
     Args:
         nodes: Number of nodes; default: as the lists or ``sites`` imply, else 1.
         ranks_per_node: Ranks on each node.

@@ -25,6 +25,14 @@ from dectool.sim.faults._fault import (
 class MessageLoss(Fault):
     """Each message is lost with a probability, independently of all others.
 
+    A lost message keeps its position in the order of messages. The waiting rank learns of the loss
+    ``detection`` seconds after the message would have arrived (see :func:`dectool.run`).
+
+    Collectives are exempt from this fault and from :class:`LinkDown`, as over a transport that
+    retransmits in no time, and so are the grants and releases of mutexes. Opening a window
+    retransmits its messages, but needs all neighbors alive. Push-sum mass that is lost is
+    subtracted from the total whose conservation is checked.
+
     Args:
         probability: Probability of a loss, from 0 to 1.
         source: Sending rank; default: all ranks.

@@ -91,6 +91,16 @@ class Crash(Fault):
     called again, with ``comm.restarts`` incremented. A program that has already returned keeps its
     return value and is not called again.
 
+    The other ranks learn of the crash ``detection`` seconds later (see :func:`dectool.run`).
+    ``comm.gone`` then lists the rank, and a mutex that it held is released. In a run with faults, a
+    rank that has not joined yet or whose program has returned is unavailable in the same way.
+
+    Messages that arrive before the restart are lost; ``send`` and ``recv`` are matched from the
+    first one after it. In neighbor averages and ``pair_gossip``, the rank joins at the first call
+    that no rank has started. If a loop contains several operations, iterate over ``comm.steps``;
+    until it enters that loop, a restarted rank is alone in collectives. It reconnects to a window
+    by opening it again, which a push-sum window does not support.
+
     Args:
         rank: The rank.
         at: Time of the crash, in seconds or :class:`Steps`.

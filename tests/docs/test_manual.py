@@ -19,8 +19,8 @@ def sources():
 def test_every_environment_variable_is_listed():
     name = r"((?:DECTOOL|BLUEFOG|BAGUA)_[A-Z_]*[A-Z])"
     used = {found for file in sources() for found in re.findall(f'"{name}"', read(file))}
-    listed = set(re.findall(f"`{name}`", read("docs/reference/environment.md")))
-    assert listed == used, "add or remove a row in docs/reference/environment.md"
+    listed = set(re.findall(f"`{name}`", read("docs/cli.md")))
+    assert listed == used, "add or remove a row in docs/cli.md"
 
 
 def test_the_sidebar_has_every_page_once():
