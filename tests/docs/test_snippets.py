@@ -53,7 +53,7 @@ def marked(page: Path) -> Any:
     marks = [pytest.mark.manual] if has_picture(page) else []
     if any(mpi.search(s.code) for s in SNIPPETS[page] if not s.not_run):
         marks.append(pytest.mark.processes)
-    if page.name in ("quickstart.md", "scripts.md"):  # they run scripts, as README.md does
+    if page.name == "scripts.md":  # it runs scripts, as quickstart.md does
         marks.append(pytest.mark.rotating)
     return pytest.param(page, id=page.relative_to(ROOT).as_posix(), marks=marks)
 
