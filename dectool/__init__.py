@@ -28,7 +28,7 @@ from dectool.integrations.script import run_script
 from dectool.planning._planner import plan
 from dectool.planning.calibration._calibrate import calibrate
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "Cluster",

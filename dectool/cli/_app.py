@@ -10,7 +10,7 @@ import typer
 import dectool
 from dectool.cli import _errors, _options as options, _script
 from dectool.cli.calibrate import calibrate
-from dectool.cli.compare import compare, share_imports
+from dectool.cli.compare import _share_imports, compare
 from dectool.cli.data import data
 from dectool.cli.doctor import doctor
 from dectool.cli.plan import plan
@@ -43,7 +43,7 @@ for _command, _summary in _COMMANDS.items():
     _reporting = _errors.report_errors(_command)
     # In this order, the runs of a study do not inherit the command's handling of warnings.
     app.command(short_help=_summary)(
-        share_imports(_reporting) if _command is compare else _reporting
+        _share_imports(_reporting) if _command is compare else _reporting
     )
 
 

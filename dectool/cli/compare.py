@@ -288,7 +288,7 @@ def compare(
         raise typer.Exit(FAILED)
 
 
-def share_imports(command: Callable[..., None]) -> Callable[..., None]:
+def _share_imports(command: Callable[..., None]) -> Callable[..., None]:
     """Wrap the command so that its fork servers inherit PyTorch instead of importing it again."""
 
     @functools.wraps(command)

@@ -14,7 +14,7 @@ from tests.released.surface import arguments, surface
 pytestmark = pytest.mark.guarantee
 
 RELEASED = Path(__file__).with_name("surface.txt").read_text().splitlines()
-"""The public surface of commits 3d4aa6b, 84492e4, 9b0b9dd and 97f494b; see ``surface.py``."""
+"""The public surface of every release; see ``surface.py``."""
 
 
 def lost(then: str, now: str, *, named: bool = False) -> str:
@@ -75,7 +75,7 @@ def test_released_names_and_arguments_are_there(module: str) -> None:
 
 def test_released_flags_are_there() -> None:
     flags = {line for line in RELEASED if re.match(r"dectool\.cli:\w+ ", line)}
-    assert len(flags) == 186
+    assert len(flags) == 234
     assert not flags - surface().keys()
 
 
