@@ -167,7 +167,9 @@ def compare(
     equal: Annotated[
         str | None,
         make_option(
-            "time|steps", "With --steps, what all strategies get the same of. Default: time."
+            "time|steps",
+            "With --steps, what all strategies get the same of. Default: time with --seeds or "
+            "--target, and otherwise steps.",
         ),
     ] = None,
     shard: _recipe.Shard = None,
