@@ -58,8 +58,8 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
     loader when it resumes within one. The ranks' states are saved only to local paths, and not with
     ``ZeroRedundancyOptimizer``; without them, all ranks resume from ``NAME.ckpt``.
 
-    Loggers get ``time`` [s, virtual in a
-    simulation], ``bytes_sent`` and ``consensus_distance`` at each validation and at the end.
+    Loggers get ``time`` [s, virtual in a simulation], ``bytes_sent`` and ``consensus_distance`` at
+    each validation and at the end.
 
     Start the script with ``dectool run``, ``torchrun``, ``mpiexec`` or ``srun``: Lightning must not
     start the processes itself.

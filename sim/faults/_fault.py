@@ -18,7 +18,7 @@ class Steps:
     Steps are those of :func:`dectool.solve`, of distributed optimizers, or of a script's optimizer;
     in other programs, the iterations of :meth:`Communicator.steps`. :class:`Crash` and
     :class:`SlowPeriod` count the steps of their rank. Everything else, including a restart, happens
-    when the first rank has completed that many.
+    when the first rank has completed that many. The steps of several distributed optimizers add up.
 
     Args:
         count: The number of steps, at least 1.

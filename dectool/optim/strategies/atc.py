@@ -21,7 +21,8 @@ class ATC(GossipStrategy):
     With SGD this is :class:`dectool.algorithms.ATC`. Each rank sends one model per neighbor and
     step, after the step. With a compressor it sends the difference from the copy that its neighbors
     hold, which is :class:`CHOCO` with γ = 1. On a schedule, where neighbors hold no copy, it sends
-    the compressed model and keeps the error: :math:`x_i + \sum_j W_{ij} (C(x_j) - C(x_i))`.
+    the compressed model and keeps the error: :math:`x_i + \sum_j W_{ij} (C(x_j) - C(x_i))`. The
+    mean model is then exact, but the replicas agree only to the precision of the compressor.
 
     Args:
         compressor: A low-error compressor, or its name, such as "minmax8" or "cast:bfloat16".

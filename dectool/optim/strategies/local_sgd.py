@@ -29,7 +29,8 @@ class LocalSGD(Periodic[RoundState]):
     Args:
         every: Local steps H per round.
         compressor: A compressor of fixed size, or its name. Ranks then average the changes of their
-            models in the round, with error feedback, and compress only between nodes.
+            models in the round, with error feedback, and compress only between nodes. A coarse
+            compressor also perturbs weights that had no gradient.
 
     References:
         S. U. Stich, Local SGD converges fast and communicates little, ICLR 2019.
