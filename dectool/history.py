@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, final
@@ -208,13 +209,21 @@ class History(ColumnTable):
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Save the history to a ``.npz`` file (arrays and JSON metadata; no pickle).
 
-        The write is atomic: the data goes to a temporary file, which is then renamed.
+        The write is atomic: the data goes to a temporary file, which is then renamed. For a CSV
+        file of the records, use ``history.to_pandas().to_csv(path)``.
 
         Raises:
             ArgumentTypeError: The state holds an object that only pickle could store.
         """
         from dectool.algorithms._states import encode
 
+        if Path(path).suffix.lower() == ".csv":
+            warnings.warn(
+                f"History.save writes a .npz archive, also to {os.fspath(path)!r}; for a CSV file, "
+                "use history.to_pandas().to_csv(path)",
+                RuntimeWarning,
+                stacklevel=2,
+            )
         arrays = {f"records/{name}": column for name, column in self.records.items()}
         nested = {}
         for name, value in self.state.items():

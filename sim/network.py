@@ -398,8 +398,9 @@ def _parameter(name: str, value: Any, *, zero: bool) -> Parameter:
     try:
         array = np.asarray(value, dtype=np.float64)
     except (TypeError, ValueError):
+        unit = "seconds" if zero else "bytes per second"
         raise ArgumentTypeError(
-            f"{name}={value!r} must be a number, or an array of numbers of shape (n, n)"
+            f"{name}={value!r} must be a number of {unit}, or an array of them of shape (n, n)"
         ) from None
     if array.ndim not in (0, 2):
         raise ArgumentError(

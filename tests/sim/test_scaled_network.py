@@ -60,7 +60,7 @@ def test_factors_that_are_none(factor):
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda: sim.AlphaBeta(latency="soon"), r"latency='soon' must be a number, or an array"),
+        (lambda: sim.AlphaBeta(latency="soon"), r"latency='soon' must be a number of seconds, or"),
         (lambda: sim.AlphaBeta(bandwidth=[[1.0], [1.0, 2.0]]), r"bandwidth=.* must be a number"),
         (lambda: sim.LogGP(L="1"), r"LogGP: L='1' must be a number"),
         (lambda: sim.Codec(compress=None), r"Codec: compress=None must be a number"),

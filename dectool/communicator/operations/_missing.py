@@ -46,7 +46,10 @@ class Missing:
         )
         kind = PeerLostError if self.peer else MessageLostError
         if "neighbor" in operation or operation == "pair_gossip":
-            return kind(f"{text}pass missing='self' or 'renormalize', or catch {kind.__name__}")
+            return kind(
+                f"{text}pass missing='self' or 'renormalize', which apply only without a "
+                f"compressor, or catch {kind.__name__}"
+            )
         if operation.startswith(("allreduce", "barrier", "broadcast")):
             return kind(f"{text}pass missing='self' to continue among the survivors")
         return kind(f"{text}catch {kind.__name__} and continue without it")
