@@ -50,6 +50,9 @@ def commit(
 ) -> None:
     """Save every rank's content as the directory's next generation; collective.
 
+    It stages the files, switches the manifest and cleans up; all ranks finish each phase before any
+    starts the next. A generation is the running number of a save in the directory.
+
     Args:
         group: The ranks that save.
         directory: This rank's checkpoint directory.
@@ -65,22 +68,30 @@ def commit(
         proposal = f"pending-{secrets.token_hex(8)}"
         return (old.generation, old.staging, proposal) if old else (0, "", proposal)
 
-    generations, in_use, proposals = zip(*group.run(survey).values(), strict=True)
-    # Generators belong to a rank, and which there are depends on its device.
+    generations, staging_in_use, proposals = zip(*group.run(survey).values(), strict=True)
+    # Candidates for being stored once. RNG states are not: they belong to a rank, and which there
+    # are depends on its device. A single rank has only its frozen weights to set apart.
     names = (
         [n for n in flat.tensors if not n.startswith("rng.")] if len(group.ranks) > 1 else frozen
     )
-    equal = _find_equal(group, {name: flat.tensors[name] for name in names})
+    equal_digests = _find_equal(group, {name: flat.tensors[name] for name in names})
     # The lowest rank decides what is frozen, so that all name the same file.
-    shared = {name: equal.pop(name) for name in group.broadcast([*frozen]) if name in equal}
-    left_out = shared.keys() | (equal if group.comm.rank else ())
+    frozen_digests = {
+        name: equal_digests.pop(name)
+        for name in group.broadcast([*frozen])
+        if name in equal_digests
+    }
+    # The lowest rank's file keeps the other equal tensors, for all ranks.
+    left_out = frozen_digests.keys() | (equal_digests if group.comm.rank else ())
     own_tensors = {name: tensor for name, tensor in flat.tensors.items() if name not in left_out}
     files = _CommitFiles(directory, proposals[0], group.rank)
     try:
-        checksums = group.run(lambda: files.stage(Flat(flat.structure, own_tensors), in_use))
-        if shared:
-            content = Flat(None, {name: flat.tensors[name] for name in shared})
-            group.run(lambda: files.stage_frozen(frozen_file(shared), content))
+        checksums = group.run(
+            lambda: files.stage(Flat(flat.structure, own_tensors), staging_in_use)
+        )
+        if frozen_digests:
+            content = Flat(None, {name: flat.tensors[name] for name in frozen_digests})
+            group.run(lambda: files.stage_frozen(frozen_file(frozen_digests), content))
     except OSError as error:
         # No rank commits after a disk error. After a lost connection some may, with these files.
         if not isinstance(error, (DectoolError, ConnectionError, TimeoutError)):
@@ -92,8 +103,8 @@ def commit(
         generation=max(generations) + 1,
         staging=files.staging.name,
         files={rank_file(rank): file_hash for rank, file_hash in checksums.items()},
-        frozen=frozen_file(shared) if shared else None,
-        shared=list(equal),
+        frozen=frozen_file(frozen_digests) if frozen_digests else None,
+        shared=list(equal_digests),
     )
     group.run(lambda: files.switch(manifest))
     try:
@@ -110,7 +121,11 @@ def commit(
 
 
 def _find_equal(group: LiveRanks, tensors: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
-    """Return the digests of the tensors that all ranks have, with the same name and values."""
+    """Return the digests of the tensors that all ranks have, with the same name and values.
+
+    It is collective. The candidates are the lowest rank's names. A rank that lacks one contributes
+    zeros, which match no digest.
+    """
     names: list[str] = group.broadcast(sorted(tensors))
     if not names:
         return {}
@@ -132,11 +147,16 @@ class _CommitFiles:
         self._own = self.staging / rank_file(rank)
 
     def stage(self, flat: Flat, in_use: Collection[str]) -> str:
-        """Write this rank's file, after freeing the space of abandoned saves; return its hash."""
+        """Write this rank's file, after freeing the space of abandoned saves; return its hash.
+
+        The file goes to the staging directory of this save. ``in_use`` names the staging
+        directories that current manifests refer to, which must not be deleted yet.
+        """
         self.staging.mkdir(parents=True, exist_ok=True)
         self._remove_staging(keep=in_use)
         with written_whole(self._own) as temporary:
             _storage.write(temporary, flat)
+        # Each level may be new, and its entry must survive a power failure.
         for directory in (self.staging, self._directory, self._directory.parent):
             sync_directory(directory)
         return checksum(self._own)
@@ -148,7 +168,7 @@ class _CommitFiles:
                 _storage.write(temporary, flat)
 
     def switch(self, manifest: Manifest) -> None:
-        """Replace the manifest."""
+        """Commit the save by replacing the manifest; one rank per directory does so."""
         if self._leads():
             text = json.dumps(dataclasses.asdict(manifest), indent=1) + "\n"
             with self._publish(MANIFEST) as temporary:
@@ -176,7 +196,11 @@ class _CommitFiles:
 
     @contextmanager
     def _publish(self, name: str) -> Iterator[Path]:
-        """Write a file atomically by way of the staging directory, where a kill leaves debris."""
+        """Yield a temporary path, whose file then atomically becomes ``name`` in the checkpoint.
+
+        The file is written in the staging directory, so that the next save removes what a killed
+        process leaves behind.
+        """
         draft = self._own.with_suffix(".draft")
         with written_whole(draft) as temporary:
             yield temporary

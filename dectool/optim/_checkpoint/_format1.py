@@ -66,6 +66,7 @@ def same_strategy(saved: str, current: str) -> bool:
 
 def _parse(text: str) -> ast.expr:
     """Parse a ``repr``, with a placeholder for each ``<object at 0x...>``."""
+    # Repeat from the inside out, since they nest, as in "<function <lambda> at 0x1>".
     replaced = 1
     while replaced:
         text, replaced = re.subn(r"<[^<>]*>", "_", text)

@@ -12,11 +12,15 @@ from dectool.optim._engine._registry import get_registry
 
 
 def capture_rng(comm: Communicator, device: torch.device) -> dict[str, Any]:
-    """Return the states of a rank's generators."""
+    """Return the states of a rank's random generators, for a checkpoint.
+
+    These are the global ones of PyTorch, NumPy and Python, those of ``comm.rng`` by purpose, those
+    that the user has registered, and that of ``device`` if it is an accelerator.
+    """
     state = _rng.get_state()
-    numpy = state["numpy"]["state"]
-    if "key" in numpy:  # older versions of safetensors lack uint32
-        numpy["key"] = numpy["key"].tolist()
+    numpy_state = state["numpy"]["state"]
+    if "key" in numpy_state:  # older versions of safetensors lack uint32
+        numpy_state["key"] = numpy_state["key"].tolist()
     generators = comm._clock._generators
     state["comm"] = {
         purpose: generator.bit_generator.state for purpose, generator in generators.items()
@@ -28,7 +32,8 @@ def capture_rng(comm: Communicator, device: torch.device) -> dict[str, Any]:
 
 
 def restore_rng(comm: Communicator, device: torch.device, state: dict[str, Any]) -> None:
-    """Restore the generators that were saved."""
+    """Restore a result of :func:`capture_rng`, except for the generators that were registered."""
+    # Format 1 has only PyTorch's generator, so the others keep their present state.
     _rng.set_state({**_rng.get_state(), **state})
     for purpose, saved in state["comm"].items():
         comm.rng(purpose).bit_generator.state = saved

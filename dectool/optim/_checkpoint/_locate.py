@@ -43,8 +43,10 @@ def find_checkpoint(group: LiveRanks, directory: Path) -> tuple[Path, Manifest]:
         return [own.generation, own.step] if own else []
 
     versions = group.run(read)
+    # Lists compare by generation, then by step; the empty one of a rank without a manifest loses.
     holder = max(versions, key=versions.__getitem__)
     if not versions[holder]:
+        # No rank has a manifest here. An elastic run keeps them in one subdirectory per step.
         steps = gather_steps(group, RunDirectory(directory))
         if (name := _of_run.choose_step(steps, group.ranks)) is not None:
             return directory / name, steps[name]
@@ -70,9 +72,10 @@ def gather_steps(group: LiveRanks, directory: RunDirectory) -> dict[str, Manifes
 def locate(
     group: LiveRanks, directory: Path, manifest: Manifest, names: Collection[str]
 ) -> Iterator[dict[str, Path]]:
-    """Yield the paths of verified files; collective.
+    """Yield the paths of this rank's files ``names``, with verified checksums; collective.
 
-    A file that only another rank's directory has is copied to a temporary directory.
+    Ranks need not share a file system. A file that only another rank's directory has is sent from
+    there to a temporary directory, which is deleted when the block ends.
 
     Raises:
         LostFileError: No rank has an intact copy of a file.
@@ -80,6 +83,7 @@ def locate(
     paths: dict[str, Path] = {}
 
     def lacking(wanted: Collection[str]) -> list[str]:
+        """Add the wanted files that are intact here to ``paths``; return the names of the rest."""
         for name in set(wanted) - paths.keys():
             if path := manifest.find(directory, name):
                 paths[name] = path
@@ -90,12 +94,13 @@ def locate(
     if not requested:
         yield paths
         return
+    # Every rank looks for all the files that any rank lacks, to find a sender for each.
     absent = group.run(lambda: lacking(requested))
     group = LiveRanks(group.comm._dup("files"), group.ranks)  # apart from the program's messages
     with tempfile.TemporaryDirectory(prefix="dectool-") as scratch:
         for name in requested:
             holders = [
-                i for i, wanted_names in enumerate(absent.values()) if name not in wanted_names
+                i for i, missing_names in enumerate(absent.values()) if name not in missing_names
             ]
             if not holders:
                 error = LostFileError(

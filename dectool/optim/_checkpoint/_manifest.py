@@ -68,7 +68,11 @@ class Manifest:
 
     @property
     def saved_ranks(self) -> list[int]:
-        """The ranks that have a file and its base, as the other shards of their worker do."""
+        """The ranks whose state can be loaded from the listed files.
+
+        A rank needs its own file and its base, the file with the tensors that its own omits. Under
+        FSDP, that must hold for all ranks of its worker, or the model would lack a shard.
+        """
         names = {name for name in self.files if self.bases.get(name, name) in self.files}
         shards = {name: ShardPosition(*self.shards[name]) for name in names if name in self.shards}
         counts = Counter(shard.worker for shard in shards.values())
@@ -86,8 +90,10 @@ class Manifest:
 
     def find(self, directory: Path, name: str) -> Path | None:
         """Return the path of one of the checkpoint's files, if it is there and intact."""
+        # The name of the file of frozen weights is its digest, so it needs no checksum.
         if name == self.frozen:
             return directory / name if is_intact_frozen(directory / name) else None
+        # An interrupted save may have left the file in staging. Format 1 has no checksums (None).
         for path in (directory / self.staging / name, directory / name):
             if path.is_file() and (self.files[name] is None or self.files[name] == checksum(path)):
                 return path
@@ -103,6 +109,7 @@ def read_manifest(directory: Path) -> Manifest | None:
     try:
         content = json.loads((directory / MANIFEST).read_text(encoding="utf-8"))
         if content["format"] == 1:
+            # Format 1 lists no files: every rank has one, without a checksum.
             files = dict.fromkeys(map(rank_file, range(content["ranks"])))
             content |= {"generation": 0, "staging": "", "files": files, "frozen": None}
         if content["format"] <= FORMAT:

@@ -61,7 +61,11 @@ class Part(NamedTuple):
 
 
 def write_part(directory: Path, flat: Flat, part: Part, *, may_share: bool) -> Part:
-    """Write a rank's file, and return its part for :func:`publish_part`.
+    """Write a rank's file of an elastic run's checkpoint, without communication.
+
+    Return ``part``, the file's description, completed for :func:`publish_part`. With ``may_share``,
+    the file omits the tensors that are equal in the *base*, the file of the first rank to write
+    here.
 
     Args:
         directory: That of the checkpoint.
@@ -76,11 +80,13 @@ def write_part(directory: Path, flat: Flat, part: Part, *, may_share: bool) -> P
         digests = {
             name: _storage.digest(name, x, copy=False).hex() for name, x in flat.tensors.items()
         }
-        base, in_base = _find_base(directory, part, digests)
-        own = {name: x for name, x in flat.tensors.items() if in_base.get(name) != digests[name]}
-        # A file that saves little is better off without another that it depends on.
-        if 2 * _count_bytes(own) < _count_bytes(flat.tensors):
-            flat = Flat(flat.structure, own)
+        base, base_digests = _find_base(directory, part, digests)
+        differing = {
+            name: x for name, x in flat.tensors.items() if base_digests.get(name) != digests[name]
+        }
+        # Depending on another file is a risk, which is taken only if it halves the size.
+        if 2 * _count_bytes(differing) < _count_bytes(flat.tensors):
+            flat = Flat(flat.structure, differing)
         else:
             base = None
     with written_whole(path) as draft:
@@ -95,7 +101,12 @@ def _count_bytes(tensors: Mapping[str, Any]) -> int:
 def _find_base(
     directory: Path, part: Part, digests: Mapping[str, str]
 ) -> tuple[str | None, Mapping[str, str]]:
-    """Return the base file of a rank and the digests of its tensors; or become the base."""
+    """Return the name of the file whose tensors this rank may omit, and their digests.
+
+    The first rank to get here becomes that base, by creating a claim file exclusively; under FSDP
+    there is one per shard. The result is ``(None, {})`` for the base itself, and while the claim is
+    still being written. The rank then stores all its tensors.
+    """
     claim = directory / _PARTS / f"base-{part.shard.number if part.shard else 0}"
     with suppress(FileExistsError), claim.open("x", encoding="utf-8") as file:
         json.dump({"file": rank_file(part.rank), "digests": digests}, file)
@@ -106,11 +117,16 @@ def _find_base(
 
 
 def publish_part(directory: Path, part: Part) -> Manifest:
-    """Add a rank's file to the manifest of a checkpoint, and return that."""
+    """Add a rank's file to the manifest of a checkpoint, and return that manifest.
+
+    Ranks do this without communication or locks: each stores its ``part``, the description of its
+    file, and rebuilds the manifest from all the parts that it sees.
+    """
     write_json(directory / _PARTS / f"{part.rank}.json", part._asdict())
     sync_directory(directory)  # the file must outlive an outage before the manifest does
     published: list[Part] = []
-    # Another rank may replace the manifest by one that lacks the latest parts.
+    # Ranks overwrite each other's manifest, so this write may drop a part that has appeared
+    # meanwhile. Repeat until the parts are unchanged after a write.
     while (parts := _read_parts(directory)) != published:
         published = parts
         write_json(directory / MANIFEST, dataclasses.asdict(_build_manifest(parts)))
@@ -125,6 +141,7 @@ def _read_parts(directory: Path) -> list[Part]:
 
 
 def _build_manifest(parts: Sequence[Part]) -> Manifest:
+    """Return the manifest that lists the files of some ranks, from their descriptions."""
     return merge_manifests(
         [
             Manifest(
@@ -153,6 +170,7 @@ def merge_manifests(manifests: Sequence[Manifest]) -> Manifest:
         bases={name: value for other in manifests for name, value in other.bases.items()},
         shards={name: value for other in manifests for name, value in other.shards.items()},
     )
+    # If any rank saved because it stopped or exited, that outranks a periodic save.
     reasons = [other.run["reason"] for other in manifests if other.run["reason"] != "interval"]
     run = {
         "reason": reasons[0] if reasons else "interval",
@@ -178,7 +196,7 @@ def merge_steps(listings: Iterable[Mapping[str, Mapping[str, Any]]]) -> dict[str
 
 
 def choose_step(steps: Mapping[str, Manifest], ranks: Collection[int]) -> str | None:
-    """Return the checkpoint from which some ranks continue; ``None`` if none has a model.
+    """Return the name of the checkpoint to resume ``ranks`` from; ``None`` if none has a model.
 
     That is the newest, unless an outage has interrupted it and the one before has the state of
     every rank. Then the run continues exactly, and loses no more than one interval.
@@ -188,6 +206,8 @@ def choose_step(steps: Mapping[str, Manifest], ranks: Collection[int]) -> str | 
     for name in usable:
         manifest = steps[name]
         is_complete = {*manifest.run["members"]} <= {*manifest.saved_ranks}
+        # Pass over interrupted periodic saves. The first other checkpoint decides: it is used if it
+        # has all ranks. If not, it allows no exact resume either, so the newest is used.
         if is_complete or manifest.run["reason"] != "interval":
             has_everyone = {*ranks} <= {*manifest.saved_ranks}
             return name if has_everyone else usable[0]
@@ -195,15 +215,21 @@ def choose_step(steps: Mapping[str, Manifest], ranks: Collection[int]) -> str | 
 
 
 def prune(directory: RunDirectory, ranks: Collection[int]) -> None:
-    """Delete the checkpoints that two newer ones replace; ``ranks`` are those of the site."""
+    """Delete a site's old checkpoints; ``ranks`` are those that write to its directory.
+
+    It keeps the two newest that all these ranks have completed, and everything from the second
+    newest with a manifest, or from the newest usable one, onward. Other ranks may be writing those.
+    """
 
     def is_complete(saved: SavedStep) -> bool:
+        """Return whether the manifest has the files of the site's members, and their bases."""
         if (manifest := read_manifest(saved.path)) is None or not manifest.run:
             return False
         expected = {rank_file(rank) for rank in manifest.run["members"] if rank in ranks}
         bases = {*manifest.bases.values()}
         return bool(expected) and expected | bases <= manifest.files.keys()
 
+    # All of these lists have the newest first.
     steps = directory.list_steps()
     complete = [saved for saved in steps if is_complete(saved)]
     begun = [saved for saved in steps if saved.manifest is not None][:_KEPT]

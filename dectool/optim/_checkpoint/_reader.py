@@ -58,17 +58,18 @@ class CheckpointReader:
         return [rank for rank in self._group.ranks if rank not in saved_ranks]
 
     def read(self, *, averages: bool = True) -> dict[str, Any]:
-        """Return this rank's state.
+        """Return this rank's state; collective.
 
-        A newcomer gets the lowest rank's strategy state, which the optimizer reshards, no RNG
-        state, and the rest from one of the saved ranks. With ``averages``, the weights of a model
-        without shards are the mean of the saved ones.
+        A newcomer, a rank without a file of its own, gets the lowest rank's strategy state, which
+        the optimizer reshards, no RNG state, and the rest from one of the saved ranks. With
+        ``averages``, its weights are the mean of the saved ones, unless FSDP shards the model.
         """
         group = self._group
         manifest = self._manifest
         sources = self._list_sources()
         is_new = group.rank in self.newcomers
         index = group.rank if self._shard is None else self._shard.worker
+        # Newcomers take the saved ranks in turn; under FSDP, all shards come from one worker.
         source = sources[index % len(sources)] if is_new else group.rank
         averages = averages and bool(self.newcomers) and self._shard is None
         # The ranks divide the saved models among them to compute the mean.
@@ -78,6 +79,7 @@ class CheckpointReader:
         tree: dict[str, Any] = {}
 
         def read_own() -> int | None:
+            """Fill ``tree``; return the ``step=`` that the user has saved, if it is an integer."""
             tree.update(self._tree(source, mean if is_new else {}))
             if is_new:
                 _adopt(tree, tree if source == sources[0] else self._tree(sources[0], {}))
@@ -87,6 +89,7 @@ class CheckpointReader:
         with locate(group, self._directory, manifest, [*filter(None, names)]) as self._paths:
             mean = self._mean_weights(source, ranks_to_sum, len(sources)) if averages else {}
             steps = group.run(read_own)
+        # Without checksums, unequal values of the user's step= are the only sign of a mixed save.
         if manifest.format == 1 and len(set(steps.values())) > 1:
             warnings.warn(
                 f"{self._directory} may mix two saves: its ranks stored different values of step= "
@@ -98,7 +101,9 @@ class CheckpointReader:
         return tree
 
     def _list_sources(self) -> list[int]:
-        """Return the saved ranks whose state fits this one.
+        """Return the saved ranks whose state this rank can load.
+
+        Under FSDP these are the ranks that held the same shard; otherwise all saved ranks.
 
         Raises:
             UnsupportedOperation: The model is sharded in another way than it was.
@@ -113,6 +118,8 @@ class CheckpointReader:
         if self._shard is not None and shards and shards[0].total == self._shard.total:
             pairs = zip(ranks, shards, strict=True)
             return [rank for rank, shard in pairs if shard.number == self._shard.number]
+        # A checkpoint without shard positions fits a sharded model only if each rank has its own
+        # file.
         if shards or self.newcomers:
             per_worker = f", {shards[0].total} to a worker" if shards else ""
             raise UnsupportedOperation(
@@ -122,26 +129,42 @@ class CheckpointReader:
         return ranks
 
     def _read_tensors(self, rank: int, *, with_shared: bool = True) -> Flat:
-        """Return the content of a rank's file, with what it leaves to its base."""
+        """Return the content of a rank's file, completed by the tensors that another file stores.
+
+        Tensors that several ranks have in common are stored once, in a base file. Without
+        ``with_shared``, those that the manifest lists as equal on all ranks are not read.
+        """
         structure, tensors = _storage.read(self._paths[rank_file(rank)])
         base = self._manifest.find_base(rank)
         if base not in (None, rank_file(rank)) and (with_shared or not self._manifest.shared):
+            # Elastic runs list no names. Then all of the base is read, and the rank's own tensors
+            # win.
             names = self._manifest.shared or None
             tensors = _storage.read(self._paths[str(base)], names).tensors | tensors
         return Flat(structure, tensors)
 
     def _tree(self, rank: int, replaced: Mapping[str, torch.Tensor]) -> dict[str, Any]:
-        """Return the state that a rank has saved, with the ``replaced`` tensors for its own."""
+        """Return the nested state that a rank has saved, including the frozen weights.
+
+        The tensors in ``replaced`` take the place of the saved ones of the same names.
+        """
         frozen = self._manifest.frozen
-        common = _storage.read(self._paths[frozen]).tensors if frozen else {}
+        frozen_tensors = _storage.read(self._paths[frozen]).tensors if frozen else {}
         structure, tensors = self._read_tensors(rank)
-        tree: dict[str, Any] = _storage.unflatten(structure, {**common, **tensors, **replaced})
+        tree: dict[str, Any] = _storage.unflatten(
+            structure, {**frozen_tensors, **tensors, **replaced}
+        )
         if self._manifest.format == 1 and self._migrate is not None:
             return self._migrate(tree, rank)
         return tree
 
     def _mean_weights(self, like: int, terms: Sequence[int], count: int) -> dict[str, torch.Tensor]:
-        """Return the mean of ``count`` saved models, of which this rank reads ``terms``."""
+        """Return the mean of the floating-point weights of ``count`` saved models; collective.
+
+        This rank sums the files of the saved ranks ``terms`` in float64, and an all-reduce adds the
+        sums. Weights that were equal on all ranks need no mean, and are left out. ``like`` is a
+        saved rank whose file provides the shapes if ``terms`` is empty.
+        """
         sums: dict[str, torch.Tensor] = {}
         dtypes: dict[str, torch.dtype] = {}
         shared = set(self._manifest.shared)
@@ -162,7 +185,11 @@ class CheckpointReader:
 
 
 def _adopt(tree: dict[str, Any], lowest: dict[str, Any]) -> None:
-    """Adapt another rank's state for a rank that did not save."""
+    """Adapt another rank's state ``tree`` in place, for a rank that has no file of its own.
+
+    Each optimizer gets the strategy's entry from ``lowest``, the state of the lowest saved rank, so
+    that all such ranks reshard the same one.
+    """
     tree["rng"] = None  # two ranks would draw the same numbers
     tree["optimizer"][KEY] = lowest["optimizer"][KEY]
     for name, part in tree["optimizers"].items():

@@ -58,25 +58,30 @@ def capture(
     for module in (*(member._model for member in optimizers), *others.values()):
         if isinstance(module, torch.nn.Module):
             parameters += module.parameters()
+    # A state_dict holds detached tensors, so frozen weights are recognized by their memory.
     frozen = {address(local(parameter)) for parameter in parameters if not parameter.requires_grad}
     return flat, [name for name, tensor in flat.tensors.items() if address(tensor) in frozen]
 
 
 def _capture_optimizer(optimizer: DistributedOptimizer, kept: Collection[Any] | None) -> _Tree:
-    """Return an optimizer's part; of the frozen weights, only the ``kept`` if they are given."""
+    """Return the state of one distributed optimizer and of its model, for a checkpoint.
+
+    With ``kept=None`` it has all weights. Otherwise the frozen weights that are not in ``kept`` are
+    left out, and their names are listed under "omitted". Under FSDP it has the local shards.
+    """
     _check_not_averaged(optimizer, "save")
     parameters = {str(i): parameter for i, parameter in enumerate(parameters_of(optimizer))}
-    # Those that are in the model's state_dict are stored as references to it.
+    # Parameters that are also in the model's state_dict are stored once, as references to it.
     model = (
         parameters if optimizer._model is None else unwrap_compiled(optimizer._model).state_dict()
     )
     tree: _Tree = {"model": model, "parameters": parameters, "optimizer": optimizer._state_dict()}
     if kept is not None and optimizer._model is not None:
-        base = {
+        omitted_addresses = {
             address(p) for p in optimizer._model.parameters() if not (p.requires_grad or p in kept)
         }
         tensors = {name: x for name, x in model.items() if isinstance(x, torch.Tensor)}
-        tree["omitted"] = [name for name, x in tensors.items() if address(x) in base]
+        tree["omitted"] = [name for name, x in tensors.items() if address(x) in omitted_addresses]
         for name in tree["omitted"]:
             del model[name]
     return localize(tree) if any(map(is_sharded, parameters.values())) else tree
@@ -137,6 +142,7 @@ def restore(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, A
     for target, part in _parts(tree, optimizer, others):
         if target._model is not None and "model" in part:
             model = unwrap_compiled(target._model)
+            # Frozen weights that the checkpoint omits keep their values; a strict load needs them.
             current_weights = model.state_dict() if part.get("omitted") else {}
             part["model"].update(
                 {n: current_weights[n] for n in part.get("omitted", ()) if n in current_weights}
@@ -146,6 +152,7 @@ def restore(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, A
             for _, tensor, value in _tensors(target, part):
                 tensor.copy_(value)
         target._replica.changed()
+        # Under FSDP the optimizer's state was saved as local shards, and must be DTensors again.
         for index, parameter in enumerate(parameters_of(target)):
             state = part["optimizer"]["state"].get(index, {}) if is_sharded(parameter) else {}
             state.update({name: shard_like(x, parameter) for name, x in state.items()})
@@ -159,7 +166,11 @@ def restore(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, A
 def _restore_registered(
     tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, Any]
 ) -> None:
-    """Restore the registered objects, except those that are loaded under a keyword."""
+    """Restore the registered objects, except those that are loaded under a keyword.
+
+    The user may register more objects until the next step, so the registry keeps the state until
+    ``has_stepped``. That callback must not keep the model alive, hence the weak reference.
+    """
     replica = weakref.ref(optimizer._replica)
     step = tree["optimizer"][_serialization.KEY]["step"]
     get_registry(optimizer._comm).load(
@@ -183,7 +194,11 @@ def _parts(
 
 
 def _tensors(optimizer: DistributedOptimizer, part: _Tree) -> list[tuple[str, torch.Tensor, Any]]:
-    """Return name, tensor and saved value of everything that is restored by copying."""
+    """Return name, live tensor and saved value of everything that is restored by copying.
+
+    These are the optimizer's parameters, and in format 1 also the model's parameters and buffers.
+    ``part`` is the optimizer's saved state. The saved value is ``None`` if it lacks the tensor.
+    """
     model = optimizer._model
     parameters = parameters_of(optimizer)
     names = (

@@ -53,7 +53,10 @@ def flatten(value: Any, *, lenient: bool = False) -> Flat:
 
 
 def unflatten(node: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
-    """Invert :func:`flatten`."""
+    """Rebuild a nested value from a JSON node of :func:`flatten` and the tensors that it names.
+
+    A node is a plain value, or a dict with a single key that says how to decode its content.
+    """
     if not isinstance(node, dict):
         return tuple(node) if isinstance(node, list) else node  # format 1 has lists as keys
     ((kind, content),) = node.items()
@@ -119,6 +122,7 @@ def write(path: Path, flat: Flat, *, copy: bool = True, watched: bool = True) ->
     copies = (copy_to_host(flat) if copy else flat).tensors
     structure = json.dumps(flat.structure)
     # Older versions of safetensors write a header that none can read.
+    # Estimate the header: the structure, escaped once more, and 200 bytes for each tensor.
     size = len(json.dumps(structure)) + sum(len(json.dumps(name)) + 200 for name in copies)
     if size > _LARGEST_HEADER:
         raise OSError(
@@ -131,6 +135,7 @@ def write(path: Path, flat: Flat, *, copy: bool = True, watched: bool = True) ->
         )
     except safetensors.SafetensorError as error:
         message = f"cannot write {path}: {error}"
+        # safetensors has the errno only in its message; callers need it, as for a full disk.
         code = re.search(r"(?:os error|code:) (\d+)", str(error))
         raise (OSError(int(code[1]), message) if code else OSError(message)) from error
 
@@ -153,10 +158,14 @@ def read(path: Path, names: Iterable[str] | None = None) -> Flat:
 
 
 def digest(name: str, tensor: torch.Tensor, *, copy: bool = True) -> bytes:
-    """Return the SHA-256 of a tensor's name, dtype, shape and values; ``copy`` as in ``write``."""
+    """Return the SHA-256 of a tensor's name, dtype, shape and values.
+
+    Pass ``copy=False`` only for a private copy, such as a result of :func:`copy_to_host`.
+    """
     result = hashlib.sha256(f"{name} {tensor.dtype} {list(tensor.shape)}".encode())
     values = tensor.cpu().flatten()
-    if copy or values.stride() != (1,):  # NumPy's view would fix the size of a live tensor
+    # A NumPy view would make the storage of a live tensor impossible to resize.
+    if copy or values.stride() != (1,):
         values = values.clone(memory_format=torch.contiguous_format)
     result.update(values.view(torch.uint8).numpy().data)
     return result.digest()
@@ -192,6 +201,7 @@ class _Encoder:
             return {"opaque": value.path}
         if isinstance(value, torch.dtype):
             return {"dtype": str(value).removeprefix("torch.")}
+        # The ancestors are the containers that are being encoded, so this detects a cycle.
         if id(value) in self._ancestors:
             return self._refuse(path, "contains itself")
         self._ancestors.add(id(value))
@@ -200,10 +210,12 @@ class _Encoder:
         return node
 
     def _container(self, value: Any, path: str) -> Any:
+        """Return the JSON node of a container, whose single key tells ``unflatten`` its type."""
         if isinstance(value, Buckets):
             return {"buckets": self.encode(value.flats, path)}
         if type(value) is OrderedDict and vars(value):  # the versions of a model's modules
             return {"state_dict": [self.encode(part, path) for part in (dict(value), vars(value))]}
+        # Other known types, such as sets, are stored as the arguments of ``rebuild``.
         if (parts := take_apart(value)) is not None:
             return {"typed": [self.encode(part, path) for part in parts]}
         if isinstance(value, Mapping):
@@ -218,6 +230,7 @@ class _Encoder:
         return self._refuse(path, f"has type {type(value).__name__}")
 
     def _refuse(self, path: str, fault: str) -> Any:
+        """Raise for a value that cannot be stored; if lenient, return a placeholder node."""
         if self._lenient:
             return {"opaque": path}
         raise ArgumentTypeError(
@@ -226,6 +239,11 @@ class _Encoder:
         )
 
     def _tensor(self, tensor: torch.Tensor, path: str) -> Any:
+        """Collect a tensor, and return the JSON node that refers to it by name.
+
+        Sparse and complex tensors are stored as dense real ones. Kinds that safetensors cannot
+        store raise an error, or become a placeholder if the encoder is lenient.
+        """
         if tensor.is_sparse:
             tensor = tensor.coalesce()
             return {"sparse": self.encode((tensor.indices(), tensor.values(), tensor.shape), path)}
@@ -243,8 +261,13 @@ class _Encoder:
         return {"tensor": self._add(tensor, path)}
 
     def _add(self, tensor: torch.Tensor, name: str) -> str:
-        """Return the tensor's name; tied weights and a model passed twice are stored once."""
-        while name in self.tensors:  # such as the keys 1 and "1"
+        """Collect a tensor under a unique name, and return that name.
+
+        A tensor that was collected before keeps its first name, so tied weights and a model that is
+        passed twice are stored once.
+        """
+        # Different paths can have the same text, such as those of the keys 1 and "1".
+        while name in self.tensors:
             name += "'"
         name = self._names.setdefault(address(tensor), name)
         self.tensors.setdefault(name, tensor)

@@ -57,6 +57,7 @@ class LiveRanks(NamedTuple):
         """Return the lowest rank's JSON value."""
         text = json.dumps(value).encode()
         size = int(self.comm.broadcast(np.array(len(text))))
+        # The other ranks cut or pad their own text only to pass a buffer of the right size.
         return json.loads(
             bytes(self.comm.broadcast(np.frombuffer(text[:size].ljust(size), np.uint8)))
         )

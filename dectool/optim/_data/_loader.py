@@ -100,6 +100,7 @@ def loader(
         >>> dectool.run(program, n=2, backend="sim").values
         [(3, {0}), (3, {1})]
     """
+    # Arrays have a leading axis over the ranks only on the stacked backend.
     if comm._operations.lead:
         raise UnsupportedOperation(
             f"backend {comm.backend!r} holds all ranks in one array, but a loader serves a single "
@@ -128,6 +129,7 @@ def loader(
         shard = None if partition == "presharded" else (comm.rank, comm.size)
         samples: Any = ShardedStream(dataset, shard, batch_size, drop_last)
         if options.get("persistent_workers"):
+            # Persistent workers outlive an epoch, and must see the seeds of the next.
             samples.seeds.share_memory_()
         order = _EpochOrder(comm, epoch)
         options |= {"batch_size": None, "collate_fn": options.get("collate_fn") or default_collate}
@@ -159,6 +161,7 @@ def loader(
     # Without a generator, PyTorch draws the seed of its workers from the global one.
     result = Loader(samples, generator=torch.Generator(), **options)
     result._order = order
+    # If this rank restarts, recovery moves its loaders to the position of a peer's.
     if (training := comm._operations.training) is not None:
         training.loaders.append(weakref.ref(result))
     return result
@@ -195,9 +198,11 @@ def _balance(
     epoch: int,
     rng: np.random.Generator,
 ) -> NDArray[np.intp]:
-    """Return this rank's sample from each group of n with similar costs; unshuffled without noise.
+    """Return this rank's sample indices for an epoch, so that all ranks get similar costs.
 
-    All ranks draw the same groups, so the rank's own generator is not used.
+    The samples are sorted by cost and cut into groups of one per rank. ``noise`` perturbs the costs
+    by that fraction of their range, and the groups are shuffled; ``None`` does neither. All ranks
+    must draw the same groups, so the rank's own generator ``rng`` is not used.
     """
     common_rng = np.random.default_rng(order.common_seed(epoch))
     groups = -(-len(costs) // comm.size)
@@ -214,6 +219,7 @@ def _balance(
 
 
 def _check_stream(partition: Any, shuffle: bool | None, labels: Any) -> None:
+    """Raise or warn for the options of :func:`loader` that an ``IterableDataset`` cannot follow."""
     if not isinstance(partition, str) or partition not in ("shuffled", "presharded"):
         raise ArgumentError(
             f"partition={partition!r:.60} needs a map-style dataset; for an IterableDataset omit "
@@ -242,11 +248,12 @@ class Loader(DataLoader[Any]):
     def __iter__(self) -> Any:
         """Start the next epoch, or resume the one that was loaded."""
         order = self._order
-        init = self.worker_init_fn
+        user_init = self.worker_init_fn
         self._moved = False
+        # PyTorch may call the sampler's __iter__ twice below; both calls read this fixed start.
         order.starting = order.advance()
-        epoch, first = order.starting
-        position = {"epoch": epoch, "batch": first}
+        epoch, first_batch = order.starting
+        position = {"epoch": epoch, "batch": first_batch}
         self._position = position
         seed, _ = order.randomness(epoch)
         self.generator.manual_seed(seed)
@@ -254,22 +261,24 @@ class Loader(DataLoader[Any]):
         if stream is not None:
             stream.seeds[0] = order.common_seed(epoch)
             stream.seeds[1] = seed
+        # The user's worker_init_fn is wrapped only while PyTorch starts the workers.
         handles_sigterm = callable(signal.getsignal(signal.SIGTERM))
-        self.worker_init_fn = partial(_init_worker, init, handles_sigterm)
+        self.worker_init_fn = partial(_init_worker, user_init, handles_sigterm)
         try:
             batches = super().__iter__()
         finally:
             order.starting = None
-            self.worker_init_fn = init
-        if stream is not None and first:
+            self.worker_init_fn = user_init
+        if stream is not None and first_batch:
             # A stream cannot seek, so read and drop the batches that were consumed.
             with _rng.preserve():
-                next(itertools.islice(batches, first, first), None)
+                next(itertools.islice(batches, first_batch, first_batch), None)
         return self._count(batches, position)
 
     def _count(self, batches: Iterator[Any], position: dict[str, int]) -> Iterator[Any]:
-        """Yield batches and count them in ``position``; start again after :meth:`_move_to`."""
+        """Yield batches, and count them in ``position``, which :meth:`state_dict` reports."""
         for batch in batches:
+            # A rejoin has moved the loader to a peer's position, so continue with a new iterator.
             if self._moved:
                 yield from self
                 return
@@ -284,6 +293,7 @@ class Loader(DataLoader[Any]):
 
     def state_dict(self) -> dict[str, int]:
         """Return the position: the epoch, and the number of its batches that were consumed."""
+        # Before the first iteration, or after a load, it is where the next iteration starts.
         position = self._position or {"epoch": self._order.epoch, "batch": self._order.first}
         epoch, batch = self._normalize(position)
         if batch and self.num_workers > 1 and not getattr(self, "in_order", True):
@@ -308,11 +318,14 @@ class Loader(DataLoader[Any]):
 
 def _init_worker(init: Callable[[int], None] | None, handles_sigterm: bool, worker: int) -> None:
     """Prepare a worker process, then call the user's ``worker_init_fn``."""
-    if handles_sigterm:  # else the rank dies of it too
+    # A rank that handles SIGTERM needs its workers to finish the step. Otherwise the signal ends
+    # the rank too, and they need no protection.
+    if handles_sigterm:
         _stop.shelter_loader_worker()
     info = get_worker_info()
     if info is not None and isinstance(info.dataset, ShardedStream):
         info.dataset.enter_worker(info)
+        # enter_worker may have changed the id; the user's function gets the one that it shows.
         worker = info.id
     if init is not None:
         init(worker)
@@ -381,14 +394,15 @@ class _BatchSampler(Sampler[Any]):
 
     def _draw_batches(self, epoch: int, seed: int, rng: np.random.Generator) -> Iterator[list[int]]:
         """Yield an epoch's batches of indices; the shard is repeated to fill the last ones."""
-        left = np.zeros(0, np.intp)
+        unused = np.zeros(0, np.intp)
         for batch in range(self._batches):
-            while left.size < self._batch_size:
-                left = np.concatenate([left, self._indices(epoch, rng)])
-            indices = _SeededIndices(left[: self._batch_size].tolist())
+            while unused.size < self._batch_size:
+                unused = np.concatenate([unused, self._indices(epoch, rng)])
+            indices = _SeededIndices(unused[: self._batch_size].tolist())
+            # A worker seeds its global RNGs from this, so augmentation is the same after a resume.
             indices.entropy = (seed, batch)
             yield indices
-            left = left[self._batch_size :]
+            unused = unused[self._batch_size :]
 
 
 @final

@@ -57,9 +57,15 @@ class ShardedStream(IterableDataset[list[Any]]):
         if not self._presharded:
             shown |= {"id": 0, "num_workers": 1, "seed": int(self.seeds[0])}
         for name, value in shown.items():
+            # PyTorch's WorkerInfo refuses ordinary assignments.
             object.__setattr__(info, name, value)
 
     def __iter__(self) -> Iterator[list[Any]]:
+        """Yield this worker's part of the rank's batches: every ``num_workers``-th, or all.
+
+        Unless the dataset shards itself, all ranks and workers read it with the same seed, so that
+        they see the samples in the same order.
+        """
         common_seed, own_seed = self.seeds.tolist()
         seed = own_seed + self._worker if self._presharded else common_seed
         if (info := get_worker_info()) is not None:
@@ -71,19 +77,23 @@ class ShardedStream(IterableDataset[list[Any]]):
         return itertools.islice(batches, self._worker, None, self._workers)
 
     def _batches(self) -> Iterator[list[Any]]:
-        """Yield equally many batches on every rank."""
-        held: list[Any] = []
-        for batch, last in self._rounds():
+        """Yield this rank's batches, equally many on every rank and none of them empty.
+
+        The last global batch may have no sample for this rank. So each batch is held back until the
+        next is known, and can still be split in two.
+        """
+        previous: list[Any] = []
+        for batch, last_sample in self._rounds():
             if not batch:
                 # Other ranks have one more batch: halve the previous one, or repeat a sample.
-                half = (len(held) + 1) // 2
-                batch = held[half:] or [last]
-                held = held[:half]
-            if held:
-                yield held
-            held = batch
-        if held:
-            yield held
+                half = (len(previous) + 1) // 2
+                batch = previous[half:] or [last_sample]
+                previous = previous[:half]
+            if previous:
+                yield previous
+            previous = batch
+        if previous:
+            yield previous
 
     def _rounds(self) -> Iterator[tuple[list[Any], Any]]:
         """Yield this rank's samples of each global batch, and that batch's last sample."""
