@@ -51,7 +51,11 @@ class BackwardSteps:
         return self._call is not None
 
     def begin_call(self, optimizer: torch.optim.Optimizer) -> None:
-        """Take the gradients from an optimizer that is about to step.
+        """Turn a ``step()`` inside a backward pass into a no-op, and remember it for later.
+
+        A hook cannot cancel the call, but optimizers skip parameters without gradients. So the
+        gradients are hidden until :meth:`end_call`. They and the group options are kept for the
+        real step in :meth:`take`.
 
         Raises:
             UnsupportedOperation: It has stepped a parameter before in this pass.
@@ -69,6 +73,7 @@ class BackwardSteps:
         options = [dict(group) for group in optimizer.param_groups]
         self.has_occurred = True
         self._hidden = hidden
+        # The frame tells the end of this call from that of a nested super().step().
         self._call = next(_torch_compat.optimizer_step_frames(), None), options
         self._options.setdefault(optimizer, options)
         for parameter, gradient in hidden.items():
@@ -76,7 +81,10 @@ class BackwardSteps:
             parameter.grad = None
 
     def end_call(self, optimizer: torch.optim.Optimizer) -> None:
-        """Undo a step without gradients, unless only a nested ``super().step()`` has ended."""
+        """Restore the options and gradients after the no-op step that :meth:`begin_call` prepared.
+
+        It does nothing if only a nested ``super().step()`` has ended.
+        """
         assert self._call is not None
         frame, options = self._call
         if frame is next(_torch_compat.optimizer_step_frames(), None):
@@ -87,22 +95,32 @@ class BackwardSteps:
             self._call = None
 
     def restore_gradients(self) -> None:
-        """Give the parameters the gradients of their steps, once the pass has ended."""
+        """After the pass, put back the gradients that the postponed steps are to use.
+
+        What the script's hook has left in ``grad``, usually ``None``, is kept for :meth:`take` to
+        restore after those steps.
+        """
         for parameter, gradient in self._gradients.items():
             self._left_by_script[parameter] = parameter.grad
             parameter.grad = gradient
         self._gradients = {}
 
     def take(self, *, synchronized: bool) -> None:
-        """Take the steps; after a pass that does not communicate, only keep the gradients."""
+        """Run the optimizer steps that were postponed from inside a backward pass.
+
+        Each runs with the gradients and options that it had then. Afterwards ``grad`` is what the
+        script's hook had left. Unless the pass was ``synchronized``, that is, outside of
+        ``no_sync()``, the steps are dropped and the gradients stay, to accumulate.
+        """
         self.restore_gradients()
-        steps = self._options
-        left = self._left_by_script
+        options_by_optimizer = self._options
+        left_by_script = self._left_by_script
         self.forget()
         if not synchronized:
             return
-        for optimizer, options in steps.items():
-            # A scheduler may have stepped in the hook, after the optimizer.
+        for optimizer, options in options_by_optimizer.items():
+            # A scheduler may have stepped in the hook, after the optimizer. Its changes must take
+            # effect only after this step.
             changes = [
                 {name: value for name, value in group.items() if value is not before.get(name)}
                 for group, before in zip(optimizer.param_groups, options, strict=True)
@@ -111,7 +129,7 @@ class BackwardSteps:
             optimizer.step()
             for group, changed in zip(optimizer.param_groups, changes, strict=True):
                 group.update(changed)
-        for parameter, gradient in left.items():
+        for parameter, gradient in left_by_script.items():
             parameter.grad = gradient
 
     def forget(self) -> None:

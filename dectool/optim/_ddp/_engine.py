@@ -86,6 +86,7 @@ class DDPEngine:
         )
         self.stepper = StrategyStepper(model, sync="backward", follows_module=True)
         self._passes = self.stepper.r.passes
+        # Backward passes are local until a forward pass of the wrapper arms the engine.
         self._passes.in_no_sync = True
         self._passes.report_to(self, end=True)
         self._armed = False
@@ -99,7 +100,10 @@ class DDPEngine:
         return self.stepper.replicas is not None and not self._averages
 
     def retire(self) -> None:
-        """Stop following the parameters, without communication."""
+        """Detach this engine for good: complete its pending average, and remove its hooks.
+
+        It starts no communication.
+        """
         self.stepper.lifecycle.finish_average()
         self._passes.watch([])
         if (shards := self.stepper.model.shards) is not None:
@@ -108,10 +112,15 @@ class DDPEngine:
     # -- forward and backward passes -------------------------------------------------------------
 
     def arm(self, *, synchronized: bool) -> None:
-        """Expect a backward pass, which averages gradients if any forward pass asked for it."""
+        """Let the strategy handle the next backward pass; called before each forward pass.
+
+        That pass averages gradients if any forward pass since the last one was ``synchronized``,
+        that is, outside of ``no_sync()``.
+        """
         self._armed = True
         self.bypassed = False
         self._passes.in_no_sync &= not synchronized
+        # Another engine or optimizer may have taken over the gradient hooks of shared parameters.
         self._passes.claim()
 
     def send_early(self) -> None:
@@ -121,8 +130,13 @@ class DDPEngine:
             self.stepper.lifecycle.overlap.begin()
 
     def on_pass_start(self, first: torch.Tensor) -> None:
-        """Pass the event on, unless the pass is local."""
-        if self.stepper.model.shards is not None:  # FSDP decides in the backward pass
+        """Decide at the first gradient whether the strategy handles this backward pass.
+
+        It does if the engine is armed, normally by a forward pass of the wrapper. Then the messages
+        that need only the model start too. Any other pass stays local.
+        """
+        # With FSDP, whether gradients are reduced is known only now, so arm the engine anew.
+        if self.stepper.model.shards is not None:
             self._passes.in_no_sync = True
             self.arm(synchronized=bool(self._forwards.is_synchronized()))
             self.send_early()
@@ -140,15 +154,21 @@ class DDPEngine:
             self.stepper.sync.send(parameter, backward)
 
     def on_pass_end(self) -> None:
-        """Complete the average of the gradients, and disarm."""
+        """Complete the average of the gradients, if the ended backward pass was to communicate.
+
+        The engine is then disarmed: passes stay local until the wrapper's next forward pass. A pass
+        that was not armed sets :attr:`bypassed`.
+        """
         self._backward_steps.restore_gradients()
         if not self._armed:
             self.bypassed = True
             return
         try:
+            # Within a step, the pass comes from the optimizer's closure, and starts no average.
             if self._step_greenlet is None and not self._passes.in_no_sync:
                 self.stepper.on_pass_end()
-                # The script may skip its step after looking at the gradients.
+                # The script may skip its step if gradients are not finite, so all replicas must see
+                # that.
                 self.stepper.spread_overflow()
                 self._after_pass()
         finally:
@@ -160,7 +180,11 @@ class DDPEngine:
         self._passes.call_at_end(torch.compiler.disable(callback), AFTER_END)  # type: ignore[no-untyped-call]
 
     def report_pass(self) -> None:
-        """Handle a whole backward pass that has ended, if no hook of a parameter has seen it."""
+        """Handle the start and the end of a finished backward pass that no gradient hook has seen.
+
+        FSDP does not always call the hooks of sharded parameters. The pass counts for the modeled
+        time even if it only accumulates gradients.
+        """
         self._passes.add()
         if not self._forwards.is_synchronized():  # the gradients are not sharded yet
             return
@@ -171,7 +195,13 @@ class DDPEngine:
     # -- the optimizer's step --------------------------------------------------------------------
 
     def skip_local_step(self, *, overflow: bool) -> None:
-        """Take the strategy's whole step now, with a local step that does nothing."""
+        """Run the strategy's whole step now, with a no-op in place of the optimizer's step.
+
+        Other ranks wait for this rank's messages even if its optimizer does not step, as after an
+        ``overflow`` in mixed precision. It also serves strategies that only average gradients,
+        which need not surround the optimizer's step. Gradients that overflowed are left to the
+        script.
+        """
         stepper = self.stepper
         if self._strategy.only_averages_gradients and stepper.sync.pending is None:
             stepper.r.compute()  # there was no average, or another optimizer has used it
@@ -195,12 +225,15 @@ class DDPEngine:
         """
         if not overflow:
             self.stepper.begin_step()
+        # The strategy need not wait for the optimizer in these cases. A dry step (the replay after
+        # a restart) does go on below, where its gradients are hidden from the optimizer.
         if overflow or (self._strategy.only_averages_gradients and not self.stepper.is_dry):
             self.skip_local_step(overflow=overflow)
             return
         suspended = create_greenlet(functools.partial(self._run_strategy, caller))
         self._step_greenlet = suspended
         suspended.gr_context = contextvars.copy_context()  # a greenlet starts with an empty one
+        # When the strategy asks for the local step, control returns here, and so to the optimizer.
         self.local.take_step = lambda: suspended.parent.switch()
         self._resume_strategy()
         if self._step_greenlet is None:
@@ -224,6 +257,7 @@ class DDPEngine:
         suspended = self._step_greenlet
         self._step_greenlet = None
         if suspended is not None:
+            # Unwind the waiting strategy with GreenletExit, and have control return here.
             suspended.parent = greenlet.getcurrent()
             suspended.throw()
 
@@ -236,6 +270,7 @@ class DDPEngine:
         """Switch to the strategy's greenlet, until it waits for the local step or ends."""
         suspended = self._step_greenlet
         assert suspended is not None
+        # Control returns to the parent when the strategy waits or ends.
         suspended.parent = greenlet.getcurrent()
         try:
             result = suspended.switch()

@@ -40,7 +40,10 @@ class ForwardPasses:
         self._begun = (next_node_number(), synchronized) if graph_task_id() == -1 else None
 
     def end(self) -> None:
-        """Note that the forward pass has ended, if one has begun."""
+        """Record the range of autograd node numbers that the ending forward pass has created.
+
+        It does nothing if :meth:`begin` has noted no pass, as in an evaluation or a recomputation.
+        """
         if self._begun is not None:
             first, synchronized = self._begun
             self._begun = None
@@ -51,10 +54,11 @@ class ForwardPasses:
         self._ranges.clear()
 
     def should_communicate(self, nodes: Iterable[int]) -> bool:
-        """Return whether a backward pass through the nodes with these numbers is to communicate.
+        """Return whether a backward pass should communicate, given its autograd nodes' numbers.
 
-        It must go through a forward pass of the wrapper, and be outside of ``no_sync()``, as must
-        that forward pass or the latest.
+        The program must be outside of ``no_sync()`` now, and one of the nodes must come from a
+        forward pass of the wrapper. Either that forward pass or the latest must have run outside of
+        ``no_sync()`` too.
         """
         if not (self._ranges and self.is_synchronized()):
             return False

@@ -39,6 +39,7 @@ class OptimizerHandle(DistributedOptimizer):
     _step_supports_amp_scaling = False
 
     def __init__(self, optimizer: torch.optim.Optimizer | None, engine: DDPEngine) -> None:
+        # The base constructor is not called: it would start a second instance of the strategy.
         self._optimizer = (lambda: None) if optimizer is None else weakref.ref(optimizer)
         self.assign(engine, [], set())
         self.forwards = 0
@@ -57,7 +58,12 @@ class OptimizerHandle(DistributedOptimizer):
     def assign(
         self, engine: DDPEngine, parameters: list[torch.nn.Parameter], members: set[torch.Tensor]
     ) -> None:
-        """Bind the optimizer to an engine, and record the parameters that both have now."""
+        """Bind the optimizer to an engine, and record the parameters that both have now.
+
+        ``parameters`` are all of the optimizer's, and ``members`` those that the engine
+        communicates. The module compares the records later, to notice when the optimizer or the
+        engine has changed.
+        """
         self.engine = engine
         self.parameters = parameters
         self.members = members
@@ -73,6 +79,7 @@ class OptimizerHandle(DistributedOptimizer):
 
     @property
     def _live_optimizer(self) -> torch.optim.Optimizer:
+        """The script's optimizer; raises if it has been collected or does not exist yet."""
         if (optimizer := self._optimizer()) is None:
             raise ArgumentError(
                 "this item of model.optimizers has no optimizer, which was deleted or is not "
@@ -81,6 +88,10 @@ class OptimizerHandle(DistributedOptimizer):
         return optimizer
 
     def _state_dict(self, *, strict: bool = True) -> dict[str, Any]:
+        """Return the plain optimizer's ``state_dict``, to which a hook adds the strategy's state.
+
+        That hook only warns if the strategy cannot be saved. With ``strict``, this raises instead.
+        """
         result: dict[str, Any] = self._live_optimizer.state_dict()
         if strict and KEY not in result:
             self._stepper.state_dict()  # raises the reason

@@ -142,9 +142,10 @@ class WrappedModule:
         for earlier in find_modules(own_parameters):
             if earlier.members <= own_parameters:
                 earlier._retire_engines(earlier.engines)
+                # The replaced wrapper must neither claim the next step nor warn about it.
                 earlier._forwards_at_step = earlier._forward_count
                 earlier._warned = True
-        # Before the loop begins, which a rejoining rank shortens.
+        # A rank that rejoins waits for a peer here, before the loop whose steps it may skip.
         get_recovery(comm, strategy, workers)
         self._adopt_new_tensors(buffers=True)
         WrappedModule._count += 1
@@ -155,7 +156,11 @@ class WrappedModule:
     # -- the module's parameters -----------------------------------------------------------------
 
     def _adopt_new_tensors(self, *, buffers: bool = False) -> None:
-        """Check and broadcast the tensors that are new to the module; collective if any are."""
+        """Broadcast the parameters that are new to the module, and update the engines' parameters.
+
+        It is collective if there are new ones, and checks that all ranks have the same. Only the
+        constructor passes ``buffers``, to include the module's buffers.
+        """
         if self.workers is not None and not buffers:
             return  # FSDP swaps whole parameters in and out
         all_parameters = list_tensors(self.module, "parameters")
@@ -191,6 +196,8 @@ class WrappedModule:
             self.parameters = floating
             self.members = set(floating)
             for engine in list(self.engines):
+                # With gradient averaging, one engine has all parameters. Under other strategies, a
+                # new parameter gets an engine only once an optimizer steps it.
                 kept = [p for p in engine.local.parameters if p in self.members]
                 added = [p for p in floating if p not in known]
                 self._set_parameters(
@@ -198,6 +205,7 @@ class WrappedModule:
                 )
 
     def _create_engine(self, parameters: Sequence[torch.nn.Parameter]) -> DDPEngine:
+        """Create an engine, an instance of the strategy, for some parameters; collective."""
         with torch.no_grad():
             engine = DDPEngine(
                 self.module,
@@ -212,6 +220,7 @@ class WrappedModule:
                 workers=self.workers,
             )
         self.engines.append(engine)
+        # The report of ``dectool run`` follows the engine, even if it never gets an optimizer.
         if _ambient.script is not None:
             _ambient.script.add(OptimizerHandle(None, engine))
         return engine
@@ -219,7 +228,8 @@ class WrappedModule:
     def _set_parameters(self, engine: DDPEngine, parameters: Sequence[torch.nn.Parameter]) -> None:
         """Give an engine other parameters, or retire it if none of them is trained."""
         if _any_trains(parameters):
-            engine.stepper.lifecycle.finish_average()  # another engine may get the rest
+            # Complete a pending average first: another engine may get the parameters that leave.
+            engine.stepper.lifecycle.finish_average()
             engine.local.select(list(parameters))
         else:
             self._retire_engines([engine])
@@ -242,7 +252,13 @@ class WrappedModule:
             self._create_engine(self.parameters)
 
     def before_forward(self, *, synchronized: bool) -> None:
-        """Prepare for the backward pass of a forward pass that records gradients."""
+        """Prepare for the backward pass of a forward pass that records gradients.
+
+        It makes up for a step that the script took without an optimizer, follows changes of the
+        module, starts the messages that can overlap with the pass, and lets the next backward pass
+        communicate. ``synchronized`` is false inside ``no_sync()``.
+        """
+        # Outside of a backward pass, postponed steps can only be left from one that raised.
         if graph_task_id() == -1:
             self.backward_steps.forget()
         # Master weights or a hand-written update: no hook has reported that step.
@@ -259,6 +275,7 @@ class WrappedModule:
                 self.engines[0].stepper.share_buffers_again()
             for engine in self.engines:
                 engine.send_early()
+            # All engines share the rank's clock, so one announcement is enough.
             for engine in self.engines[:1]:
                 engine.stepper.r.passes.announce_forward()
         self._awaits_backward = synchronized and self.module.training
@@ -275,7 +292,12 @@ class WrappedModule:
             engine.arm(synchronized=synchronized)
 
     def _after_pass(self) -> None:
-        """Count a backward pass, and watch the parameters that no known optimizer trains."""
+        """Count a backward pass that has communicated, and watch for updates without an optimizer.
+
+        The parameters that no known optimizer trains are sampled, so that the next forward pass can
+        tell whether the script has updated them itself. Once there is an optimizer, that is done
+        only in the first passes, and only for strategies that act on the parameters.
+        """
         self._awaits_backward = False
         self._backward_count += 1
         if not self.handles or (self.updates.is_new and not self.strategy.only_averages_gradients):
@@ -329,19 +351,22 @@ class WrappedModule:
         A step whose gradients did not come through the wrapper is local, as in PyTorch's DDP. The
         script may have dropped the wrapper, and go on with one rank.
         """
+        # Whether a backward pass has stayed local since the wrapper's last forward pass.
         bypassed = any(engine.bypassed for engine in self.engines)
         handle = self._known_optimizers.get(optimizer)
         forwards_at_step = self._forwards_at_step if handle is None else handle.forwards
-        called = self._forward_count > forwards_at_step
-        missed_average = bypassed and called and self.strategy.only_averages_gradients
+        has_run_forward = self._forward_count > forwards_at_step
+        missed_average = bypassed and has_run_forward and self.strategy.only_averages_gradients
         if missed_average or not self._forward_count:
             self._warn_of_local_gradients(optimizer)
-        if called or (self.engines and not bypassed):
+        if has_run_forward or (self.engines and not bypassed):
             return True
+        # The local step must start from weights whose pending average is complete.
         finish_averages(self.module)
         return False
 
     def _warn_of_local_gradients(self, optimizer: torch.optim.Optimizer) -> None:
+        """Warn once if an optimizer steps the module with gradients that were not communicated."""
         stepped = (p for p in parameters_of(optimizer) if p in self.members)
         if self.comm.size > 1 and not self._warned and any(p.grad is not None for p in stepped):
             self._warned = True
@@ -355,7 +380,10 @@ class WrappedModule:
             )
 
     def note_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Record that an optimizer has used the forward passes so far."""
+        """Record the counts of forward and backward passes at an optimizer's step.
+
+        Later steps compare with them, to tell whether the wrapper was used in between.
+        """
         self._forwards_at_step = self._forward_count
         self._awaits_backward = False
         if optimizer in self._known_optimizers:
@@ -373,7 +401,11 @@ class WrappedModule:
         return self._known_optimizers.get(optimizer)
 
     def current_handle(self, optimizer: torch.optim.Optimizer) -> OptimizerHandle | None:
-        """Return an optimizer's handle, if its engine is still that of its parameters."""
+        """Return an optimizer's handle; ``None`` if it has none, or needs to be registered again.
+
+        That is so if its parameters have changed, or if its engine was retired or got other
+        parameters.
+        """
         handle = self._known_optimizers.get(optimizer)
         if handle is None or not same(parameters_of(optimizer), handle.parameters):
             return None
@@ -403,7 +435,11 @@ class WrappedModule:
     def _assign_engine(
         self, optimizer: torch.optim.Optimizer, taken: Collection[torch.Tensor]
     ) -> OptimizerHandle | None:
-        """Find or create the engine of an optimizer's parameters, and start its strategy."""
+        """Find or create the engine of an optimizer's parameters, and start its strategy.
+
+        Return the optimizer's handle, or ``None`` if it trains nothing of the module. ``taken`` are
+        the parameters that another wrapper communicates in this step.
+        """
         all_parameters = parameters_of(optimizer)
         wanted = self.members.intersection(all_parameters)
         if not self.strategy.only_averages_gradients:
@@ -417,7 +453,8 @@ class WrappedModule:
             engine = self.engines[0] if self.engines else self._create_engine(self.parameters)
         else:
             engine = self.merge_engines(wanted, exactly=is_new)
-        if is_new:  # it replaces the optimizers of the same parameters, unless they step again
+        # It replaces earlier optimizers of the same parameters, until those step again.
+        if is_new:
             self.handles = [h for h in self.handles if h is handle or wanted.isdisjoint(h.members)]
             self._optimized |= wanted
             self.updates.forget(wanted)

@@ -68,6 +68,8 @@ def _warn_of_weight_copies(optimizer: torch.optim.Optimizer, engine: DDPEngine) 
     """Warn if an optimizer's state has a copy of the weights, which no strategy averages."""
     stepper = engine.stepper
     kind = type(optimizer)
+    # A copy is harmless if all replicas are equal. Only rank 0 warns, and PyTorch's own optimizers
+    # are not examined.
     if (
         not stepper.differs_between_ranks
         or stepper.r.comm.rank
@@ -75,6 +77,7 @@ def _warn_of_weight_copies(optimizer: torch.optim.Optimizer, engine: DDPEngine) 
     ):
         return
     with torch.no_grad():
+        # A heuristic on the largest parameter: a state tensor that is close to it counts as a copy.
         weight = max(stepper.r.trained, key=torch.numel)
         for name, x in {} if weight.is_meta else optimizer.state.get(weight, {}).items():
             has_weight_shape = isinstance(x, torch.Tensor) and x.shape == weight.shape
@@ -102,7 +105,11 @@ def register_optimizer(
 def _find_engines(
     optimizer: torch.optim.Optimizer, modules: list[WrappedModule]
 ) -> list[DDPEngine]:
-    """Return the engines that take part in an optimizer's step; collective at the first."""
+    """Return the engines (instances of a strategy) that take part in an optimizer's step.
+
+    It registers the optimizer with each of the wrapped ``modules`` whose wrapper produced the
+    gradients, which is collective the first time.
+    """
     engines: list[DDPEngine] = []
     taken: set[torch.Tensor] = set()
     for module in modules:
@@ -114,6 +121,7 @@ def _find_engines(
         )
         if handle is not None:
             engines.append(handle.engine)
+            # A parameter of several wrappers is left to the first, which is the newest.
             if len(modules) > 1:
                 taken |= handle.members
     return engines
@@ -139,6 +147,7 @@ class StepCall:
 
     def begin(self) -> None:
         """Run the strategies up to their local step, once the gradients are complete."""
+        # It runs once, although an optimizer may evaluate its closure several times.
         if self._engines is not None:
             return
         self._engines = []
@@ -150,15 +159,18 @@ class StepCall:
             if not all(engine.stepper.strategy.only_averages_gradients for engine in engines):
                 _unscale_for_step(optimizer)
             for engine in engines:
+                # One at a time, so that abandon() cleans up only the engines that have begun.
                 self._engines.append(engine)
                 engine.begin_step(self.frame and self.frame.f_back, overflow=overflow)
 
     def end(self) -> None:
-        """Run the rest of the strategies' steps."""
+        """Run the rest of the strategies' steps, after the optimizer has taken the local step."""
         self.begin()  # if the optimizer has ignored its closure
         with torch.no_grad():
             for engine in reversed(self._engines or ()):
                 engine.end_step()
+                # An outer optimizer may edit the weights next, so their average cannot wait for the
+                # next forward pass.
                 if engine.stepper.strategy.defers and self._has_outer_optimizer():
                     engine.stepper.lifecycle.finish_average()
         for module in self._modules:
@@ -203,11 +215,16 @@ def abandon_failed_step(module: WrappedModule) -> None:
 def _create_step(
     optimizer: torch.optim.Optimizer, frame: FrameType | None = None
 ) -> StepCall | None:
-    """Return the call of ``step`` in a frame, by default the innermost, if strategies act on it."""
+    """Return a :class:`StepCall` for an optimizer that begins a step, if strategies act on it.
+
+    Otherwise return ``None``. ``frame`` is the stack frame of that ``step`` call, by default the
+    innermost.
+    """
     # A strategy that calls the optimizer itself is already inside its own step.
     if not _module.wrapped_modules or id(optimizer) in stepping:
         return None
     parameters = parameters_of(optimizer)
+    # An optimizer of tensors outside a module may be training master copies of its weights.
     for module in _module.wrapped_modules.values():
         if module.updates.is_watching and module.updates.is_new:
             module.updates.check_for_master_weights(
@@ -228,8 +245,12 @@ def _create_step(
 
 
 def _call_after_closure(arguments: StepArguments, call: Callable[[], None]) -> StepArguments | None:
-    """Return arguments whose closure is followed by a call; ``None`` if there is no closure."""
+    """Return the arguments of ``step``, with a closure that also runs ``call`` when it is done.
+
+    Return ``None`` if there is no closure.
+    """
     args, kwargs = arguments
+    # args[0] is the optimizer itself.
     is_positional = len(args) > 1 and callable(args[1])
     closure = args[1] if is_positional else kwargs.get("closure")
     if not callable(closure):
@@ -262,7 +283,11 @@ def _before_step(
 def await_first_forward(
     optimizer: torch.optim.Optimizer, arguments: StepArguments
 ) -> StepArguments | None:
-    """Begin the strategies' steps after a closure whose forward pass may wrap the module."""
+    """Handle a step whose closure may run the first forward pass, as a pre-hook of ``step``.
+
+    An FSDP module is wrapped only in that pass, so the optimizer has no wrapped module yet. Return
+    arguments whose closure begins the strategies' steps afterwards, or ``None`` for no change.
+    """
     if find_modules(parameters_of(optimizer)):
         return None
     frame = next(_torch_compat.optimizer_step_frames(), None)
@@ -289,7 +314,10 @@ def _after_step(optimizer: torch.optim.Optimizer) -> None:
 
 
 def _postpone_step(optimizer: torch.optim.Optimizer) -> bool:
-    """Move a step to the end of the running backward pass; return whether it is a module's."""
+    """Move a step inside a backward pass to the end of that pass; return whether it was moved.
+
+    That applies only to an optimizer that trains a wrapped module and wraps no other optimizer.
+    """
     modules = find_modules(parameters_of(optimizer))
     if not modules or not modules[0].engines or find_innermost(optimizer) != [optimizer]:
         return False
@@ -299,6 +327,7 @@ def _postpone_step(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def _end_postponed_call(optimizer: torch.optim.Optimizer) -> bool:
+    """Clean up after a call that :func:`_postpone_step` made a no-op; return whether it was one."""
     modules = find_modules(parameters_of(optimizer))
     if not modules or not modules[0].backward_steps.is_in_call:
         return False
@@ -312,10 +341,12 @@ def _end_postponed_call(optimizer: torch.optim.Optimizer) -> bool:
 def _unscale_for_step(optimizer: torch.optim.Optimizer) -> None:
     """Unscale the gradients in place of a fused optimizer, since a strategy may read them."""
     if (scale := vars(optimizer).get("grad_scale")) is not None:
+        # In float64, as GradScaler does, so that the results are bitwise identical.
         inverse = scale.double().reciprocal().float()
         for parameter in parameters_of(optimizer):
             if parameter.grad is not None:
                 parameter.grad.mul_(inverse)
+        # Otherwise the fused optimizer would unscale them again.
         vars(optimizer)["grad_scale"] = None
 
 
@@ -338,12 +369,16 @@ def _unscale(
     with torch.no_grad():
         for inner, modules in _find_scaled_optimizers(optimizer):
             for engine in _find_engines(inner, modules):
+                # Each engine wraps the previous function, so the gradients are unscaled only once.
                 unscale = functools.partial(engine.stepper.unscale, scaler, unscale)
         return unscale()
 
 
 def skip_step(optimizer: torch.optim.Optimizer) -> None:
-    """Take the strategy's step without that of an optimizer, since other ranks count on it."""
+    """Run the strategies' step although the optimizer's is skipped, as after an overflow.
+
+    Other ranks may take their step, and would wait for this rank's messages.
+    """
     with torch.no_grad():
         for inner, modules in _find_scaled_optimizers(optimizer):
             for engine in _find_engines(inner, modules):

@@ -47,7 +47,10 @@ def register_loaded_optimizers(module: WrappedModule) -> None:
 
 
 def _known_handles(optimizer: torch.optim.Optimizer) -> list[tuple[WrappedModule, OptimizerHandle]]:
-    """Return the modules in which an optimizer has a live engine, the oldest first."""
+    """Return each wrapped module in which an optimizer has a live engine, with its handle there.
+
+    The oldest module comes first.
+    """
     pairs = [
         (module, module.find_handle(optimizer)) for module in find_modules(parameters_of(optimizer))
     ]
@@ -75,9 +78,11 @@ def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
             continue
         parameters = stepper.r.parameters.all
         names = stepper.model.names
-        if module.workers is not None:  # the stepper has copies
+        # Under FSDP the stepper has copies of the shards, which the optimizer does not know.
+        if module.workers is not None:
             parameters = handle.engine.local.parameters
             names = module.names
+        # Identify each parameter by its index in this optimizer, or by name if it is not in it.
         entry["trained"] = {
             indices.get(parameters[i], names[parameters[i]]): size
             for i, size in entry["trained"].items()
@@ -86,7 +91,8 @@ def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
         stateful |= bool(entry["state"]) or not module.strategy.only_averages_gradients
     if not entries:
         return
-    # torch.distributed.checkpoint drops every key but "state" and "param_groups".
+    # torch.distributed.checkpoint drops every key but "state" and "param_groups". If it is the
+    # caller, the entries are hidden in those, and only if there is state worth saving.
     if (options := distributed_checkpoint_options()) is None:
         state[KEY] = plain.join_entries(entries)
     elif stateful and (workers := next((module.workers for module, _ in known), None)) is not None:
@@ -104,7 +110,11 @@ def _after_load(optimizer: torch.optim.Optimizer) -> None:
 def _load_pending_entries(
     optimizer: torch.optim.Optimizer, module: WrappedModule, handle: OptimizerHandle
 ) -> None:
-    """Load the entries that concern a module into the optimizer's engine."""
+    """Load the strategy state from an optimizer's ``load_state_dict`` into a module's engine.
+
+    There is one entry per wrapped module of the optimizer. Entries for other modules stay pending.
+    One that fits no module is dropped, with a warning if it has any state.
+    """
     parameter_by_key: dict[Any, Any] = dict(module.module.named_parameters())
     parameter_by_key.update({name: p for p, name in module.names.items()} if module.workers else {})
     parameter_by_key.update(enumerate(parameters_of(optimizer)))
@@ -113,11 +123,12 @@ def _load_pending_entries(
     ]
     remaining = []
     for entry in plain.split_entries(plain.loaded.pop(optimizer)):
-        # An entry of checkpoint format 1 does not list them.
+        # The sizes of the trained parameters, by index or name. Checkpoint format 1 lacks them.
         sizes = entry.get("trained") or {
             i: p.numel() for i, p in enumerate(parameters_of(optimizer)) if p.requires_grad
         }
         trained = [parameter_by_key.get(key) for key in sizes]
+        # The entry's first parameter that the optimizer has shows to which module it belongs.
         first = next((parameter_by_key.get(key) for key in sizes if isinstance(key, int)), None)
         if module.members.issuperset(trained) and not handle.members.isdisjoint(trained):
             _load_entry(module, handle, entry, dict(zip(trained, sizes.values(), strict=True)))
@@ -137,7 +148,11 @@ def _load_pending_entries(
 def _load_entry(
     module: WrappedModule, handle: OptimizerHandle, entry: dict[str, Any], sizes: dict[Any, int]
 ) -> None:
-    """Load an entry that was saved for the parameters in ``sizes``, in that order."""
+    """Load a saved state of the strategy into the engine of an optimizer's ``handle``.
+
+    ``sizes`` maps the parameters for which it was saved to their numbers of elements, in the saved
+    order. The engine is first given those parameters, in that order.
+    """
     engine = handle.engine
     if not sizes.keys() <= set(engine.local.parameters):  # it shares them with another optimizer
         engine = module.merge_engines({*sizes, *handle.members}, exactly=True)

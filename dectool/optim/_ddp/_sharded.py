@@ -45,11 +45,16 @@ _ATTRIBUTE = "_dectool_root"
 
 
 def _watch_zero_grad() -> None:
-    """Count it as a step if a worker drops its gradients, as after a spike of their norm."""
+    """Patch ``zero_grad``, so that dropping unused gradients still runs the strategy's step.
+
+    A script may skip ``step()`` on one worker only, as after a spike of the gradient norm. The
+    other workers would then wait for its messages forever.
+    """
     drop = torch.optim.Optimizer.zero_grad
     drop_of_module = torch.nn.Module.zero_grad
 
     def skip_if_due(optimizer: torch.optim.Optimizer) -> None:
+        """Run the strategy's step if the optimizer has not used the last pass's gradients."""
         parameters = parameters_of(optimizer)
         modules = [module for module in find_modules(parameters) if module.workers is not None]
         is_due = any(
@@ -58,6 +63,7 @@ def _watch_zero_grad() -> None:
         has_gradients = is_due and any(p.grad is not None for p in parameters)
         if not has_gradients or _torch_compat.is_initializing_state():
             return
+        # Before any worker's first step, dropped gradients are those of a trial pass.
         votes = [module.agree_on_first_step(steps=False) for module in modules]
         if any(votes):
             _optimizer_hooks.skip_step(optimizer)
@@ -74,7 +80,8 @@ def _watch_zero_grad() -> None:
         inner = (
             optimizer for optimizer in plain.created if find_innermost(optimizer) == [optimizer]
         )
-        # An older optimizer may be garbage that only some ranks have collected.
+        # Use only the newest optimizer of the same parameters: an older one may be garbage that
+        # only some ranks have collected.
         newest = {
             id(parameters[0]): optimizer
             for optimizer in inner
@@ -169,7 +176,11 @@ class ShardedTraining:
             self._has_stepped = not _torch_compat.is_initializing_state()
 
     def _before_forward(self, module: torch.nn.Module, inputs: object) -> None:
-        """Do the work of the wrapper's ``forward``, as a pre-hook of a sharded module."""
+        """Do the work of the DDP wrapper's ``forward``, as a pre-hook of a module that FSDP shards.
+
+        The first module whose hook runs is the outermost, and becomes the *root* that holds the
+        engines.
+        """
         root: _Root | None = vars(module).get(_ATTRIBUTE)
         is_first = root is None
         if root is None:
@@ -183,9 +194,12 @@ class ShardedTraining:
             return
         _ambient.begin_pass(trains=torch.is_grad_enabled())
         if torch.is_grad_enabled() and root.before_forward(was_shared=module in self._shared):
+            # FSDP will call no gradient hooks, so _follow_pass must report the backward pass.
             if not root.reports_gradients:
                 self._unreported[root] = None
-        # A frozen model, or an evaluation before training. Later models may derive from a worker's.
+        # A frozen model, or an evaluation before training: the script expects one model on all
+        # workers, so copy worker 0's. Not after a step or a resume, when a model may derive from a
+        # worker's own weights.
         elif (
             is_first
             and module in self._divided
@@ -242,6 +256,7 @@ class _Root:
             wrapped = self._start(was_shared=was_shared)
             self._wrapped = wrapped
         _optimizer_hooks.abandon_failed_step(wrapped)
+        # Apply what the script has loaded from a checkpoint since the last forward pass.
         _worker_state.restore_records(wrapped.members, self._workers)
         _saved_state.register_loaded_optimizers(wrapped)
         wrapped.before_forward(synchronized=True)
@@ -256,8 +271,10 @@ class _Root:
             name for name, p in module.named_parameters() if p not in sharded
         ]
         _worker_state.restore_records(sharded, self._workers)
+        # Workers that have loaded their own weights must not be overwritten by worker 0's.
         is_resumed = _is_resumed(sharded)
-        if was_shared and not is_resumed:  # the model need not travel twice
+        # After an earlier broadcast, only the tensors that differ now are sent.
+        if was_shared and not is_resumed:
             _copy_from_worker_0(module, self._workers.peers)
         return WrappedModule(
             module,
@@ -270,7 +287,10 @@ class _Root:
         )
 
     def report_pass(self) -> None:
-        """End a backward pass for the engines that have not seen it."""
+        """Report a finished backward pass to the engines, unless FSDP has called their hooks.
+
+        Optimizer steps that were postponed from inside the pass are then taken.
+        """
         assert self._wrapped is not None
         if self.reports_gradients:
             return

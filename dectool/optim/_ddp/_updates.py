@@ -57,10 +57,16 @@ class UpdateWatch:
         return self._changes >= (1 if self._master_optimizer else 2)
 
     def record(self, parameters: Sequence[torch.nn.Parameter], *, stateful: bool) -> None:
-        """Watch those of some parameters that have a gradient, which no known optimizer uses."""
+        """After a backward pass, hash the parameters that have a gradient but no known optimizer.
+
+        :meth:`has_missed_step` later tells from the hash whether the script has updated them
+        itself. If the strategy is ``stateful``, this also checks for an overflow, which must not
+        enter its state.
+        """
         self._passes += 1
         self._rank_greenlet = greenlet.getcurrent()
         self._watched = [p for p in parameters if p.grad is not None and not p.is_meta]
+        # Once such updates are established, every pass counts as one, and needs no hash.
         self._fingerprint = None if self._is_certain else fingerprint(self._watched)
         if stateful and self._strategy.only_averages_gradients:
             gradients = (p.grad for p in self._watched if p.grad is not None)
@@ -77,12 +83,17 @@ class UpdateWatch:
     def check_for_master_weights(
         self, optimizer: torch.optim.Optimizer, foreign: Sequence[torch.Tensor]
     ) -> None:
-        """Note an optimizer whose parameters outside the module include a copy of a watched one."""
+        """Remember an optimizer that seems to train master copies of the watched parameters.
+
+        ``foreign`` are its parameters outside the module. A copy has the shape of a watched
+        parameter, and the same nonzero values after a cast.
+        """
         # Simulated ranks share a process, so the optimizer may be another rank's.
         if self._rank_greenlet is not greenlet.getcurrent() or self._master_optimizer:
             return
         pairs = ((a, b) for a in foreign for b in self._watched if a.shape == b.shape)
-        # If training goes on, all ranks must count the same steps, whatever their values.
+        # With gradient averaging, training continues after a match, so all ranks must decide alike.
+        # They go by shapes only, since values may differ.
         by_shape = self._strategy.only_averages_gradients
         with torch.no_grad():
             if any(by_shape or (b.any() and torch.equal(a.to(b), b)) for a, b in pairs):
@@ -90,6 +101,9 @@ class UpdateWatch:
 
     def has_missed_step(self) -> bool:
         """Return whether the script has taken a step by itself since the last backward pass.
+
+        A single change of the weights may be a load, so it takes two, or one with master weights.
+        Each call consumes what :meth:`record` has noted.
 
         Raises:
             UnsupportedOperation: It has, and the strategy acts on parameters.

@@ -52,7 +52,11 @@ def _list_shapes(optimizer: torch.optim.Optimizer) -> list[list[int]]:
 
 
 def _find_optimizers(shapes: list[list[int]]) -> list[torch.optim.Optimizer]:
-    """Return the optimizers of parameters with these shapes: the newest of each model."""
+    """Return the innermost optimizers whose parameters have these shapes, one per model.
+
+    Of those with the same first parameter, the newest is chosen: an older one may be garbage that
+    only some ranks have collected.
+    """
     matching = (
         optimizer
         for optimizer in plain.created
@@ -68,7 +72,12 @@ def add_record(
     workers: WorkerGroups,
     options: StateDictOptions,
 ) -> None:
-    """Put this rank's record into the ``state_dict`` that DCP asks an optimizer for."""
+    """Add this rank's record to the optimizer ``state`` for ``torch.distributed.checkpoint``.
+
+    That package stores only worker 0's shards. The record has the rest, as bytes: the strategy's
+    ``entry``, and on other workers their weights and optimizer state. Shapes and an index identify
+    the optimizer when it is loaded. A full state dict gets no record, only a warning.
+    """
     if options.full_state_dict:
         if workers.world.rank == 0:
             warnings.warn(
@@ -91,23 +100,33 @@ def add_record(
     if workers.peers.rank:
         record["weights"] = [local(p).detach() if p.requires_grad else None for p in parameters]
         record["state"] = [localize(optimizer.state.get(p, {})) for p in parameters]
-    torch.serialization.save(record, file := io.BytesIO())  # a script's torch.save is watched
+    # Not torch.save, which is patched to follow the script's own saves.
+    torch.serialization.save(record, file := io.BytesIO())
     state["param_groups"][0][_dcp.RECORD] = file.getvalue()
 
 
 def _find_owner(record: dict[str, Any]) -> torch.optim.Optimizer | None:
-    """Return the optimizer that a loaded record belongs to."""
+    """Return the optimizer that a loaded record of :func:`add_record` belongs to, if it exists.
+
+    Candidates have parameters of the saved shapes. If just one of them has loaded a state and just
+    one record fits, they belong together. Otherwise the saved index among the candidates decides.
+    """
     matching = _find_optimizers(record["shapes"])
     # The index also counts optimizers of models that the script has dropped, and never restores.
     restored = [optimizer for optimizer in matching if optimizer in plain.restored]
-    alike = sum(other["shapes"] == record["shapes"] for other in _dcp.pending_records)
-    if len(restored) == 1 and alike == 1:
+    records_of_shape = sum(other["shapes"] == record["shapes"] for other in _dcp.pending_records)
+    if len(restored) == 1 and records_of_shape == 1:
         return restored[0]
     return next(iter(matching[record["index"] :]), None)
 
 
 def restore_records(members: Collection[torch.Tensor], workers: WorkerGroups) -> None:
-    """Continue from the records for some parameters; collective if there are any."""
+    """Apply the loaded records of the optimizers that train any of ``members``.
+
+    A record holds what ``torch.distributed.checkpoint`` does not store: the strategy's state, and
+    except on worker 0 the worker's own weights and optimizer state. It is collective if there are
+    any.
+    """
     for record in [*_dcp.pending_records]:
         optimizer = _find_owner(record)
         if optimizer is None or not any(p in members for p in parameters_of(optimizer)):
@@ -116,7 +135,8 @@ def restore_records(members: Collection[torch.Tensor], workers: WorkerGroups) ->
             pending for pending in _dcp.pending_records if pending is not record
         ]
         parameters = parameters_of(optimizer)
-        # The script may have loaded other weights than those of this checkpoint.
+        # The script may have loaded other weights than those of this checkpoint; they must then
+        # stay. Only worker 0, whose record has no weights, can tell, so it informs all ranks.
         has_other_weights = "weights" not in record and record["fingerprint"] != fingerprint(
             parameters
         )
@@ -126,6 +146,7 @@ def restore_records(members: Collection[torch.Tensor], workers: WorkerGroups) ->
         entries = plain.split_entries(record["entry"])
         for entry in entries:
             entry["weights_replaced"] |= has_other_weights
+        # The engine takes the strategy's state from there when the optimizer is registered.
         plain.loaded[optimizer] = plain.join_entries(entries)
         if "weights" not in record:
             continue
@@ -154,28 +175,32 @@ def _pop_records(planner: DefaultSavePlanner | DefaultLoadPlanner) -> dict[str, 
     for key in [key for key in planner.state_dict if str(key).endswith(f".{_dcp.RECORD}")]:
         value = planner.state_dict.pop(key)
         planner.mappings.pop(key, None)
-        # Flattened, every parameter of the group has it.
+        # With a flattened optimizer state, each parameter of the group has a copy; keep one.
         if value not in records.values():
             records[key.removesuffix(f".{_dcp.RECORD}")] = value
     return records
 
 
 def _select_records(planner: Any, workers: WorkerGroups) -> list[str]:
-    """Return the keys of this rank's records, for the optimizers that are being loaded."""
+    """Return the checkpoint keys of this rank's records, for the optimizers being loaded.
+
+    With another number of workers, every worker reads worker 0's record. With another number of
+    shards per worker no record fits, and rank 0 warns.
+    """
     matches = (_KEY_PATTERN.fullmatch(key) for key in planner.metadata.state_dict_metadata)
     saved = {match["group"]: (int(match["W"]), int(match["S"])) for match in matches if match}
     keys = []
-    for group, (count, shards) in saved.items():
+    for group, (saved_workers, saved_shards) in saved.items():
         if not any(str(key).startswith(f"{group}.") for key in planner.state_dict):
             continue
-        if shards == workers.own.size:
-            worker = workers.peers.rank if count == workers.peers.size else 0
-            keys.append(_format_key(group, workers, worker, count))
+        if saved_shards == workers.own.size:
+            worker = workers.peers.rank if saved_workers == workers.peers.size else 0
+            keys.append(_format_key(group, workers, worker, saved_workers))
         elif workers.world.rank == 0:
             warnings.warn(
-                f"the checkpoint has the strategy's state for workers of {shards} ranks, and "
+                f"the checkpoint has the strategy's state for workers of {saved_shards} ranks, and "
                 f"these have {workers.own.size}, so it starts anew from worker 0's weights; to "
-                f"keep it, pass --ranks-per-worker {shards}",
+                f"keep it, pass --ranks-per-worker {saved_shards}",
                 RuntimeWarning,
                 stacklevel=1,
             )
@@ -199,8 +224,10 @@ def install(workers: WorkerGroups, *, may_differ: bool) -> None:
 
         @WORKER_STATE.replace(saving, "set_up_planner")
         def set_up_planner(planner: DefaultSavePlanner, *args: object, **named: object) -> None:
+            """Set up a save, and move each record to a key that only this rank writes."""
             set_up(planner, *args, **named)
-            # DCP would take each shard from any worker, and FSDP1's have no shapes to go by.
+            # DCP would take each shard from any worker, and FSDP1's have no shapes to go by. If the
+            # workers differ, all shards must come from worker 0 to form one model.
             planner.dedup_save_to_lowest_rank |= may_differ
             for group, record in _pop_records(planner).items():
                 key = _format_key(group, workers, workers.peers.rank, workers.peers.size)
@@ -211,6 +238,7 @@ def install(workers: WorkerGroups, *, may_differ: bool) -> None:
 
         @WORKER_STATE.replace(loading, "create_local_plan")
         def create_local_plan(planner: Any) -> Any:
+            """Return the script's plan for a load, extended by reads of this rank's records."""
             # Converters such as dcp_to_torch_save read every key, and restore no training.
             if is_planner_of_everything(planner):
                 return plan(planner)
@@ -228,6 +256,7 @@ def install(workers: WorkerGroups, *, may_differ: bool) -> None:
         def commit_tensor(
             planner: DefaultLoadPlanner, read_item: ReadItem, tensor: torch.Tensor
         ) -> None:
+            """Finish the read of a tensor; if it is a record, queue it for ``restore_records``."""
             commit(planner, read_item, tensor)
             if _KEY_PATTERN.fullmatch(read_item.dest_index.fqn) and not is_planner_of_everything(
                 planner

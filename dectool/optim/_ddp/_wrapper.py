@@ -163,6 +163,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         _torch_compat.replace_join(DistributedDataParallel)
         self._comm = comm
         self._origin = _Origin(comm, comm.size)
+        # Warnings about an object that a restarted rank did not get end with this advice.
         get_registry(comm).advice = "call model.register(name=...) with it on the DDP wrapper"
         self._wrapped = WrappedModule(
             self.module,
@@ -178,12 +179,17 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         return self.require_backward_grad_sync
 
     def _start_copy(self) -> WrappedModule | None:
-        """Let a copy communicate once it trains; until then it may live on one rank, as an EMA."""
+        """Start the strategy of a copied or unpickled wrapper, once it is trained; collective then.
+
+        Until then return ``None``, since such a copy may exist on one rank only, as an EMA model
+        does. The result is also ``None`` if there is no communicator.
+        """
         trains = self.module.training and any(p.requires_grad for p in self.module.parameters())
         if self._origin is None or not trains:
             return None
         script = _ambient.script
         comm, size = self._origin
+        # A pickle has no communicator, so use that of the running program or script.
         comm = comm or _ambient.program.get() or (script.comm if script else None)
         if comm is not None and comm.size != size:
             raise ArgumentError(
@@ -200,11 +206,13 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         """Call the model."""
         inputs, keywords = self._before_forward(inputs, keywords)
         try:
+            # A restarted rank that is catching up needs no real output.
             if self._skips_computing():
                 assert self._wrapped is not None
                 return self._wrapped.cached_forward(inputs, keywords)
             if not self._splits_graph():
                 return self._call_module(*inputs, **keywords)
+            # Dynamo splits the graph at bucket boundaries only under an active DDP wrapper.
             outer = _torch_compat.set_active_ddp(self)
             try:
                 return self._call_module(*inputs, **keywords)
@@ -218,7 +226,10 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_forward(self, inputs: Any = (), keywords: Any = None) -> tuple[Any, Any]:
-        """Arm the engines if the pass records gradients; return the inputs on the device."""
+        """Prepare the strategy for the backward pass, if gradients are enabled.
+
+        Return the inputs, moved to the device of ``device_ids``.
+        """
         _ambient.begin_pass(trains=torch.is_grad_enabled())
         wrapped = (self._wrapped or self._start_copy()) if torch.is_grad_enabled() else None
         if wrapped is not None:
@@ -237,9 +248,13 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _skips_computing(self) -> bool:
-        """Return whether a cached output will do, as in the dry steps of a rank that rejoins."""
+        """Return whether a cached output may replace the forward pass.
+
+        That is so for training passes while a restarted rank replays its loop without effect, far
+        behind the others. Once it is no longer far behind, the cache is freed.
+        """
         if any(stepper.can_skip_computing for stepper in self._steppers):
-            # A script may keep the result of an evaluation, as its best loss so far.
+            # Evaluations are computed, since a script may keep the result, as its best loss so far.
             return self.module.training and torch.is_grad_enabled()
         if self._wrapped is not None:
             self._wrapped.cached_forward.clear()
@@ -247,7 +262,11 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _splits_graph(self) -> bool:
-        """Return whether ``torch.compile`` should cut the model, so that buckets start early."""
+        """Return whether ``torch.compile`` should split the graph at bucket boundaries.
+
+        In a single graph all gradients appear at the end, so none could be sent during the backward
+        pass. If the answer is yes, this also sets the bucket size for the split.
+        """
         for stepper in self._steppers:
             if stepper.r.has_buckets and stepper.r.overlaps:
                 # Dynamo reads this attribute of the active wrapper.
@@ -275,6 +294,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
                 RuntimeWarning,
                 stacklevel=3,
             )
+        # A rank without batches never steps, so its optimizers must be known beforehand.
         self._register_newest_optimizers()
         with ExitStack() as stack:
             for stepper in self._steppers:
@@ -334,7 +354,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         if wrapped is None:
             return
         wrapped.prepare()
-        # An older optimizer may be garbage that only some ranks have collected.
+        # Skip older optimizers of the same parameters: they may be garbage that only some ranks
+        # have collected, and all ranks must register the same ones.
         seen = set[torch.Tensor]()
         newest = []
         for optimizer in reversed(list(_plain_optimizers.created)):
