@@ -41,9 +41,10 @@ def sum_of_bits(x: torch.Tensor) -> Any:
         and not (x.numel() % 2 or x.storage_offset() % 2)
     ):
         x = x.view(-1).view(torch.int32)  # a GPU would first widen the elements
-    kind = _KINDS.get(x.dtype.itemsize, torch.int64)
-    wide = torch.int64 if x.dtype.itemsize == 8 else torch.int32
-    total = x.view(kind).sum(dtype=wide)
+    # Add the bit patterns as integers, which is exact in any order and also works for NaN.
+    integer_dtype = _KINDS.get(x.dtype.itemsize, torch.int64)
+    sum_dtype = torch.int64 if x.dtype.itemsize == 8 else torch.int32
+    total = x.view(integer_dtype).sum(dtype=sum_dtype)
     return total if lives_on_device(x) else int(total)
 
 
@@ -63,10 +64,11 @@ class ChangeGuard:
         self._pending: deque[_PendingCheck] = deque()
 
     def mark(self, x: torch.Tensor) -> Any:
-        """Return what the next :meth:`check` compares an array with.
+        """Return a signature of an array, with which the next :meth:`check` detects a change.
 
-        On a GPU a checksum costs a kernel launch, so it is mostly the version counter. That misses
-        changes through ``.data``, which a training loop also makes in its first steps.
+        It is a checksum, but on a GPU that costs a kernel launch. So except in the first checks and
+        at intervals, it is the address and the version counter there. Those miss changes through
+        ``.data``, but a training loop that makes them also does so in its first steps.
         """
         if self._checks >= _FIRST_CHECKS and self._checks % _CHECK_INTERVAL and lives_on_device(x):
             return x.data_ptr(), version(x)
@@ -85,18 +87,20 @@ class ChangeGuard:
         Raises:
             UnsupportedOperation: An array has changed; on a GPU, one of this call or an earlier.
         """
+        # A tuple is an address and a version counter; compute the same kind of signature again.
         by_version = any(type(mark) is tuple for mark in sums)
-        now = [*map(self.mark if by_version else sum_of_bits, arrays)]
+        current = [*map(self.mark if by_version else sum_of_bits, arrays)]
         self._checks += 1
-        if now and all(isinstance(mark, torch.Tensor) for mark in (*sums, *now)):
+        if current and all(isinstance(mark, torch.Tensor) for mark in (*sums, *current)):
+            # The checksums are on a GPU: compare them there, and fetch the result without waiting.
             device = device_arrays()
             if device.is_capturing("torch"):
                 return
-            differ = device.opened(torch.stack([*sums]) != torch.stack(now), 0)
+            differ = device.opened(torch.stack([*sums]) != torch.stack(current), 0)
             self._pending.append(_PendingCheck(device.start_fetch(differ), why))
         else:
             self._pending.append(
-                _PendingCheck(lambda: [a != b for a, b in zip(sums, now, strict=True)], why)
+                _PendingCheck(lambda: [a != b for a, b in zip(sums, current, strict=True)], why)
             )
         # A GPU's result is not ready at once; it is then read in a later call.
         while self._pending and (differences := self._pending[0].poll()) is not None:

@@ -36,8 +36,10 @@ def check_agreement(comm: Communicator, lines: Sequence[str], *, vote: bool = Fa
     )  # the vote is its last bit
     # The maximum of the inverted bits gives their minimum; the two are equal if all ranks agree.
     highest, inverted_lowest = comm.allreduce((own_digest, ~own_digest), "max")
+    # The shift drops the vote's bit, which may differ. Its minimum is the AND of all votes.
     if not ((highest ^ ~inverted_lowest) >> np.array([0, 1], np.uint64)).any():
         return bool(~inverted_lowest[1] & 1)
+    # The digests differ. Exchange the full descriptions, to name the difference in the error.
     text = np.frombuffer("\n".join(lines).encode(), np.uint8)
     padded = np.zeros(int(comm.allreduce(len(text), "max")), np.uint8)
     padded[: len(text)] = text
@@ -72,7 +74,11 @@ def allreduce_survivors(comm: Communicator, x: Any, op: str = "mean") -> Any:
 def fetch_from_leader(
     comm: Communicator, priority: int, values: Sequence[float]
 ) -> list[float] | None:
-    """Return the values of the rank with the highest priority; ``None`` if all are negative."""
+    """Return the values of the rank with the highest priority; ``None`` if all are negative.
+
+    It is collective among the live ranks. A rank with nothing to offer passes a negative priority.
+    Of equal priorities, the lowest rank wins.
+    """
     rows = run_among_survivors(
         comm, lambda group: group.allgather(np.array([priority, *values], float))
     )
@@ -85,6 +91,7 @@ def find_differing(comm: Communicator, tensors: Sequence[torch.Tensor]) -> list[
     if not tensors or comm.size == 1:
         return []
     digests = np.frombuffer(b"".join(map(digest_tensor, tensors)), np.uint64).copy()
+    # The maximum of the inverted bits gives the minimum, so one all-reduce yields both extremes.
     highest, inverted_lowest = allreduce_survivors(comm, (digests, ~digests), "max")
     return [
         tensor
@@ -107,9 +114,11 @@ def broadcast_model(comm: Communicator, tensors: Sequence[torch.Tensor]) -> None
     parameters = [t for t in tensors if t.requires_grad or isinstance(t, torch.nn.Parameter)]
     known = set(parameters)
     buffers = [tensor for tensor in tensors if tensor not in known]
+    # Frozen weights are often a large pretrained model, whose hashes are much cheaper to send.
     frozen = find_differing(comm, [p for p in parameters if not p.requires_grad])
     sent = [p.detach() for p in (*frozen, *(p for p in parameters if p.requires_grad))]
-    copies = [buffer.clone() for buffer in buffers]  # sending a buffer would fix its size
+    # Sending a buffer itself would make its storage impossible to resize, so send a copy.
+    copies = [buffer.clone() for buffer in buffers]
     broadcast(comm, [*sent, *copies])
     for buffer, values in zip(buffers, copies, strict=True):
         buffer.copy_(values)

@@ -44,6 +44,7 @@ def _retype(bucket: Bucket, flat: torch.Tensor) -> Bucket:
     """Return a bucket over ``flat``, of any dtype, with the element offsets of ``bucket``."""
     buffer, leaf = open_resident(flat, 0)
     align = bucket.layout.align
+    # The alignment is in bytes, so it must scale with the element size to keep the offsets.
     if align > 1:
         align = align * flat.dtype.itemsize // bucket.flat.dtype.itemsize
     leaves = [old._replace(dtype=leaf.dtype, origin=leaf.origin) for old in bucket.layout.leaves]
@@ -64,17 +65,21 @@ def numel(bucket: Bucket) -> int:
 
 
 def runs(bucket: Bucket, start: int, stop: int | None) -> list[slice]:
-    """Return the contiguous slices of ``bucket.flat`` with the elements ``start`` to ``stop``."""
+    """Return the contiguous slices of ``bucket.flat`` with the elements ``start`` to ``stop``.
+
+    ``start`` and ``stop`` count elements without the padding between parameters, which the slices
+    skip; ``stop=None`` means the end. An empty range gives one empty slice.
+    """
     group = bucket.layout.groups[0]
     stop = group.elements if stop is None else min(stop, group.elements)
     if not bucket.layout.padded:
         return [slice(min(start, stop), stop)]
     slices: list[slice] = []
-    before = 0
+    elements_before = 0
     for offset, count in zip(group.starts, group.counts, strict=True):
-        first = offset + max(start - before, 0)
-        last = offset + min(stop - before, count)
-        before += count
+        first = offset + max(start - elements_before, 0)
+        last = offset + min(stop - elements_before, count)
+        elements_before += count
         if first < last:
             adjacent = bool(slices) and slices[-1].stop == first
             slices.append(slice(slices.pop().start if adjacent else first, last))
@@ -90,6 +95,7 @@ def distribute(values: torch.Tensor, flat: torch.Tensor, slices: Sequence[slice]
     """Copy values to slices of a tensor; the inverse of :func:`join`."""
     parts = values.split_with_sizes([target.stop - target.start for target in slices])
     for target, part in zip(slices, parts, strict=True):
+        # ``join`` returns a view of a single slice, whose values are then already in place.
         if (run := flat[target]).data_ptr() != part.data_ptr():
             run.copy_(part)
 
@@ -105,7 +111,11 @@ def write(bucket: Bucket, values: torch.Tensor, start: int = 0) -> None:
 
 
 def pad(flats: Sequence[torch.Tensor], like: Buckets, device: Any = None) -> Buckets:
-    """Return unpadded arrays laid out like ``like``, by default on its device; copies if needed."""
+    """Return flat arrays without padding as buckets with the padded layout of ``like``.
+
+    They keep their dtypes, and move to ``device``, by default that of ``like``. An array is copied
+    only if it needs padding or moves.
+    """
     buckets = []
     for values, bucket in zip(flats, like, strict=True):
         if bucket.layout.padded:
@@ -118,7 +128,11 @@ def pad(flats: Sequence[torch.Tensor], like: Buckets, device: Any = None) -> Buc
 
 
 def offsets(bucket: Bucket, positions: torch.Tensor) -> torch.Tensor:
-    """Return the indices into ``bucket.flat`` of the elements at ``positions``."""
+    """Return the indices into ``bucket.flat`` of the elements at ``positions``.
+
+    ``positions`` is a boolean mask, or indices that count the elements without padding and may be
+    negative.
+    """
     if not bucket.layout.padded:
         return positions
     if positions.dtype == torch.bool:
@@ -127,6 +141,7 @@ def offsets(bucket: Bucket, positions: torch.Tensor) -> torch.Tensor:
     positions = positions % numel(bucket)
     counts = torch.tensor(group.counts, device="cpu")
     ends = counts.cumsum(0)
+    # For each parameter, the total padding before it; searchsorted finds a position's parameter.
     padding = counts.new_tensor(group.starts) - (ends - counts)
     return positions + padding[torch.searchsorted(ends, positions, right=True)]
 

@@ -51,17 +51,20 @@ class LaunchWatch:
         _watches[next(_numbers)] = self
 
     def may_launch(self) -> bool:
-        """Return whether a launch has the same place on all ranks now.
+        """Return whether an NCCL call now would have the same place in all ranks' order of calls.
 
-        The answer comes from earlier passes, so ask in one before the first launch.
+        That is always so outside a backward pass. Inside one, it is so until another NCCL call has
+        been seen in a pass. Only passes in which this was asked are examined, so ask in a pass
+        before the first launch.
         """
+        # No backward pass is running.
         if _torch_compat.graph_task_id() == -1:
             return True
         self._has_asked = True
         return self._is_alone
 
     def launch(self, start: Callable[[], _T]) -> _T:
-        """Return ``start()``, whose NCCL calls are the replica's own."""
+        """Return ``start()``, and count its NCCL calls as this replica's, not as foreign ones."""
         before = self._ops.count_launches()
         result = start()
         self._own_launches += self._ops.count_launches() - before
@@ -75,7 +78,11 @@ class LaunchWatch:
 
 @contextmanager
 def watch_launches() -> Iterator[None]:
-    """Follow the launches of one backward pass."""
+    """Wrap a backward pass, and note which replicas saw NCCL calls of others during it.
+
+    Such a replica may never again launch from a gradient hook, since the order of the calls could
+    differ between ranks and deadlock. Only replicas that called ``may_launch`` are examined.
+    """
     before = {watch: watch._count_others() for watch in _watches.values()}
     yield
     for age, watch in enumerate([watch for watch in before if watch._has_asked]):

@@ -107,6 +107,10 @@ class Parameters:
                 self._take_back(parameter, view)
 
     def _take_back(self, parameter: torch.nn.Parameter, view: torch.Tensor) -> None:
+        """Copy a parameter's new data into its ``view`` of the flat buffer, and point it there.
+
+        That is impossible, and raises, if its dtype, device or shape has changed.
+        """
         if attribute := _find_difference(parameter, view):
             raise ArgumentError(
                 f"{self.name(parameter)} has {attribute} {getattr(parameter, attribute)}, but had "
@@ -117,14 +121,15 @@ class Parameters:
         parameter.data = view
 
     def lay_out(self, trained: list[torch.nn.Parameter]) -> None:
-        """Move the given parameters into new flat buffers."""
+        """Move the given parameters into new flat buffers, of which their ``data`` become views."""
         self.all = parameters_of(self._optimizer)
         self.previous = self.trained
         self.trained = trained
         staying = set(trained)
         for parameter, _, address in self._views:
             if parameter not in staying and parameter.data_ptr() == address:
-                parameter.data = parameter.data.clone()  # releases the old buffer
+                # It is no longer trained, and as a view it would keep the whole old buffer alive.
+                parameter.data = parameter.data.clone()
         if not self.trained:
             raise ArgumentError(
                 "no parameter of the optimizer requires a gradient, so there is nothing to train; "
@@ -132,6 +137,7 @@ class Parameters:
             )
         self._refuse_shared_memory()
         specs = [spec(parameter) for parameter in trained]
+        # The backend provides the memory, in which it may be able to average in place.
         self.x = Buckets(specs, bucket_bytes=None, align=self._align)._in(self._room)
         self._views = []
         for parameter, array in zip(self.trained, self.x.views, strict=True):

@@ -74,21 +74,26 @@ class _PassTracker:
         self._pass = _Pass()
 
     def current(self, program_thread: int) -> _Pass:
-        """Return the running pass, given the identifier of the thread that has called it."""
+        """Return the object that identifies the running backward pass; gradient hooks call this.
+
+        A new graph task is a new pass, unless it runs under the same outermost ``backward()``
+        frame, as with reentrant checkpointing. GPU hooks run on a thread of PyTorch, so that frame
+        is first sought on the stack of ``program_thread``, the thread that called ``backward()``.
+        """
         task = _torch_compat.graph_task_id()
         if task == self._task:
             return self._pass
         is_other_thread = program_thread != threading.get_ident()
-        call = (
+        backward_frame = (
             _find_outermost_backward(sys._current_frames().get(program_thread))
             if is_other_thread
             else None
         )
-        call = call or _find_outermost_backward(sys._getframe())
-        if call is None or call is not self._call:
+        backward_frame = backward_frame or _find_outermost_backward(sys._getframe())
+        if backward_frame is None or backward_frame is not self._call:
             self._pass = _Pass()
         self._task = task
-        self._call = call
+        self._call = backward_frame
         return self._pass
 
     def forget(self) -> None:
@@ -98,6 +103,7 @@ class _PassTracker:
 
 
 def _find_outermost_backward(frame: FrameType | None) -> FrameType | None:
+    """Return the outermost frame of a stack that calls the autograd engine, if there is one."""
     call = None
     while frame is not None:
         if frame.f_code.co_name == _torch_compat.RUN_BACKWARD:
@@ -142,6 +148,7 @@ def _follow_pass(backward: BackwardPass) -> Iterator[None]:
         # Before any callback blocks, since the next simulated rank runs on this thread.
         _running.pop(thread, None)
         callbacks = _end_callbacks.pop(thread, {})
+    # Callbacks may communicate, so all ranks need one order: by phase, then by optimizer.
     for key in sorted(callbacks):
         callbacks[key]()
 
@@ -199,7 +206,10 @@ class BackwardPasses:
         weakref.finalize(self, _remove_hooks, self._handles)
 
     def watch(self, parameters: Sequence[torch.nn.Parameter]) -> None:
-        """Count passes that reach these parameters, including frozen ones once unfrozen."""
+        """Put a gradient hook on exactly these parameters, and remove it from all others.
+
+        Frozen parameters get one too, so that their passes are counted once they are unfrozen.
+        """
         for key in self._watched.keys() - map(id, parameters):
             self._handles.pop(key).remove()
             self._owned_elsewhere.discard(key)
@@ -210,6 +220,7 @@ class BackwardPasses:
         for p in parameters:
             if id(p) not in self._watched and not p.is_inference():
                 self._watched[id(p)] = p
+                # So that claim() below makes this object the parameter's owner.
                 self._owned_elsewhere.add(id(p))
                 # PyTorch accepts a hook only while the parameter requires a gradient.
                 trained = p.requires_grad
@@ -219,7 +230,11 @@ class BackwardPasses:
         self.claim()
 
     def claim(self) -> None:
-        """Take over the parameters that another optimizer has used since this one."""
+        """Become the owner of all watched parameters, including those that another optimizer owns.
+
+        If optimizers share a parameter, only its owner, the one that was used last, is told that
+        its gradient is ready.
+        """
         while self._owned_elsewhere:
             key = self._owned_elsewhere.pop()
             if (other := _owners.get(key)) is not None:
@@ -256,12 +271,17 @@ class BackwardPasses:
         call = _running.get(self._program_thread)
         if is_in_pass(parameter) or not is_in_pass(ready) or call is None or self._latest is None:
             return False
+        # A nested pass, as in reentrant checkpointing, may reach parameters outside of the graph.
         if self._latest.is_opaque is None:
             self._latest.is_opaque = _torch_compat.may_start_inner_pass(call.roots)
         return not self._latest.is_opaque
 
     def record(self, parameter: torch.Tensor) -> None:
-        """Record that a gradient was accumulated; this is the hook of each parameter."""
+        """Record that a gradient was accumulated; this is the hook of each parameter.
+
+        It reports the start of a pass at its first gradient, reports each gradient unless another
+        optimizer owns the parameter, and schedules the end event once per pass.
+        """
         backward = _tracker.current(self._program_thread)
         events = self._events()
         self._reached[backward] = None
@@ -297,7 +317,11 @@ class BackwardPasses:
         self._advance(self._next, until)
 
     def _carry_over_time(self, backward: _Pass) -> _Pass:
-        """Credit a pass with the time that :meth:`begin_next` has let elapse for it."""
+        """Transfer to a new backward pass the simulated time that its forward pass has used.
+
+        :meth:`begin_next` advances the clock before the pass has an object, and that time must not
+        be charged twice. Return ``backward``.
+        """
         begun = self._next
         self._next = None
         if begun is not None:
@@ -311,7 +335,10 @@ class BackwardPasses:
         return bool(self._reached)
 
     def settle(self, until: float = 1.0) -> None:
-        """Advance the clock by what has not passed yet of each pass.
+        """Advance the clock by the modeled time that remains of the passes since the last step.
+
+        A simulated rank computes first, and is charged for the time here. The passes are forgotten
+        once they are charged in full.
 
         Args:
             until: Share of the last pass that is to have passed; processes have it all behind them.
@@ -324,16 +351,19 @@ class BackwardPasses:
             self._advance(backward, until if backward is passes[-1] else 1.0)
 
     def _advance(self, backward: _Pass, until: float) -> None:
-        """Let the modeled time of a pass elapse, up to the share ``until`` of it."""
+        """Advance the clock until the fraction ``until`` of a pass's modeled time has elapsed."""
         clock = self._comm._clock
         if backward.share >= until:
             return
         if until == 1.0 and backward.seconds is None:
+            # The work is already done; the empty block charges the time of one whole computation.
             with self._comm.computing(self._flops):
                 pass
+        # Only a simulated clock can advance by a part of a pass.
         elif not clock.virtual:
             return
         else:
+            # The duration may be random, so draw it once for all parts.
             if backward.seconds is None:
                 backward.seconds = clock.draw(self._flops)
             clock.elapse_share(backward.seconds, until - backward.share)

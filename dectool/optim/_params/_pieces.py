@@ -23,7 +23,11 @@ _TRANSFER = 16 * PIECE
 
 
 def pieces(*flats: torch.Tensor, size: int = PIECE) -> Iterator[tuple[torch.Tensor, ...]]:
-    """Yield views of the same piece of several arrays; the whole arrays unless one is on a CPU."""
+    """Yield tuples of corresponding chunks of flat arrays of equal length, as views.
+
+    Chunks of ``size`` elements stay in a CPU's cache. If no array is on the CPU, there is a single
+    chunk, since more would only add kernel launches.
+    """
     if not any(flat.is_cpu for flat in flats):
         size = max(1, len(flats[0]))
     for start in range(0, len(flats[0]), size):
@@ -31,7 +35,11 @@ def pieces(*flats: torch.Tensor, size: int = PIECE) -> Iterator[tuple[torch.Tens
 
 
 def in_parts(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Yield consecutive tensors in about 16 groups, for a collective that copies each group."""
+    """Yield consecutive tensors in about 16 groups, for a collective that copies each group.
+
+    That bounds the extra memory to about a sixteenth of the total, or 4 MiB. Meta tensors take no
+    memory, so they never start a new group.
+    """
     limit = max(4 << 20, sum(tensor.nbytes for tensor in tensors) // 16)
     part: list[torch.Tensor] = []
     size = 0
@@ -56,17 +64,19 @@ def on_device_of(like: torch.Tensor, flat: torch.Tensor) -> Iterator[torch.Tenso
 
 
 def by_pieces(change: Callable[..., Any], *buckets: Buckets) -> None:
-    """Call a function, which works in place, with each piece of the buckets' arrays.
+    """Apply an in-place, elementwise function to corresponding chunks of several arrays.
 
-    Arrays that are offloaded to the host visit the device of the others, a piece at a time.
+    On the CPU, chunks keep the operands in the cache. If only some arrays are on a GPU, the others
+    are offloaded to the host: each chunk is copied to the GPU and back. Meta tensors are skipped.
     """
     for flats in zip(*(array.flats for array in buckets), strict=True):
-        resident = [flat for flat in flats if lives_on_device(flat)]
-        if len(resident) == len(flats):  # a GPU would only wait for more launches
+        on_gpu = [flat for flat in flats if lives_on_device(flat)]
+        # On a GPU, chunks would only add kernel launches.
+        if len(on_gpu) == len(flats):
             change(*flats)
-        elif resident:
+        elif on_gpu:
             for chunks in pieces(*flats, size=_TRANSFER):
-                moved = [piece.to(resident[0].device) for piece in chunks]
+                moved = [piece.to(on_gpu[0].device) for piece in chunks]
                 change(*moved)
                 for piece, values in zip(chunks, moved, strict=True):
                     if values is not piece:

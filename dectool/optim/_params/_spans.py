@@ -60,6 +60,7 @@ class BucketSpan:
         bucket = x[buffer]
         counts = bucket.layout.groups[0].counts
         edges = [0, *itertools.accumulate(counts)]
+        # Parameter k has the elements edges[k] to edges[k + 1]; visit those that overlap the range.
         for k in range(bisect_right(edges, start) - 1, min(bisect_left(edges, stop), len(counts))):
             first = max(start - edges[k], 0)
             last = min(stop - edges[k], counts[k])
@@ -116,6 +117,7 @@ def _edges(counts: Sequence[int], most: int, unsplit: int) -> Iterator[int]:
     Tensors share a bucket of up to ``most`` elements. A larger one has its own buckets, of up to
     ``unsplit`` elements each.
     """
+    # The bucket that is being filled has the elements from position to end.
     position = sum(counts)
     end = position
     for count in reversed(counts):
@@ -129,7 +131,10 @@ def _edges(counts: Sequence[int], most: int, unsplit: int) -> Iterator[int]:
 
 
 def split_evenly(x: Buckets, nbytes: int) -> list[BucketSpan]:
-    """Return buckets of whole pieces (``PIECE``), of about a given size [byte]."""
+    """Cut each flat buffer into buckets of about ``nbytes``, regardless of tensor boundaries.
+
+    The size is rounded to a multiple of ``PIECE``, the chunk size of in-place arithmetic.
+    """
     spans = []
     for index, bucket in enumerate(x):
         size = PIECE * max(1, round(nbytes / (PIECE * bucket.flat.dtype.itemsize)))

@@ -84,6 +84,7 @@ class Costs:
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Leave out the time and the messages of a block."""
+        # In nested blocks, the outermost does the accounting.
         if self._paused is not None:
             yield
             return
@@ -136,11 +137,13 @@ class Timing:
         self._dry_steps = 0
         if self.costs.timings is not None:
             if not (self.costs.timings or comm._operations.rejoining):
-                # Or the first broadcast would give rank 0 a head start.
+                # Start all clocks together; otherwise the first broadcast would give rank 0 a head
+                # start.
                 comm._among_survivors("the start of training", lambda ranks, _: ranks.barrier())
             self.costs.timings.append(self)
             self.marks.append(self.costs.spent())
-        # A rank that rejoins keeps the clock of the others, which have trained meanwhile.
+        # The costs to rewind to after the dry steps of a resumed run. A rank that rejoins does not
+        # rewind: it keeps the clock of the others, which have trained meanwhile.
         self._start = None
         if comm._operations.training is not None and not comm._operations.rejoining:
             self._start = self.costs.spent()
@@ -155,16 +158,25 @@ class Timing:
 
     @contextmanager
     def _count_exposed(self, stamp: Callable[[], Stamp], sign: float) -> Iterator[None]:
-        """Add the time of a block to :attr:`exposed`, or subtract it if ``sign`` is -1."""
+        """Add the time of a block to :attr:`exposed`, or subtract it if ``sign`` is -1.
+
+        The strategy's block adds its time, and a computation nested in it subtracts its own. What
+        remains is communication that the computation did not hide.
+        """
         start = stamp().time
         self._inside = sign > 0
         yield
+        # After a computation the rank is inside the strategy again; after the strategy it is not.
         self._inside = sign < 0
         self.exposed += sign * (stamp().time - start)
 
     @contextmanager
     def ending_dry_step(self, position: Callable[[], int]) -> Iterator[None]:
-        """Count a dry step; the block ends it, and may restore the run's state and ``position``."""
+        """Wrap the end of a dry step, which a restarted rank takes without effect to catch up.
+
+        In a resumed run, the costs of such steps are discarded. The block may restore the run's
+        state, so ``position``, which returns the step's number in the run, is called after it.
+        """
         if self._start is not None:  # before the block, in which a Record may load its costs
             self.costs.rewind(self._start)
         yield
@@ -174,7 +186,10 @@ class Timing:
             timing.marks = [self.costs.spent()]
 
     def stepped(self) -> None:
-        """Record the end of a step."""
+        """Record the end of a step: its duration, and in a comparison the costs so far.
+
+        It does nothing unless a report or a comparison has asked for timings.
+        """
         if self._stamp is not None:
             last = self._last
             self._last = self._stamp().time
