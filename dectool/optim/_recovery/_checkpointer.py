@@ -88,6 +88,7 @@ class Checkpointer:
         """
 
         def find(members: Communicator, ranks: Sequence[int]) -> tuple[RunSession | None, Start]:
+            """Agree on the run among the live ranks; return its session and where it starts."""
             in_world = self._world._list_world_ranks()
             group = LiveRanks(members, [in_world[rank] for rank in ranks])
             founding = self._identity.found(group, loaded_step)
@@ -112,7 +113,11 @@ class Checkpointer:
             self.session = RunSession(*session)
 
     def check_options(self, state: RunState) -> None:
-        """Raise an ``ArgumentError`` if a state was begun with other options, unless forced."""
+        """Raise an ``ArgumentError`` if a state was begun with other options, unless forced.
+
+        If the user has forced the resume, it logs the differences once, and notes them so that the
+        next checkpoint is written at once.
+        """
         differences = [
             text
             for number, stepper in self._progress.steppers.items()
@@ -127,14 +132,18 @@ class Checkpointer:
         self._has_changed_options |= bool(differences)
 
     def continue_from(self, position: int, rng: dict[str, Any] | None) -> None:
-        """Note that the rank has got the state of a step, with its own generators if any."""
+        """Reset the checkpoint schedule once this rank has the run's state of step ``position``.
+
+        ``rng`` has the states of its random generators, if they came from its own checkpoint.
+        """
         self.resumes_from = None
         self._handled_position = position
         self._site.pass_step(position)
         self._rng_states.clear()
         if rng is not None:
             self._rng_states.append((position, rng))
-        # With new options at once, or an automatic restart would ask about them again.
+        # If options have changed, save at once. Otherwise an automatic restart would find the old
+        # options in the checkpoint, and ask about them again.
         self._due_at = time.monotonic() + self._site.options.every * (not self._has_changed_options)
 
     # -- steps -----------------------------------------------------------------------------------
@@ -144,7 +153,12 @@ class Checkpointer:
         _stop.defer_to_checkpointer()
 
     def note_step_end(self, number: int) -> None:
-        """Record what a later save needs of the step that has ended."""
+        """Record the program's position and RNG states after a step of the stepper ``number``.
+
+        A save may come later, at exit, when both have moved on. ``_place`` stays ``None`` if a
+        resumed run could not get back to this point, such as between the steps of two optimizers;
+        then nothing is saved.
+        """
         progress = self._progress
         self._place = None
         self._is_mid_iteration = progress.is_mid_iteration(number)
@@ -154,24 +168,31 @@ class Checkpointer:
             self._rng_states.append((progress.total, rng))
             for stepper in progress.steppers.values():
                 stepper.note_step_end()
-            # At an exit the program's variables are gone, so search them at steps 1, 2, 4, 8, ...
+            # Copies of the model, such as an EMA, are found among the program's variables. Those
+            # are gone at exit, so search now, but only at steps 1, 2, 4, 8, ... to bound the cost.
             if progress.total.bit_count() == 1:
                 progress.find_model_copies()
 
     def save_or_stop(self, *, is_paused: bool) -> None:
-        """Save if that is due, at the end of a step.
+        """At the end of a step, stop if a signal has asked for it, or save if that is due.
+
+        Ranks must save the same step. So one whose interval has passed only proposes a save, and
+        all save once they reach the agreed step. A rank that ``is_paused``, waiting for missing
+        ranks, reaches no later step, and saves at once.
 
         Raises:
             StopRequested: It has saved after a signal, and the others do not stop with it.
         """
         site = self._site
         position = self._progress.total
+        # Between the steps of two optimizers, the rank can neither stop nor save.
         if self._is_mid_iteration:
             site.pass_step(position)
             return
         if site.should_stop(position, is_paused=is_paused):
             self._stop(is_paused=is_paused)
             return
+        # A resumed run could not get back to this step, or the run keeps no checkpoints.
         if self._place is None:
             return
         is_busy = self._writing is not None and not self._writing.is_set()
@@ -192,8 +213,12 @@ class Checkpointer:
             self._unwind()
 
     def stop_dry_rank_if_requested(self) -> None:
-        """Raise ``StopRequested`` if asked to, at the end of a dry step; it has nothing to save."""
+        """Raise ``StopRequested`` after a dry step, if a signal has asked for it.
+
+        A dry step only replays the loop after a restart, so there is nothing to save.
+        """
         site = self._site
+        # If collectives survive a missing rank, this one stops without agreeing on a step.
         is_alone = self._comm._operations.survives
         if is_alone and not site.is_stop_requested:
             return
@@ -202,19 +227,26 @@ class Checkpointer:
             self._unwind()
 
     def _stop(self, *, is_paused: bool) -> None:
-        """Save while the other ranks reach this step or go on; then let the program unwind."""
+        """Save this step and leave the run, after a signal; then end the program.
+
+        ``StopRequested`` is raised at once if the rank ``is_paused``, or if others continue without
+        it. Otherwise the program finishes its iteration, and a hook raises at the next training
+        forward pass.
+        """
         if self._place is None and self.session is not None:
             logger.warning("rank %d cannot save a step inside join()", self._progress.rank)
         flush_files()  # the deadline may come during the save
         self._start(self._prepare_save("stop"))
+        # The file is written in the background, while this waits for the ranks that stop too.
         self._site.detach()
         self._wait()
         self._place = None  # the program may change anything from here on
         self._has_stopped = True
         if is_paused or self._training.has_left:  # what it would log alone is not the run's
             self._unwind()
-        # The rest of the iteration logs this step, which a resumed run repeats without a trace.
-        program = os.getpid(), threading.current_thread()  # loaders may call modules too
+        # Let the rest of the iteration log this step, since a resumed run does not log it again.
+        # The hook must act only in this process and thread: data loaders may call modules too.
+        program = os.getpid(), threading.current_thread()
 
         def before_forward(module: torch.nn.Module, inputs: object) -> None:
             trains = module.training and torch.is_grad_enabled()
@@ -253,12 +285,14 @@ class Checkpointer:
         finished = finished and not site.is_stop_requested
         # A short run that nobody has asked to continue leaves nothing behind.
         needs_last_step = not finished or is_cut_short or self._identity.mode == "force"
+        # Keep it also if the run has a name, was resumed, or has saved before.
         is_kept = needs_last_step or site.options.name or self.session.first_step or site.save_at
         if is_kept and can_save and (write := self._prepare_save("exit", warns=needs_last_step)):
             write()  # in this thread, since an exit handler may start no other
         self._place = None
         for stepper in [*self._progress.steppers.values()]:
             stepper.release()
+        # The directory can go only if this site has all ranks.
         if finished and not is_kept and len(site.ranks) >= self._site.size:
             site.directory.remove_if_unused()
         elif finished:  # also without a checkpoint, so that another site's is known to be obsolete
@@ -268,15 +302,22 @@ class Checkpointer:
     # -- saving ----------------------------------------------------------------------------------
 
     def _prepare_save(self, reason: Reason, *, warns: bool = True) -> Callable[[], None] | None:
-        """Copy the state of the last step to the host; return what writes it, if anything."""
+        """Copy the last step's state to host memory, and return a function that writes it.
+
+        Return ``None`` if there is nothing to save or the copy fails. A failure must not end
+        training, so it is only logged, if ``warns``.
+        """
         place = self._place
         if place is None or self.session is None or not self._progress.steppers:
             return None
         step = sum(place["positions"].values())
-        # Such a rank has ended its step alone, so its file must not be taken for one of the others.
+        # The token is part of the directory's name. A stranded rank has ended its step alone, so it
+        # takes a new one: its file must not be mixed with those of the others.
         token = secrets.token_hex(4) if self._site.is_stranded else self.session.token
+        # The ranks whose files complete the checkpoint. At a stop or exit, others may not save.
         members = self._site.members if reason == "interval" else self._list_own_worker()
         self._wait()
+        # This step is on disk already, so only the reason in its description is updated.
         if (written := self._written) is not None and written.step == step:
             part = written._replace(reason=reason)
             return None if self._site.is_stranded else lambda: self._write(token, None, part)
@@ -299,12 +340,18 @@ class Checkpointer:
         return [self._progress.rank] if workers is None else workers.own._list_world_ranks()
 
     def _capture(self, place: RunState, *, is_late: bool) -> tuple[dict[str, Any], Any]:
-        """Return the content of this rank's file, as ``optim.load`` reads it, and the strategy."""
+        """Return the content of this rank's file, as ``optim.load`` reads it, and the strategy.
+
+        ``place`` is the program's position at the end of the step. ``is_late`` means that the
+        program has run on since, as at exit; a stepper then raises if its weights have changed.
+        """
         steppers = dict(sorted(self._progress.steppers.items()))
         saved = {number: stepper.save(is_late=is_late) for number, stepper in steppers.items()}
         entries = {number: stepper.state for number, stepper in saved.items()}
         state = self._progress.assemble(place, entries, whole=True)
         first, *others = [part for stepper in saved.values() for part in stepper.parts]
+        # The RNG state of the step before is saved too: on a resume, the last replayed iteration
+        # may draw the batch of the first real one.
         *earlier, (_, rng) = self._rng_states
         state["earlier_rng"] = earlier[0] if earlier else None
         tree = {
@@ -318,7 +365,12 @@ class Checkpointer:
         return tree, next(iter(saved.values())).strategy
 
     def _write(self, token: str, flat: _storage.Flat | None, part: Part) -> None:
-        """Write this rank's file, unless it has done so, and add it to the checkpoint of a step."""
+        """Write this rank's file, list it in the step's manifest, and delete old checkpoints.
+
+        ``flat`` is ``None`` if the file exists already, and only its description ``part`` has
+        changed. ``token`` identifies the session in the directory's name. Disk errors are logged,
+        not raised.
+        """
         site = self._site
         directory = site.directory
         record = self._identity.record
@@ -328,6 +380,7 @@ class Checkpointer:
             if directory.read_record() is None:  # the user has deleted the directory
                 directory.write_record(record)
             if flat is not None:
+                # Equal tensors can be stored once only if the site has more than one worker.
                 shards = 1 if part.shard is None else part.shard.total
                 part = _of_run.write_part(path, flat, part, may_share=len(site.ranks) > shards)
             manifest = _of_run.publish_part(path, part)
@@ -338,11 +391,12 @@ class Checkpointer:
             if path.exists() or not is_replaced:  # else a faster rank has deleted it
                 logger.error("rank %d has not saved step %d: %s", part.rank, part.step, error)
             return
+        # The checkpoint has a whole model, so sites that restart without it should know of it.
         if manifest.saved_ranks:
             site.announce_checkpoint(record.id, part.step)
 
     def _start(self, write: Callable[[], None] | None) -> None:
-        """Write in the background."""
+        """Run ``write``, if there is one, in a background thread, for which :meth:`_wait` waits."""
         if write is None:
             return
         self._writing = done = threading.Event()

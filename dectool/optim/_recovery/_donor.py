@@ -61,6 +61,9 @@ class Donor:
     def pause(self, number: int) -> bool:
         """Block until a rank returns, if too few are present; return whether it has.
 
+        ``number`` identifies the stepper that has just stepped, whose state is exported if the rank
+        must stop. Under FSDP the result is true on all ranks of a worker if any of them has paused.
+
         Raises:
             MembershipError: This rank must stop; it has written a plain checkpoint.
         """
@@ -78,7 +81,10 @@ class Donor:
         return bool(self._own_worker.allreduce(int(has_paused), "max"))
 
     def _has_requests(self) -> bool:
-        """Return whether to answer a rank now; the shards of a worker join at the same step."""
+        """Return whether a rejoining rank has asked for the state, and this rank can send it now.
+
+        Under FSDP it is collective within the worker, whose shards must all be of the same step.
+        """
         ops = self._ops
         can_serve = self._has_state and self._progress.can_capture
         if self._own_worker is not None and self._own_worker.size > 1:
@@ -101,6 +107,11 @@ class Donor:
             return self._encode(number, whole=False)
 
     def _encode(self, number: int, *, whole: bool) -> Message:
+        """Return the run's state after a step of the stepper ``number``, as a message for a joiner.
+
+        Unless ``whole``, it is only the description that the joiner needs to replay its loop. A
+        whole state raises if the weights are not finite, so that they do not spread.
+        """
         state = self._progress.capture(number, whole=whole)
         if self._checkpointer is not None:
             state["session"] = self._checkpointer.session

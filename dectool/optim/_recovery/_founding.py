@@ -85,53 +85,70 @@ class StartFinder:
             logger.warning(text, *values)
 
     def find(self, founding: Founding) -> Start:
-        """Return the newest of the run's checkpoints, unless a program has loaded one as new.
+        """Return where training starts: the run's best checkpoint, or what the program has loaded.
+
+        The program's own checkpoint wins if it is at least as new. Without either, the step is 0.
 
         Raises:
             ResumeError: The run has had checkpoints, and all are damaged or out of reach.
         """
         loaded_step = max(founding.loaded_steps)
         saved = None
-        held = 0
+        highest_saved_step = 0
         if founding.session is not None and founding.has_files:
-            saved, held = self._read_checkpoint(loaded_step)
+            saved, highest_saved_step = self._read_checkpoint(loaded_step)
         start = saved or Start(loaded_step, must_share=min(founding.loaded_steps) < loaded_step)
-        self._check_announced(founding, max(held, start.step))
+        self._check_announced(founding, max(highest_saved_step, start.step))
         if saved is not None:
             self._warn("the run resumes from step %s in %s", f"{saved.step:,}", saved.source)
-        elif held:
+        elif highest_saved_step:
             text = "the program has loaded step %d, so the run's checkpoint of step %d is not used"
-            self._warn(text, loaded_step, held)
+            self._warn(text, loaded_step, highest_saved_step)
         if start.must_share:
             self._warn("the ranks have loaded different steps; the newest is %d", start.step)
         return start
 
     def _read_checkpoint(self, loaded_step: int) -> tuple[Start | None, int]:
-        """Return the best checkpoint after a step, and the highest step that any site lists."""
+        """Read the best checkpoint that is newer than ``loaded_step``, the program's own.
+
+        Return it, or ``None``, and the highest step that any site has on disk, usable or not. If
+        there are checkpoints but none is intact, it raises rather than silently starting from step
+        0.
+        """
         group = self._group
         steps = gather_steps(group, self._directory)
         files = self._directory.list_format1_files(beside=False)
         format1_step = max(group.gather(files[0][0] if files else 0).values())
-        held = max([format1_step, *(m.step for m in steps.values() if m.saved_ranks)])
+        highest_saved_step = max([format1_step, *(m.step for m in steps.values() if m.saved_ranks)])
         damaged = [s.path for s in self._directory.list_steps() if s.is_damaged]
         for path in damaged:
             self._warn("the checkpoint in %s is not used, since its manifest is corrupt", path)
+        # At equal steps, the current format is preferred to a file of format 1.
         start = self._read_newest(steps, max(loaded_step, format1_step - 1))
         if start is None and format1_step > loaded_step:
             start = self._read_format1(dict(files).get(format1_step))
-        if start is None and not loaded_step and any(group.gather(bool(held or damaged)).values()):
+        if (
+            start is None
+            and not loaded_step
+            and any(group.gather(bool(highest_saved_step or damaged)).values())
+        ):
             raise ResumeError(
                 f'run "{self._directory.path.name}" has no intact checkpoint in {self._directory}; '
                 f"restore its files, or pass {RESTART} to start from step 0"
             )
-        return start, held
+        return start, highest_saved_step
 
     def _check_announced(self, founding: Founding, held: int) -> None:
-        """Raise or warn if a site that is not among these has announced a later checkpoint."""
+        """Raise or warn if the run has saved a later step than the sites that are present have.
+
+        Sites announce their checkpoints in the store; ``held`` is the latest step available here.
+        It is an error only if the run would start from step 0 without the user having forced that.
+        """
         group = self._group
         session = founding.session
         mode = founding.mode
         run, step = founding.announced or ("", 0)
+        # Nothing is missing, or the announcement is of a run that the user has given up.
         if step <= held or session is None or run in session.replaces or mode == "never":
             return
         absent = [rank for rank in range(self._size) if rank not in group.ranks]
@@ -176,16 +193,22 @@ class StartFinder:
         return None
 
     def _to_state(self, tree: dict[str, Any], manifest: Manifest) -> RunState:
-        """Return the state in a rank's file."""
+        """Convert the content of a rank's checkpoint file to the state that a joiner applies."""
         state: RunState = tree["run"]
         state["objects"] = tree["registered"]
         state["rng"] = tree["rng"]
-        if tree["rng"] is None:  # another rank's
+        # The file is another rank's, whose random streams this rank must not repeat.
+        if tree["rng"] is None:
             state["earlier_rng"] = None
+        # Unlike a peer's hand-over, a checkpoint has the strategy's complete state.
         state["is_exact"] = True
         for setup in state["setups"].values():
-            setup["strategy"] = ""  # its text may change with dectool; its fields are compared
-        if manifest.ranks != self._size:  # an epoch has another number of batches
+            # An empty text matches any. It may change between versions of dectool, so the
+            # strategy's fields are compared instead.
+            setup["strategy"] = ""
+        # With another world size, an epoch has another number of batches. Drop a framework's
+        # counters, and move each loader to the same fraction of its epoch.
+        if manifest.ranks != self._size:
             state["progress"] = None
             for position in IterationStart(*state["mark"]).loaders if state["mark"] else ():
                 if position is not None:
@@ -209,8 +232,9 @@ class StartFinder:
 
 
 def share_state(group: Communicator, state: RunState | None) -> RunState | None:
-    """Return a copy of the lowest rank's state, or ``None`` if no rank has one; collective."""
+    """Return a copy of the state of the lowest rank that has one, or ``None``; collective."""
     own_buffers = () if state is None else encode(state, copy=False).buffers
+    # Receivers must allocate first, so the number of buffers goes first, then sizes, then data.
     counts = group.allgather(np.array([len(own_buffers)]))[:, 0]
     root = int(np.argmax(counts > 0))
     sized = own_buffers if group.rank == root else [np.empty(0, np.uint8)] * int(counts[root])

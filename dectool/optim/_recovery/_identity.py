@@ -107,7 +107,11 @@ class RunIdentity:
     # -- ranks that start together ---------------------------------------------------------------
 
     def found(self, group: LiveRanks, loaded_step: int) -> Founding:
-        """Agree on the run with the other ranks that start; collective and repeatable.
+        """Agree on which run to continue, or begin a new one; collective and repeatable.
+
+        Each rank locks and surveys its site's directory, all choose from the same surveys, and then
+        each makes its directory hold the chosen run. The result has no session if another live run
+        has locked a directory.
 
         Args:
             group: These ranks.
@@ -116,10 +120,12 @@ class RunIdentity:
         Raises:
             ResumeError: The user must say whether to continue, or the run is live already.
         """
+        # One rank per site logs: the lowest that is present.
         self._logs = self._rank == min({*self._site.ranks, self._rank} & {*group.ranks})
         answers = group.run(lambda: self._survey(loaded_step, is_first=not group.comm.rank))
         surveys = [_Survey(*fields) for fields in answers.values()]
         modes = {survey.resume for survey in surveys}
+        # If sites differ, an explicit restart wins over a forced resume, and that over the default.
         self.mode = next(mode for mode in ("never", "force", "auto") if mode in modes)
         has_files = any(survey.has_files for survey in surveys)
         session = None
@@ -136,7 +142,11 @@ class RunIdentity:
         return Founding(session, self.mode, has_files, loaded_steps, surveys[0].announced)
 
     def _take_directory(self, group: LiveRanks, session: RunSession) -> None:
-        """Check the command against the run's checkpoints, or set those of another run aside."""
+        """Make this site's directory hold the run of ``session``; collective.
+
+        If it holds that run already, the command must match the recorded one. The checkpoints of
+        another run are moved aside, but only after every site has passed the check.
+        """
         record = self._directory.read_record()
         paths = self._list_checkpoints()
         step = self._find_step()
@@ -145,7 +155,11 @@ class RunIdentity:
         group.run(lambda: self._set_aside(record, paths, step) if paths and not is_same else None)
 
     def _survey(self, loaded_step: int, *, is_first: bool) -> _Survey:
-        """Lock the directory, and return what it holds."""
+        """Lock the directory, and return what it holds.
+
+        ``loaded_step`` is passed on to the other ranks. Only the rank that ``is_first`` asks the
+        store for the latest checkpoint that any site has announced.
+        """
         is_locked_out = False
         try:
             is_locked_out = not self._directory.lock(self._rank)
@@ -173,6 +187,7 @@ class RunIdentity:
         return paths + [path for _, path in directory.list_format1_files(beside=False)]
 
     def _find_step(self) -> int:
+        """Return the latest step of which this site has a checkpoint, in any format; 0 if none."""
         directory = self._directory
         steps = [saved.step for saved in directory.list_steps() if saved.manifest is not None]
         steps += [step for step, _ in directory.list_format1_files(beside=False)]
@@ -185,6 +200,7 @@ class RunIdentity:
         source = b""
         with suppress(OSError):
             source = Path(getattr(sys.modules["__main__"], "__file__", None) or "").read_bytes()
+        # That version named the file by this hash of the command, so it must be computed alike.
         about = self._site.command.format1_key or sys.argv, (self._size, self._seed), source
         key = hashlib.sha256(repr(about).encode()).hexdigest()[:12]
         for _, path in files:
@@ -193,7 +209,11 @@ class RunIdentity:
                     path.rename(self._directory.path / path.name)
 
     def _yield_to_live_run(self) -> None:
-        """Raise since another process has the directory, or go on without checkpoints."""
+        """Give up the directory, which another running job has locked.
+
+        It raises if the user has named the run, or if the command may not share its name. Otherwise
+        it warns, and this run continues without checkpoints.
+        """
         self._directory.unlock()
         text = f'run "{self._directory.path.name}" is running already, and locks {self._directory}'
         if self._site.options.name is not None or not self._site.command.may_share_name:
@@ -201,24 +221,35 @@ class RunIdentity:
         self._warn("%s, so this one keeps no checkpoint; pass Elastic(name=...)", text)
 
     def _choose(self, surveys: Sequence[_Survey]) -> RunSession:
-        """Return the run that all continue, or a new one; the same on all ranks."""
+        """Return a session of the run to continue, or of a new run; the same on all ranks.
+
+        ``surveys`` says what each rank has found in its directory. A run is obsolete if a later one
+        has replaced it, if it has finished (unless the resume is forced), or if the user restarts.
+        Of the others, the furthest continues; if several have checkpoints, the user must force
+        that.
+        """
         known = [survey for survey in surveys if survey.run]
         obsolete = [run for survey in known for run in survey.replaces]
         if self.mode != "force":
             obsolete += [s.run for s in known if s.has_finished or self.mode == "never"]
-        current = sorted((s.step, s.run) for s in known if s.run not in obsolete)
-        if len({run for step, run in current if step}) > 1 and self.mode != "force":
-            steps = sorted({step for step, _ in current if step})
+        candidates = sorted((s.step, s.run) for s in known if s.run not in obsolete)
+        if len({run for step, run in candidates if step}) > 1 and self.mode != "force":
+            steps = sorted({step for step, _ in candidates if step})
             raise ResumeError(
                 f'the sites hold different runs of the name "{self._directory.path.name}", at '
                 f"steps {listing(steps)}. Pass {RESUME} to continue the furthest, or {RESTART}"
             )
+        # The first rank's 16 random hex digits: half name a new run, and half this session.
         proposal = surveys[0].proposal
-        run = current[-1][1] if current else proposal[:8]
-        replaces = dict.fromkeys([*obsolete, *(other for _, other in current if other != run)])
+        run = candidates[-1][1] if candidates else proposal[:8]
+        replaces = dict.fromkeys([*obsolete, *(other for _, other in candidates if other != run)])
         return RunSession(run, [*replaces][-_MOST_REPLACED:], proposal[8:])
 
     def _check_command(self, record: RunRecord | None) -> None:
+        """Raise if the checkpoints may be another command's, unless the user has chosen a mode.
+
+        ``record`` is the directory's description of its run, or ``None`` if that file is missing.
+        """
         if self.mode != "auto":
             return
         if record is None and (newest := self._directory.find_newest()) is not None:
@@ -226,6 +257,7 @@ class RunIdentity:
         self._directory.check_command(self._site.command, self._size)
 
     def _set_aside(self, record: RunRecord | None, paths: Sequence[Path], step: int) -> None:
+        """Move the checkpoints of an earlier run to another directory, and log how to resume it."""
         other = self._directory.set_aside(record, paths)
         has_finished = record is not None and record.finished
         self._warn(
@@ -239,9 +271,11 @@ class RunIdentity:
         )
 
     def _mention_others(self) -> None:
+        """When a run starts anew, warn of other checkpoints that the user may have meant."""
         if self.mode == "force":
             self._warn("%s has no checkpoint to resume, so the run starts anew", self._directory)
         if self._logs and (others := self._directory.describe_others()):
+            # The description of a run has its name in quotes; that of a file of format 1 does not.
             fixes = ["--name continues a run by its name"] * any('"' in text for text in others)
             if any("of dectool 0.4" in text for text in others):
                 fixes.append(f"a file is used if it is moved into {self._directory}")
@@ -253,6 +287,10 @@ class RunIdentity:
             )
 
     def _write_record(self, session: RunSession) -> None:
+        """Write the run's id, settings and hashes of the user's code to the directory.
+
+        A later start compares itself with this record, to tell whether it may resume.
+        """
         site = self._site
         command = site.command
         code = command.hash_code([*command.sent_code, *_list_modules(command.root)])
@@ -263,7 +301,11 @@ class RunIdentity:
             self._directory.write_record(self.record)
 
     def retire_later_steps(self, session: RunSession) -> None:
-        """Set aside the checkpoints after the step from which a session has continued."""
+        """Set aside the checkpoints after the step from which a session has continued.
+
+        Earlier sessions wrote them, and they would otherwise win at the next resume. Damaged
+        checkpoints are set aside too, and those without a manifest are deleted.
+        """
         for saved in self._directory.list_steps():
             if saved.session == session.token:
                 continue
@@ -283,7 +325,10 @@ class RunIdentity:
     # -- a rank that joins -----------------------------------------------------------------------
 
     def join(self, session: RunSession) -> None:
-        """Make the directory hold the run that the members train.
+        """Make this site's directory hold the run of the members, which this rank joins.
+
+        Checkpoints of another run are set aside if the members' run has replaced it, or if the user
+        has asked for a restart.
 
         Raises:
             ResumeError: The code was edited, or the members have begun anew without this site.

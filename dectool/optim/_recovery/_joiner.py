@@ -78,11 +78,12 @@ class Joiner:
 
     @property
     def is_far_behind(self) -> bool:
-        """Whether more than two dry iterations may be left."""
+        """Whether more than two iterations of dry steps may be left before the run's step."""
         if self._received is None:
             return False
         steps_left = sum(self._received["positions"].values()) - self._progress.total
         last_iterations = 2 * max(1, len(self._progress.steppers))
+        # While the rank catches up, the others keep training, so the distance is not known.
         return self.phase is Phase.CATCHING_UP or steps_left > last_iterations
 
     def _enter(self, phase: Phase, state: RunState | None = None) -> None:
@@ -93,10 +94,15 @@ class Joiner:
     # -- where the state comes from --------------------------------------------------------------
 
     def _request_state(self, *, joins: bool) -> None:
-        """Ask a peer for the run's state, or only for its description."""
+        """Ask a peer for the run's state, wait for the answer, and enter the phase that follows.
+
+        With ``joins``, the rank asks to be admitted and to get the whole state. Otherwise it asks
+        only for a description of the run, by which it catches up while no member waits for it.
+        """
         ops = self._ops
         self._received = None  # frees an earlier state before the next arrives
         ticket, message = ops.request_state(joins)
+        # The ticket says with which of the members' collectives this rank continues.
         ops.survivors.apply_ticket(ticket)
         if message is None:  # nobody is left, so the run continues from this rank's own state
             self._enter(Phase.TRAINING)
@@ -105,6 +111,7 @@ class Joiner:
         state = decode(message, copy=ops.shares_memory)
         if self._checkpointer is not None and not joins:
             self._checkpointer.join(state.get("session"))
+        # Only a whole state has the registered objects. A peer may send one without being asked.
         if state["objects"] is not None:
             self._enter(Phase.ADMITTED, state)
         elif joins:
@@ -129,7 +136,11 @@ class Joiner:
             self._enter(Phase.SHARING)
 
     def _share_loaded_state(self, number: int) -> None:
-        """Hand the newest state that a program has loaded to all ranks; collective."""
+        """Hand the newest state that a program has loaded to all ranks; collective.
+
+        It runs at the end of the first, skipped step of the stepper ``number``, if the ranks have
+        loaded checkpoints of different steps. All then replay their loops up to that state.
+        """
         state = None
         if self._progress.total == self._newest_position:
             for stepper in self._progress.steppers.values():
@@ -151,7 +162,10 @@ class Joiner:
     # -- dry steps -------------------------------------------------------------------------------
 
     def restore_model(self, number: int) -> None:
-        """Write the received model, if any, so that a strategy's state can start from it."""
+        """Copy the received weights, if any, into the model of the stepper ``number``.
+
+        A strategy's state can then start from them. It raises if the model does not fit.
+        """
         if (received := self._received) is not None and number in received["setups"]:
             self._check_setup(number, received, complete=False)
             if number in received["steppers"]:
@@ -163,7 +177,12 @@ class Joiner:
             self._progress.positions[number] = position
 
     def end_dry_step(self, number: int) -> None:
-        """Ask to join once the loop is close, and apply the state at the step that it is of."""
+        """Advance the recovery after a dry step, one without effect, of the stepper ``number``.
+
+        A rank that is catching up asks to join once its loop is close to the members'. A received
+        state is applied at the end of the very step after which it was captured: ``state["after"]``
+        has that stepper's number and step count.
+        """
         progress = self._progress
         if self.phase is Phase.SHARING:
             self._share_loaded_state(number)
@@ -174,7 +193,8 @@ class Joiner:
             self._check_options(received)  # before a long replay
             self.restore_model(number)  # so that the program evaluates the run's model meanwhile
         self._has_taken_dry_step = True
-        # The last dry iteration may draw the batch of the first real one.
+        # The last dry iteration may draw the batch of the first real one, so it needs the RNG state
+        # that the run had one iteration before the checkpoint.
         if (earlier := received.get("earlier_rng")) is not None and earlier[0] == progress.total:
             self._restore_rng(number, earlier[1])
         if self.phase is Phase.CATCHING_UP:
@@ -191,7 +211,11 @@ class Joiner:
                 self._give_up(state)
 
     def _give_up(self, state: RunState) -> None:
-        """End a rank whose program has loaded a checkpoint that is newer than the state."""
+        """End a rank whose loop is already past the step at which ``state`` had to be applied.
+
+        Its program has loaded a newer checkpoint. If the run tolerates failures, the rank leaves it
+        and restarts; otherwise this raises a ``ContractError``.
+        """
         if self._ops.survivors is not None:
             self._ops.leave()
         raise ContractError(
@@ -200,9 +224,15 @@ class Joiner:
         )
 
     def _check_setup(self, number: int, received: RunState, *, complete: bool) -> None:
-        """Raise a ``ContractError`` if a stepper does not fit a state."""
-        own = self._progress.steppers[number].describe()
-        if (mismatch := find_mismatch(own, received["setups"][number], complete=complete)) is None:
+        """Raise a ``ContractError`` if the model, optimizers or strategy do not fit a state.
+
+        Before its first step the set-up is not ``complete``, so dtypes, optimizers and parameters
+        that the state lacks are not compared.
+        """
+        own_setup = self._progress.steppers[number].describe()
+        if (
+            mismatch := find_mismatch(own_setup, received["setups"][number], complete=complete)
+        ) is None:
             return
         name, mine, theirs = mismatch
         if self._checkpointer is not None and self._checkpointer.resumes_from is not None:
@@ -248,11 +278,15 @@ class Joiner:
         was_restoring = self.phase is Phase.RESTORING
         self._has_skipped_ahead = False
         self._enter(Phase.TRAINING)
-        self._training.holds_dry_values = not was_restoring  # else no rank has other values
+        # For the rest of this iteration, the program's variables, such as the loss, are those of a
+        # dry step. That matters only if other ranks have real ones, so not when all resume.
+        self._training.holds_dry_values = not was_restoring
         if self._ops.survivors is not None:
             if was_restoring:  # dry steps have not counted, and all ranks add the same
                 self._ops.advance(progress.total)
             self._ops.resume()
+        # A checkpoint has the strategy's exact state. Resuming it is collective, so it comes only
+        # now that the rank communicates again.
         for number, stepper in steppers.items() if received.get("is_exact") else ():
             stepper.resume(saved[number])
         self._restore_rng(received["after"][0], received.get("rng"))
@@ -262,6 +296,7 @@ class Joiner:
             logger.warning("the run has caught up, and continues after step %d", progress.total)
 
     def _restore_rng(self, number: int, rng: dict[str, Any] | None) -> None:
+        """Restore the generators saved in ``rng``, if any, including those that were registered."""
         if rng is not None:
             progress = self._progress
             restore_rng(self._comm, progress.steppers[number].device, rng)
@@ -270,7 +305,12 @@ class Joiner:
     # -- skipping dry steps ----------------------------------------------------------------------
 
     def skip_to_framework(self, loop: int) -> Any:
-        """Return the counters from which a framework's loop must continue, or ``None``."""
+        """Skip the dry steps by means of a framework's own resume logic, if that is possible.
+
+        Return the peer's counters, from which the framework's loop with the number ``loop`` must
+        continue. Return ``None`` if the peer is not in that loop, or if a second stepper is behind
+        too, which the counters do not cover.
+        """
         positions = self._progress.positions
         if (received := self._received) is None or received["progress"] is None:
             return None
@@ -281,13 +321,19 @@ class Joiner:
         }
         if peer_loop != loop or counters is None or not ahead <= {number}:
             return None
+        # One dry step remains, at whose end the state is applied.
         positions[number] = position - 1
         self._has_skipped_ahead = True
         self._restore_models()
         return counters
 
     def skip_to_peer(self, step: int, *, may_return: bool) -> int:
-        """Return the next step of ``comm.steps``, which is the peer's if its state has come."""
+        """Return the next step of ``comm.steps``: ``step``, or the peer's if its state has come.
+
+        The state's "mark" describes the start of the peer's iteration. Skipping there also restores
+        the step counts, loaders and random streams. ``may_return`` allows a jump to an earlier
+        step, at the start of the loop.
+        """
         progress = self._progress
         received = self._received
         if received is None or received["mark"] is None:
@@ -295,6 +341,7 @@ class Joiner:
         mark = IterationStart(*received["mark"])
         if mark.loop != progress.iterations.loop or (mark.step < step and not may_return):
             return step
+        # Skip only once.
         received["mark"] = None
         self._has_skipped_ahead = True
         progress.positions.update(mark.positions)

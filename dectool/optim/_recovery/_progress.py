@@ -70,6 +70,7 @@ class Progress:
         """
         order = [*self._last_steps]
         later = (self._last_steps[other] for other in order[order.index(number) + 1 :])
+        # An optimizer that has not stepped for long is taken to be no part of the iteration.
         is_followed = any(self._steps_counted - step < _LONGEST_ITERATION for step in later)
         return is_followed or any(stepper.awaits_step for stepper in self.steppers.values())
 
@@ -86,7 +87,12 @@ class Progress:
         return site is not None and self.rank == min({*site.ranks} & {*site.members}, default=-1)
 
     def describe(self, number: int) -> RunState:
-        """Return where the program is, at the end of a step of one stepper."""
+        """Return where the program is, at the end of a step of the stepper ``number``.
+
+        A restarted rank replays its loop up to this point. "mark" is the start of the iteration of
+        ``comm.steps`` to which it may skip: the current one, or with several optimizers the one
+        before.
+        """
         # A wrapper registers an optimizer at its first step, so several need a whole dry iteration.
         has_several = sum(stepper.count_optimizers() for stepper in self.steppers.values()) > 1
         marks = self.iterations.marks
@@ -118,7 +124,10 @@ class Progress:
         }
 
     def capture(self, number: int, *, whole: bool) -> RunState:
-        """Return the state for a joiner; unless ``whole``, only what it needs for dry steps."""
+        """Return the run's state for a rejoining rank, after a step of the stepper ``number``.
+
+        Unless ``whole``, it has only what that rank needs to replay its loop before it is admitted.
+        """
         place = self.describe(number)
         entries = {
             n: entry

@@ -28,6 +28,9 @@ def get_recovery(
 ) -> Recovery | None:
     """Return the rank's recovery, if it can rejoin or resume; one that rejoins waits for a peer.
 
+    The first call creates it, and all models and optimizers of the rank share it. The result is
+    ``None`` if the backend can neither restart ranks nor keep checkpoints.
+
     Raises:
         UnsupportedOperation: The strategy cannot survive what may happen in this run.
     """
@@ -67,10 +70,13 @@ class Recovery:
         self._training = ops.training
         self.progress = progress = Progress(comm)
         self._checkpointer = None
+        # Only real processes of an elastic run have a site, with a directory for checkpoints.
         if ops.site is not None:
             self._checkpointer = Checkpointer(comm, progress, workers, averages=replicas_differ)
         self._donor = None
         if ops.survivors is not None:
+            # From here on, neighbor operations are numbered by step, which a rejoining rank can
+            # match.
             ops.advance(0)
             units = workers if ops.survives else None
             by_node = by_node and ops.survives
@@ -121,7 +127,10 @@ class Recovery:
     # -- a step ----------------------------------------------------------------------------------
 
     def begin_step(self, number: int) -> None:
-        """Decide whether the step of a stepper is taken.
+        """Prepare a step of the stepper ``number``, and decide whether it is dry (has no effect).
+
+        The first call resumes the run from its checkpoint. Further calls within one step do
+        nothing, nor do calls in a simulation, which has no checkpointer.
 
         Raises:
             BackendError: This rank can be replaced, and would share values that are not finite.
@@ -133,6 +142,7 @@ class Recovery:
         self._checkpointer.begin_step()
         if self._ops.survives and not self.is_dry:
             self._skips_step = stepper.should_skip_step()
+        # What was kept for a late save of the previous step is outdated now.
         stepper.release()
         self._is_in_step = True
 
@@ -160,6 +170,7 @@ class Recovery:
         progress.count_step(number)
         if self._donor is not None:
             self._ops.advance(1)
+        # A rank that still replays its loop has no state to save or to hand over.
         if self._joiner.is_dry:
             if checkpointer is not None:
                 checkpointer.stop_dry_rank_if_requested()
@@ -169,6 +180,7 @@ class Recovery:
             self._publish_position()
         if checkpointer is not None:
             checkpointer.note_step_end(number)
+        # Runs once, and again after each pause for missing ranks: one that returns needs the state.
         is_paused = True
         while is_paused:
             is_paused = False
@@ -179,7 +191,11 @@ class Recovery:
                 checkpointer.save_or_stop(is_paused=is_paused)
 
     def _publish_position(self) -> None:
-        """Tell joiners how far they would have to run dry, and follow the program's counters."""
+        """Publish how many steps a restarted rank would have to replay, after each real step.
+
+        That is ``None`` if it can skip them, because an iteration of ``comm.steps`` has at most one
+        step of each stepper. The program's own step counters are tracked here too.
+        """
         progress = self.progress
         # A joiner skips to the start of an iteration of comm.steps, which may be a whole epoch.
         starts = [sum(mark.positions.values()) for mark in progress.iterations.marks]
@@ -216,11 +232,13 @@ class Recovery:
 
     def steps(self, stop: int, start: int) -> Iterator[int]:
         """Yield the steps of a loop; a rank that rejoins skips to the iteration of its peer."""
+        # Only the outermost loop skips, and only if ranks can restart.
         if self._is_in_loop or not self._can_restart:
             yield from range(start, stop)
             return
         iterations = self.progress.iterations
         self._is_in_loop = True
+        # This stays set if the program breaks out of the loop or raises.
         self._has_left_loop_early = True
         try:
             self.resume_from_newest_state()

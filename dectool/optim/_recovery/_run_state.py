@@ -136,6 +136,7 @@ def find_mismatch(own: Setup, theirs: Setup, *, complete: bool) -> tuple[str, st
     Until a rank has taken a step, its set-up is not ``complete``: it may yet cast its model, or
     create optimizers. Even then it may add parameters, as the peer has.
     """
+    # A state from a checkpoint has an empty strategy text, which matches any.
     pairs = [("strategy", own["strategy"], theirs["strategy"] or own["strategy"])]
     for name, text in own["parameters"].items():
         other = theirs["parameters"].get(name, "nowhere" if complete else text)
@@ -152,7 +153,11 @@ def find_mismatch(own: Setup, theirs: Setup, *, complete: bool) -> tuple[str, st
 
 
 def encode(state: RunState, *, copy: bool) -> Message:
-    """Return a state as a message; meta tensors count with the size that they stand for."""
+    """Return a state as a message: a JSON header, then one buffer of bytes per tensor.
+
+    A meta tensor becomes a placeholder that counts with the size that it stands for. Without
+    ``copy``, the buffers may share the memory of live CPU tensors.
+    """
     flat = flatten(state, lenient=True)
     buffers = list[Any]()
     described = {}
@@ -173,13 +178,17 @@ def _view_bytes(x: torch.Tensor) -> Any:
 
 
 def decode(message: Message, *, copy: bool) -> RunState:
-    """Invert :func:`encode`."""
+    """Rebuild a state from a message of :func:`encode`.
+
+    Without ``copy``, the tensors use the message's memory where possible.
+    """
     structure, described = json.loads(np.asarray(message.buffers[0]).tobytes())
     tensors = {}
-    for (name, (kind, shape, order)), data in zip(
+    for (name, (dtype_name, shape, order)), data in zip(
         described.items(), message.buffers[1:], strict=True
     ):
-        dtype = vars(torch)[kind]
+        dtype = vars(torch)[dtype_name]
+        # Meta tensors (Phantom) and empty ones have no bytes to view.
         if isinstance(data, Phantom) or not data.size:
             x = torch.empty(shape, dtype=dtype, device="meta" if data.size else "cpu")
         else:
@@ -187,6 +196,7 @@ def decode(message: Message, *, copy: bool) -> RunState:
             is_usable = data.flags.writeable and not data.ctypes.data % dtype.itemsize
             x = torch.from_numpy(data if is_usable and not copy else data.copy())
             x = x.view(dtype).view(shape)
+        # The dimensions were sent in memory order; undo that permutation.
         tensors[name] = x.permute(np.argsort(order).tolist())
     state: RunState = unflatten(structure, tensors)
     return state
