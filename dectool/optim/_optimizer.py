@@ -136,8 +136,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         # As for an unpickled optimizer: PyTorch adds its attributes other than state and groups.
         self.__setstate__({"_inner": optimizer})
         self._comm = comm
+        # Warnings about an object that a restarted rank did not get end with this advice.
         get_registry(comm).advice = "call optimizer.register(name=...) with it"
         strategy = as_strategy(strategy)
+        # Strategy state that the plain optimizer has loaded before it was wrapped, if any.
         loaded = _plain_optimizers.loaded.pop(optimizer, None)
         self._model = model
         warn_of_ddp(() if model is None else model.modules())
@@ -146,6 +148,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if model is None:
                 raise ArgumentError("parameters sharded by FSDP need their model; pass model=model")
             workers = find_workers(comm, parameters_of(optimizer), worker_topology)
+            # From here on, the strategy sees the local shards as the model, and communicates with
+            # the ranks that hold the same shards in the other workers.
             shards = ShardOptimizer(optimizer, model, workers)
             optimizer = shards
             comm = workers.peers
@@ -163,9 +167,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._stepper = StrategyStepper(
                 tensors, flops=flops, check=check, sync=sync, loaded=loaded
             )
+        # Optimizer state that was created only for torch.distributed.checkpoint; see _step.
         self._provisional: Any = None
         if _ambient.script is not None:
             _ambient.script.add(self)
+        # Route GradScaler's unscaling through the stepper, so that ranks agree on overflows.
         report_unscaling(DistributedOptimizer, _unscale)
 
     def _select_parameters(
@@ -182,7 +188,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return getattr(self._inner, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        # Schedulers replace ``step`` on the instance that they are given.
+        """Set a public attribute on the wrapped optimizer if that has it, else on this wrapper."""
+        # Methods stay with the wrapper: schedulers replace ``step`` on the instance that they get.
         belongs_to_wrapper = name.startswith("_") or callable(getattr(type(self), name, None))
         if not belongs_to_wrapper and hasattr(self._inner, name):
             setattr(self._inner, name, value)
@@ -239,7 +246,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return self._state_dict(strict=False)
 
     def _state_dict(self, *, strict: bool = True) -> dict[str, Any]:
-        """Return the state; unless ``strict``, without a strategy's that cannot be saved."""
+        """Return the wrapped optimizer's state plus the strategy's, and run the state-dict hooks.
+
+        If the strategy's state cannot be serialized, ``strict`` raises the error. Otherwise that
+        state is omitted, with a warning.
+        """
         for hook in optimizer_hooks(self, "state_dict_pre"):
             hook(self)
         result = dict(self._inner.state_dict())
@@ -269,6 +280,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         for hook in optimizer_hooks(self, "load_state_dict_pre"):
             state_dict = hook(self, state_dict) or state_dict
         saved = state_dict.pop(_serialization.KEY, None)
+        # Check the strategy's entry first, so that an error leaves the optimizer unchanged.
         accepted = saved is not None and self._lifecycle.accepts(saved)
         self._inner.load_state_dict(state_dict)
         if accepted:
@@ -418,7 +430,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     "rehearse() computes no gradients, but the model has data; call backward(), or "
                     "create the model on device 'meta'"
                 )
+            # A meta tensor of the right shape and dtype is all that a gradient needs to be here.
             parameter.grad = parameter.detach()
+        # The forward pass, which is skipped, would have completed the last step's average.
         if self._replica.deferred is not None:
             self._replica.deferred.finish(computing=True)
         self._replica.passes.add()
@@ -449,10 +463,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _step(self) -> bool:
         """Take a step; return ``False`` if all ranks skip it after an overflow."""
+        # Such a call may come on some ranks only, so it must not communicate or count as a step.
         if self._is_asked_for_state():
             self._inner.step()
             self._provisional = self._inner.state
             return True
+        # No load has replaced the state from that call. Drop it, since optimizers such as Adam have
+        # counted the step that only created it.
         if self._provisional is self._inner.state:
             self._inner.state.clear()  # Adam has counted the step that only created its state
         self._provisional = None
@@ -467,6 +484,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return taken
 
     def _warn_of_no_gradients(self) -> None:
+        """Warn that ``step()`` was called without a backward pass or any gradient.
+
+        There is no warning inside ``averaged()``, or while all parameters are frozen.
+        """
+        # Parameters that were cast or replaced after wrapping are a likely cause. These two calls
+        # raise a more specific error for them.
         self._replica.parameters.take_back()
         self._tensors.check_not_replaced()
         if not self._is_averaged and self._replica.parameters.trainable():
@@ -482,6 +505,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         It does so with learning rates and gradients of zero, only on ranks that save or load.
         """
+        # After a backward pass or a gradient average, or with existing state, the step is real.
         if self._replica.passes.any or self._stepper.sync.done or self._inner.state:
             return False
         if any(parameter.is_meta for parameter in self._replica.trained):
@@ -520,6 +544,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         .. math:: \Big( \frac1n \sum_i \|x_i - \bar x\|^2 \Big)^{1/2}
         """
-        square = self._stepper.sum_squared_deviation()
-        shards = self._comm.size // self._replica.comm.size
-        return float((shards * allreduce_survivors(self._comm, square)) ** 0.5)
+        squared_distance = self._stepper.sum_squared_deviation()
+        # Under FSDP a worker's squared distance is the sum over its shards, so the mean over
+        # workers is the mean over ranks times the number of shards. Without FSDP that number is 1.
+        shards_per_worker = self._comm.size // self._replica.comm.size
+        return float((shards_per_worker * allreduce_survivors(self._comm, squared_distance)) ** 0.5)

@@ -30,33 +30,36 @@ def parse_strategy(text: str, ranks: int, nodes: int) -> Any:
         ranks: Number of ranks.
         nodes: Number of nodes, which is the size of a hierarchical strategy's topology.
     """
-    kinds: dict[str, Any] = {}
+    classes: dict[str, Any] = {}
     for name, algorithm in algorithms.ALGORITHMS.items():
-        kinds[name.lower()] = algorithm
-        kinds[f"algorithms.{name.lower()}"] = algorithm
+        classes[name.lower()] = algorithm
+        classes[f"algorithms.{name.lower()}"] = algorithm
     for name in optim.__all__:
         kind = getattr(optim, name)
         if dataclasses.is_dataclass(kind) and issubclass(kind, optim.Strategy):  # type: ignore[arg-type]
-            kinds[name.lower()] = kind
-    del kinds["periodic"]  # a base class
-    kinds["ddp"] = optim.AllReduce
+            classes[name.lower()] = kind
+    del classes["periodic"]  # a base class
+    classes["ddp"] = optim.AllReduce
     written_name, _, rest = text.partition(":")
     name = plain(written_name).replace("_", "")
+    # "fp16" alone is short for "ddp:fp16".
     if name in _HALVES:
         rest = f"{name},{rest}".rstrip(",")
         name = "ddp"
-    if name not in kinds:
-        known = [key for key in kinds if "." not in key]
+    if name not in classes:
+        known = [key for key in classes if "." not in key]
         raise ArgumentError(f"strategy {written_name!r} is unknown; {nearest(name, known)}")
-    size = nodes if kinds[name] in (optim.PerNode, optim.Hierarchical) else ranks
-    special: dict[str, Convert] = {
+    topology_size = nodes if classes[name] in (optim.PerNode, optim.Hierarchical) else ranks
+    converters: dict[str, Convert] = {
         "between": functools.partial(parse_strategy, ranks=nodes, nodes=nodes),
-        "topology": functools.partial(parse_topology, n=size),
+        "topology": functools.partial(parse_topology, n=topology_size),
         "compressor": lambda spec: None if spec.lower() == "none" else spec.replace(";", ","),
         "bucket_bytes": lambda spec: round(units.size(spec)),
     }
     example = "diloco:every=50,lr=0.7"
-    form = _spec.derive_form(kinds[name], _parse_optional, example, **special)._replace(nests=True)
+    form = _spec.derive_form(classes[name], _parse_optional, example, **converters)._replace(
+        nests=True
+    )
     rest = ",".join(map(_add_implied_key, _spec.split(rest, form.parameters)))
     return parse_spec("strategy", f"{name}:{rest}" if rest else name, {name: form})
 

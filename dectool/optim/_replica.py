@@ -96,10 +96,11 @@ class Replica:
         self.optimizer = optimizer
         self._declared = declared
         aligned = declared or any(map(lives_on_device, parameters_of(optimizer)))
-        room = comm._operations.room_to_average
-        self.parameters = Parameters(optimizer, names, room, _flat.ALIGN if aligned else 1)
+        choose_memory = comm._operations.room_to_average
+        self.parameters = Parameters(optimizer, names, choose_memory, _flat.ALIGN if aligned else 1)
         self.windows: dict[str, Window] = {}
         self.passes = BackwardPasses(comm, flops)
+        # Whether step times are needed for the report of ``dectool run``.
         reported = _ambient.script is not None and _ambient.script.optimizers is not None
         self.timing = Timing(comm, reported=reported)
         self._about = (names, flops)
@@ -127,6 +128,7 @@ class Replica:
 
     @x.setter
     def x(self, values: Any) -> None:
+        # With equal layouts, whole flat buffers can be copied, whatever their dtypes.
         if isinstance(values, Buckets) and _flat.same_shapes(values, self.x):
             for flat, new in zip(self.x.flats, values.flats, strict=True):
                 flat.copy_(new)
@@ -143,12 +145,18 @@ class Replica:
         return _flat.zeros(self.x)
 
     def scratch(self) -> Buckets:
-        """Return an array like :meth:`zeros`, in the memory of an earlier one that was dropped."""
+        """Return a temporary array laid out like ``x``, in at least float32.
+
+        It reuses the memory of an earlier result that the caller no longer references, which saves
+        an allocation per step. So its values are arbitrary.
+        """
         # Memory is free once the handle that was returned for it has been collected.
-        free = next((memory for memory, user in self._scratch if user() is None), None)
+        free = next((memory for memory, handle_ref in self._scratch if handle_ref() is None), None)
         memory = self.zeros() if free is None else free
         handle = memory._like(list(memory))
-        self._scratch[:] = [(held, user) for held, user in self._scratch if user() is not None]
+        self._scratch[:] = [
+            (buffer, handle_ref) for buffer, handle_ref in self._scratch if handle_ref() is not None
+        ]
         self._scratch.append((memory, weakref.ref(handle)))
         return handle
 
@@ -161,6 +169,7 @@ class Replica:
         """
         x = _flat.widen(self.x)
         if anchor is not None and x is not self.x:
+            # x += anchor - round(anchor). A float32 model needs no correction: x is self.x.
             by_pieces(lambda x, a, own: x.add_(a - a.to(own.dtype)), x, anchor, self.x)
         return x
 
@@ -191,6 +200,7 @@ class Replica:
 
     @vector.setter
     def vector(self, x: Any) -> None:
+        # Buckets without padding, which write() spreads over the padded buffers.
         if isinstance(x, Buckets) and [*map(len, x.flats)] == [*map(_flat.numel, self.x)]:
             for bucket, flat in zip(self.x, x.flats, strict=True):
                 _flat.write(bucket, flat)
@@ -200,13 +210,18 @@ class Replica:
         else:
             values = torch.from_numpy(np.require(x, requirements=["C", "W"]))
             sizes = [_flat.numel(bucket) for bucket in self.x]
+            # The expansion also accepts a scalar. Each flat buffer then gets its part.
             parts = values.expand(1, sum(sizes))[0].split_with_sizes(sizes)
             for bucket, part in zip(self.x, parts, strict=True):
                 _flat.write(bucket, part)
             self.changed()
 
     def refresh(self) -> bool:
-        """Follow changes of the set of trained parameters; return whether there were any."""
+        """Rebuild ``x`` if parameters were added, frozen or unfrozen; return whether any were.
+
+        Newly frozen parameters are first replaced by their mean over the ranks, which is
+        collective.
+        """
         if not self.parameters.outdated():
             return False
         staying = set(self.parameters.trainable())
@@ -218,7 +233,11 @@ class Replica:
         return self.lay_out(self.parameters.trainable())
 
     def lay_out(self, trained: list[torch.nn.Parameter]) -> bool:
-        """Make ``x`` hold the given parameters; return whether it held others."""
+        """Move these parameters into new flat buffers ``x``, unless it already holds exactly them.
+
+        Return whether it did. The buckets, gradient hooks and scratch memory depend on the layout,
+        so they are renewed too.
+        """
         if same(trained, self.trained):
             return False
         self.pipeline.discard()
@@ -241,9 +260,10 @@ class Replica:
         self.pipeline.lay_out()
 
     def start(self, init: Callable[[Replica], _S]) -> _S:
-        """Close the strategy's windows and call its ``init``, recording the windows it opens.
+        """Close the strategy's one-sided windows, call its ``init``, and return the new state.
 
-        Windows of other optimizers are hidden meanwhile, so two can use the same names.
+        The windows that ``init`` opens are recorded in :attr:`windows`. Those of other optimizers
+        are hidden meanwhile, so two can use the same names.
         """
         self.show_windows()
         for window in self.windows.values():
@@ -253,20 +273,22 @@ class Replica:
         comm = self.comm
         registry = self.comm._windows
         hidden = {name: window for name, window in registry.items() if window in _strategy_windows}
-        known = registry.keys() - hidden.keys()
+        existing_names = registry.keys() - hidden.keys()
         for name in hidden:
             del registry[name]
-        number = comm._operations.count("strategy")
-        comm._window_suffix = f" ({number})" if number else ""
+        earlier_starts = comm._operations.count("strategy")
+        # The suffix tells these windows from those of the same name that earlier starts opened.
+        comm._window_suffix = f" ({earlier_starts})" if earlier_starts else ""
         self.select_graph(self.k)
         try:
             return init(self)
         finally:
             comm._window_suffix = ""
             self.windows.update(
-                {name: window for name, window in registry.items() if name not in known}
+                {name: window for name, window in registry.items() if name not in existing_names}
             )
             _strategy_windows.update(self.windows.values())
+            # Put the hidden windows back; where names clash, the new window stays visible.
             registry.update(hidden | registry)
 
     def show_windows(self) -> None:
@@ -311,6 +333,8 @@ class Replica:
     def option(self, name: str, place: int | None = None) -> Any:
         """Return an option of the optimizer, such as "lr", or one element of a tuple option.
 
+        ``place`` is the index into a tuple option, such as 0 for the first of Adam's "betas".
+
         Returns:
             A scalar if all parameters share the value, else buckets laid out like ``x``.
         """
@@ -335,6 +359,7 @@ class Replica:
             ArgumentTypeError: A gradient is sparse.
         """
         g = self.zeros() if self._declared else self.x.map(torch.zeros_like)
+        # Entry 0 of the message layout holds flags, so the gradients count from 1.
         for place, flat in enumerate(g.views, 1):
             self.copy_gradient(place, flat)
         return g
@@ -346,6 +371,7 @@ class Replica:
         If a gradient has overflowed on any rank, which compression may hide, all become NaN.
         """
         flags = self.has_gradients()
+        # A sum is not finite if any element is not, so one number per gradient shows an overflow.
         sums = [_total(p.grad) for p in self.trained if p.grad is not None]
         if sums:
             # A flag of 2 tells the other ranks of an overflow.
@@ -401,6 +427,8 @@ class Replica:
                 "averaged; create the layer with sparse=False, or use a strategy that averages "
                 "models, such as optim.ATC()"
             )
+        # The flat view must list the elements in the parameter's memory order. A gradient with
+        # other strides or a lazy conjugation is replaced, so that writes to the view reach it.
         if gradient.stride() != parameter.stride() or gradient.is_conj():
             gradient = torch.empty_like(parameter).copy_(gradient)
             parameter.grad = gradient
@@ -422,13 +450,19 @@ class Replica:
         flat.copy_(self.flat_gradient(place - 1) if place else self.has_gradients())
 
     def set_gradients(self, means: Any, there: torch.Tensor) -> None:
-        """Replace the gradients by means, where ``there`` is not zero, else by ``None``."""
+        """Set each trained parameter's ``grad`` to its mean, or to ``None`` if no rank has one.
+
+        ``means`` holds one flat tensor per parameter. ``there`` holds one flag per parameter,
+        reduced over the ranks, which is nonzero if any rank has that gradient.
+        """
         is_present = [there.is_meta or parameter.grad is not None for parameter in self.trained]
-        if not all(is_present):  # to read the flags waits for a GPU
+        # Reading the flags waits for the GPU, and is needless if this rank has all gradients.
+        if not all(is_present):
             is_present = (there != 0).tolist()
-        for has, parameter, mean in zip(is_present, self.trained, means, strict=True):
+        for has_gradient, parameter, mean in zip(is_present, self.trained, means, strict=True):
+            # Vectorized GPU kernels need aligned gradients, and a fresh copy is aligned.
             aligned = mean.clone() if mean.data_ptr() % _flat.ALIGN else mean
-            parameter.grad = view_like(aligned, parameter) if has else None
+            parameter.grad = view_like(aligned, parameter) if has_gradient else None
 
     def has_gradients(self) -> torch.Tensor:
         """Return 1.0 for each trained parameter that has a gradient, else 0.0."""
@@ -461,6 +495,8 @@ class Replica:
         r"""Replace ``x`` by its average with the neighbors: :math:`x = W x`."""
         comm = self.comm
         ops = self.comm._operations
+        # There is one buffer per dtype. Send them together, unless the backend is faster with one
+        # at a time; then try its in-place average before the general one.
         if len(self.x) > 1 and not ops.one_by_one:
             comm.neighbor_allreduce(self.x, out=self.x)
         else:
@@ -486,14 +522,17 @@ class Replica:
 
     @property
     def apart(self) -> Communicator:
-        """The same ranks, for messages that some ranks send earlier in their programs than others.
+        """A duplicate of :attr:`comm`, for messages that overlap with the computation.
 
-        They have their own sequence numbers, so they match whatever else the programs send.
+        Ranks may start such messages at different points of their programs. The duplicate has its
+        own sequence numbers, so they match whatever else the programs send. If messages cannot
+        overlap (see :attr:`overlaps`), this is :attr:`comm` itself.
         """
         if not self.overlaps:
             return self.comm
         if self.comm not in self._apart:
-            # A rank that has rejoined gets here in another step, after other calls.
+            # A rank that has rejoined gets here in another step, after other calls. So the
+            # duplicate is identified by a fixed key, and not by the order of creation.
             self._apart[self.comm] = self.comm._dup(EARLY, self.number)
         return self._apart[self.comm]
 
@@ -517,19 +556,29 @@ class Replica:
         return request.wait()
 
     def mix_while_computing(self, start: Callable[[], Waitable]) -> None:
-        """Replace ``x`` by its average with the neighbors, as :meth:`while_computing` does."""
+        """Replace ``x`` by its average with the neighbors, overlapped with computation if possible.
+
+        ``start`` begins the non-blocking average; see :meth:`while_computing`. It is not used on
+        real processes if the average has not been started before the backward pass.
+        """
         if self.started is not None or self.comm._clock.virtual:
             self.x = self.while_computing(start)
             return
-        self.compute()  # time has passed, and the blocking average is faster
-        if self.overlaps:  # other ranks may have started theirs
+        # The computation is over, so nothing is left to overlap, and a blocking average is faster.
+        self.compute()
+        # Other ranks may have started their average early, on the duplicate communicator.
+        if self.overlaps:
             self.apart.neighbor_allreduce(self.x, self.comm.topology, out=self.x)
             self.changed()
         else:
             self.mix()
 
     def among(self, comm: Communicator, topology: Topology | Schedule | None) -> Self:
-        """Return the same model as a member of another group of ranks."""
+        """Return a replica of the same model that communicates over ``comm`` and ``topology``.
+
+        It is a shallow copy, which shares the parameters and the optimizer. A strategy uses it to
+        run another strategy among a subgroup, such as one rank of each node.
+        """
         other = copy.copy(self)
         other.comm = comm
         other._schedule = topology if isinstance(topology, Schedule) else None

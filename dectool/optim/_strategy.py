@@ -201,14 +201,16 @@ class Strategy(abc.ABC, Generic[S]):
         if not has_state(self, r, s):
             return s
         finish(s)
+        # Undeclared fields and windows cannot be extended, so restart from the mean model.
         if self.kinds is None or r.windows:
             r.x = allreduce_survivors(r.comm, r.x)
             return self.reanchored(r, s)
+        # Start anew, then carry over the counters and the entries of the parameters that stay.
         old = self.saved(r, s)
         new = self.saved(r, start_from_mean(self, r))
         for name in old.keys() & self.kinds.keys():
-            kept = self.kinds[name] == "counter"
-            new[name] = old[name] if kept else _extend(r, old[name], new.get(name))
+            is_counter = self.kinds[name] == "counter"
+            new[name] = old[name] if is_counter else _extend(r, old[name], new.get(name))
         return self.restored(r, new)
 
     def resharded(self, r: Replica, saved: dict[str, Any]) -> S:
@@ -219,7 +221,8 @@ class Strategy(abc.ABC, Generic[S]):
     def hand_over(self, r: Replica, s: S) -> dict[str, Any]:
         """Return the state that a rejoining rank needs; derived from :attr:`kinds`.
 
-        It has missed the means in flight, so it gets their results.
+        "fields" has the fields that are not local to this rank. "flights" has the results of the
+        all-reduces in flight, for which this call waits, since the rejoining rank has missed them.
         """
         names = [*self.common, *_fields(self, s, "anchor", "shared", "statistic", "counter")]
         flights = {k: v.finished() for k, v in s.items() if isinstance(v, PendingAllReduce)}
@@ -328,6 +331,7 @@ class PendingAllReduce:
         self._comm = r.comm
         self._mean: Buckets | None = None
         self.count = 0
+        # The average runs in place in ``out``, and ``value`` stays intact for checkpoints.
         if out is not None:
             out.copy_from(value)
         self._request = (
@@ -335,10 +339,11 @@ class PendingAllReduce:
         )
 
     def wait(self) -> Buckets:
-        """Return the mean."""
+        """Wait for the all-reduce and return the mean; later calls return the same result."""
         if self._mean is None:
             mean: Any = self._request.wait()
             self._mean = mean if self._out is None else self._out
+            # Ranks may have failed since the start, so count those that are members now.
             self.count = len(self._comm.members)
         return self._mean
 
@@ -349,14 +354,23 @@ class PendingAllReduce:
 
     @classmethod
     def of_finished(cls, value: Buckets, mean: Buckets, count: int, flat: bool) -> Self:
-        """Return a copy of another rank's mean; ``flat`` arrays are not laid out like the model."""
+        """Return a completed all-reduce from a peer's :meth:`finished`, without communication.
+
+        A rejoining rank uses it for a mean that it has missed. ``flat`` says that the arrays are
+        plain flat buffers, and not laid out like the model.
+        """
+        # The constructor would start a new all-reduce.
         pending = cls.__new__(cls)
         pending.value = _flat.as_buckets([*map(_flat.read, value)]) if flat else value
         pending.take_result(value, mean, count, flat)
         return pending
 
     def take_result(self, value: Buckets, mean: Buckets, count: int, flat: bool) -> None:
-        """Replace the complete mean by that of a rank's :meth:`finished`; keep the own value."""
+        """Replace the completed mean by another rank's; the arguments come from :meth:`finished`.
+
+        The other rank's ``value`` is ignored: this rank keeps what it has contributed itself. With
+        ``flat``, the mean is stored as plain flat buffers without padding.
+        """
         self._mean = _flat.as_buckets([*map(_flat.read, mean)]) if flat else mean
         self.count = count
         self._out = None if flat else mean
@@ -416,9 +430,11 @@ def _fields(strategy: Strategy, s: Mapping[str, Any], *kinds: Kind) -> list[str]
 
 
 def start_from_mean(strategy: Strategy[S], r: Replica, kept: dict[str, Any] | None = None) -> S:
-    """Return the initial state with the mean model for anchors, and some fields kept; collective.
+    """Return a strategy's initial state, with equal anchors on all ranks; collective.
 
-    Outer steps apply the same change to every rank's anchor, so unequal anchors would never meet.
+    An anchor is a field that holds the model at the start of a round. It is averaged over the
+    ranks: outer steps apply the same change to every rank's anchor, so unequal anchors would never
+    meet. The fields in ``kept`` replace their initial values.
     """
     kept = kept or {}
     s = r.start(strategy.init)
@@ -429,9 +445,15 @@ def start_from_mean(strategy: Strategy[S], r: Replica, kept: dict[str, Any] | No
 
 
 def _extend(r: Replica, old: Any, new: Any) -> Any:
-    """Return the initial value of a field, with the old entries of the parameters that stay."""
+    """Carry a field of a strategy's state over a change of the set of trained parameters.
+
+    Return ``new``, the field's initial value for the present parameters, with the entries of
+    ``old`` for those that were trained before too. That needs a list with one item per parameter,
+    or buckets laid out like the model. Any other field is reset to ``new``.
+    """
     previous = r.parameters.previous
     if type(old) is type(new) is list and (len(old), len(new)) == (len(previous), len(r.trained)):
+        # For each parameter its old item, with the new item as the default.
         return list(map(dict(zip(previous, old, strict=True)).get, r.trained, new))
     if not isinstance(old, Buckets) or [*map(len, old.views)] != [p.numel() for p in previous]:
         return new

@@ -84,7 +84,11 @@ def _save(
     base_model: bool,
     owner: str | None = None,
 ) -> None:
-    """Save; without ``base_model``, leave out frozen weights, which a framework stores itself."""
+    """Implement :func:`save`, with two options for training frameworks; collective.
+
+    Without ``base_model``, frozen weights that no optimizer has are left out, since the framework
+    stores them itself. ``owner`` identifies the framework's checkpoint that this one completes.
+    """
     directory = _check_path(path)
     optimizers = _check_optimizers(optimizer, others)
     comm = optimizer._comm
@@ -93,6 +97,7 @@ def _save(
 
     def write(members: Communicator, ranks: Sequence[int]) -> None:
         group = LiveRanks(members, ranks)
+        # group.run exchanges results as JSON, so the tensors come back through this list.
         captured = []
 
         def capture() -> int:
@@ -106,6 +111,7 @@ def _save(
         commit(group, directory, *captured[0], about)
 
     for member in optimizers:
+        # Writes to a strategy's one-sided windows must have arrived before their content is saved.
         member._lifecycle.fence()
     comm._among_survivors("optim.save", write)
     _leave_together(comm)
@@ -147,6 +153,7 @@ def load(
     def read(members: Communicator, ranks: Sequence[int]) -> Any:
         group = LiveRanks(members, ranks)
         tree = _read(group, directory, optimizer, others)
+        # All ranks pass the check before any modifies its objects.
         group.run(lambda: _state.check(tree, optimizer, others))
         group.run(lambda: rest.update(_state.restore(tree, optimizer, others)))
         return tree["rng"]
@@ -176,6 +183,7 @@ def _read(
         lambda tree, rank: _format1.migrate(tree, manifest, rank, optimizer),
     ).read()
     for name, state in tree["others"].items():
+        # With another world size an epoch has another number of batches per rank.
         if isinstance(others.get(name), Loader):  # the same fraction of the epoch
             state["batch"] = state["batch"] * manifest.ranks // size
     return tree
@@ -225,6 +233,7 @@ def _leave_together(comm: Communicator) -> None:
     """
 
     def release(members: Communicator, ranks: Sequence[int]) -> None:
+        """Report to rank 0 and wait for its reply, which it sends once all have reported."""
         private = members._dup("release")
         others = range(1, members.size)
         if private.rank:
@@ -239,12 +248,14 @@ def _leave_together(comm: Communicator) -> None:
 
 
 def _check_path(path: Any) -> Path:
+    """Return a checkpoint directory as a ``Path``; raise for a URL or another type."""
     if not isinstance(path, (str, os.PathLike)):
         raise ArgumentTypeError(
             f"path must be a str or os.PathLike, got {type(path).__name__}; pass the checkpoint "
             "directory as the first argument"
         )
-    # Path("s3://bucket") has only one slash left.
+    # Match a single slash, since Path("s3://bucket") keeps only one. A scheme needs two characters,
+    # which excludes drive letters.
     if re.match(r"[A-Za-z][\w+.-]+:/", text := os.fsdecode(path)):
         raise ArgumentError(
             f"path={text!r} is a URL, but checkpoints are saved only on file systems; pass a local "
@@ -254,6 +265,7 @@ def _check_path(path: Any) -> Path:
 
 
 def _check_optimizers(optimizer: Any, others: dict[str, Any]) -> list[DistributedOptimizer]:
+    """Check the type of ``optimizer``; return it and the distributed ones among ``others``."""
     if not isinstance(optimizer, DistributedOptimizer):
         raise ArgumentTypeError(
             f"optimizer must be a DistributedOptimizer, got {type(optimizer).__name__}; pass the "

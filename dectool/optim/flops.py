@@ -104,22 +104,30 @@ def count_flops(model: torch.nn.Module, *inputs: Any, **keyword_inputs: Any) -> 
     batch = (inputs, keyword_inputs)
 
     def count(plain: torch.nn.Module, tensors: dict[str, torch.Tensor], batch: Any) -> Work:
-        done: dict[str, float] = {}
+        """Count on the uncompiled model ``plain``, with ``tensors`` for its weights."""
+        flops_at_gradient: dict[str, float] = {}
         # PyTorch does not count its fused attention kernel for CPUs.
-        experts = {GROUPED_MM: count_grouped_products} if GROUPED_MM else {}
-        counter = FlopCounterMode(display=False, custom_mapping=experts)
+        extra_formulas = {GROUPED_MM: count_grouped_products} if GROUPED_MM else {}
+        counter = FlopCounterMode(display=False, custom_mapping=extra_formulas)
         with counter, sdpa_kernel(SDPBackend.MATH):
             total = counter.get_total_flops
-            forward = _run(plain, tensors, batch, total, lambda name: done.update({name: total()}))
+            forward = _run(
+                plain, tensors, batch, total, lambda name: flops_at_gradient.update({name: total()})
+            )
+        # The model is compiled, so all its gradients appear at once, near the end of the pass.
         if plain is not model:
-            done = dict.fromkeys(done, forward + COMPILED * (total() - forward))
+            flops_at_gradient = dict.fromkeys(
+                flops_at_gradient, forward + COMPILED * (total() - forward)
+            )
         work = Work(total())
-        work.ready = {name: flops / work for name, flops in done.items()} if work else {}
+        work.ready = (
+            {name: flops / work for name, flops in flops_at_gradient.items()} if work else {}
+        )
         return work
 
     work: Work = _with_substitutes(count, model, batch)
-    casts = [kind for kind in ("cuda", "cpu") if torch.is_autocast_enabled(kind)]
-    half = torch.get_autocast_dtype(casts[0]) if casts else None
+    autocast_devices = [kind for kind in ("cuda", "cpu") if torch.is_autocast_enabled(kind)]
+    half = torch.get_autocast_dtype(autocast_devices[0]) if autocast_devices else None
     work.operators = profile(model, batch, half).operators
     return work
 
@@ -152,6 +160,7 @@ def profile(
     """
 
     def record(plain: torch.nn.Module, tensors: dict[str, torch.Tensor], batch: Any) -> Profile:
+        """Profile the uncompiled model ``plain``, with ``tensors`` for its weights."""
         operators: list[Operator] = []
         fuses = compile or plain is not model
         ready = dict[str, int]()
@@ -163,12 +172,15 @@ def profile(
         meter.tf32 = tf32
 
         def note(name: str) -> None:
+            """Record that a gradient is ready, and the peak memory since the previous one."""
             ready[name] = len(operators)
             peaks[name] = memory.peak
+            # Gradients do not count as activations.
             memory.forget(tensors[name].grad)  # type: ignore[arg-type]
             memory.peak = memory.allocated
 
         rules: AbstractContextManager[Any] = CudaRules(meter, half, fused_attention=fused_attention)
+        # CUDA's choice of kernels is emulated only on meta tensors; real ones run as they are.
         if not next(iter(tensors.values())).is_meta:
             rules = nullcontext()
             meter.half = half
@@ -180,6 +192,7 @@ def profile(
                 f"fused_loss={fused_loss!r} applies to the cross_entropy of a linear layer's "
                 "result, but the model computes none; return that loss from its forward()"
             )
+        # The model is compiled, so all its gradients appear at once, near the end of the pass.
         if plain is not model:
             ready = dict.fromkeys(ready, int(forward + COMPILED * (len(operators) - forward)))
         return Profile(operators, forward, ready, max([memory.peak, *peaks.values()]), peaks)
@@ -191,7 +204,12 @@ def profile(
 def _with_substitutes(
     measure: Callable[..., Any], model: torch.nn.Module, batch: Any, dtype: Any = None
 ) -> Any:
-    """Call ``measure`` with meta tensors for parameters, buffers and inputs, or else copies."""
+    """Return ``measure(uncompiled model, tensors by name, inputs)``, without changing the model.
+
+    Parameters, buffers and inputs are replaced by meta tensors, which need no computation. If the
+    model fails on those, as it does if it reads values, it runs again on real copies.
+    Floating-point tensors are cast to ``dtype``, if that is given.
+    """
     if not isinstance(model, torch.nn.Module):
         raise ArgumentTypeError(f"model must be a torch.nn.Module, got {type(model).__name__}")
     plain = unwrap_compiled(model)
@@ -202,6 +220,7 @@ def _with_substitutes(
             return substitute(x).to(dtype) if dtype and x.is_floating_point() else substitute(x)
 
         def known(x: torch.Tensor) -> torch.Tensor:
+            """Substitute an input; keep the values of integer ones, which the model may read."""
             new = typed(x)
             if new.is_meta and not (x.is_meta or x.is_floating_point()):  # tokens and masks
                 values.assign(new, x)
@@ -233,7 +252,11 @@ def _run(
     progress: Callable[[], int],
     ready: Callable[[str], None],
 ) -> int:
-    """Run both passes, and name each finished gradient; return the progress between the passes."""
+    """Run a forward and a backward pass, with ``tensors`` for the parameters and buffers.
+
+    ``ready`` is called with each parameter's name when its gradient is complete. The result is the
+    value of the counter ``progress()`` at the end of the forward pass.
+    """
     for name, tensor in tensors.items():
         if tensor.requires_grad:
             tensor.register_post_accumulate_grad_hook(lambda _, name=name: ready(name))  # type: ignore[no-untyped-call]
@@ -254,6 +277,7 @@ class _ForwardBackward(torch.nn.Module):
         self._progress = progress
 
     def forward(self, args: Any, kwargs: Any) -> int:
+        """Run both passes; return the value of the progress counter between them."""
         out = self.model(*args, **kwargs)
         forward = self._progress()
         if not (roots := _backward_roots(out)):
@@ -266,7 +290,11 @@ class _ForwardBackward(torch.nn.Module):
 
 
 def _backward_roots(output: Any) -> list[torch.Tensor]:
-    """Return the tensors of a model's output from which the backward pass starts."""
+    """Return the tensors of a model's output from which the backward pass starts.
+
+    The first candidate that has differentiable tensors wins: the ``loss`` entry, then each element
+    of a tuple, or else the whole output.
+    """
     loss = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", None)
     for candidate in (loss, *(output if isinstance(output, tuple) else [output])):
         tensors: list[torch.Tensor] = []
@@ -291,14 +319,15 @@ def ready_at(
         >>> [round(share, 3) for share in ready_at(layers, {}, None)]
         [1.0, 0.833, 0.5]
     """
-    known: Mapping[str, float] = getattr(flops, "ready", {})
+    measured: Mapping[str, float] = getattr(flops, "ready", {})
     compiled = any(name.startswith(COMPILED_PREFIX) for name in names.values())
     total = sum(parameter.numel() for parameter in trained)
-    left = total
-    shares = []
+    remaining_elements = total
+    fractions = []
     for parameter in trained:
-        after = COMPILED if compiled else left / max(1, total)  # a shard may be empty
+        # The total is 0 if this rank's shards are empty.
+        backward_fraction = COMPILED if compiled else remaining_elements / max(1, total)
         name = names.get(parameter, "").removeprefix(COMPILED_PREFIX)
-        shares.append(known.get(name, FORWARD + (1 - FORWARD) * after))
-        left -= parameter.numel()
-    return shares
+        fractions.append(measured.get(name, FORWARD + (1 - FORWARD) * backward_fraction))
+        remaining_elements -= parameter.numel()
+    return fractions

@@ -125,13 +125,16 @@ class Record:
             )
         numbers = self._numbers(values)
         self._previous = list(values)
+        # A dry step only replays the loop after a restart, so its metrics are not logged.
         if self._follow_dry_steps():
             self._dry_calls += 1
         elif self._step % self._every == self._dry_calls:
             self._latest |= numbers
+            # This is the first real step of the record.
             self._sums = numbers
         else:
             self._latest |= numbers
+            # Only metrics that every step of the record has logged are averaged.
             self._sums = {k: total + numbers[k] for k, total in self._sums.items() if k in numbers}
         self._step += 1
         if self._step % self._every == 0:
@@ -147,20 +150,33 @@ class Record:
             self._bar.close()
 
     def _follow_dry_steps(self) -> bool:
-        """Return whether this call logs a dry step, and give the last one the run's number."""
-        dry = self._costs.last_dry_step
-        has_ended = dry is not self._last_dry_step
-        self._last_dry_step = dry
+        """Return whether this call belongs to a dry step, and keep the step count right if so.
+
+        A restarted rank catches up by dry steps, which have no effect and may skip ahead. Their
+        partial sums are discarded, and after the last one the count jumps to the step of the run.
+        """
+        last_dry_step = self._costs.last_dry_step
+        # Each dry step stores a new object, so this tells whether one has ended since the last
+        # call.
+        has_ended = last_dry_step is not self._last_dry_step
+        self._last_dry_step = last_dry_step
         if not (has_ended or self._is_dry):
             return False
+        # load_state_dict has restored the step count and the sums.
         if self._is_loaded:
             return True
-        if not self._is_late:  # a run learns that it resumes only at the end of its first step
+        # A run learns that it resumes only at the end of its first step, so it may have logged rows
+        # that are not the run's. A rank that rejoins (_is_late) knows from the start.
+        if not self._is_late:
             self._rows.clear()
         # A loop that has skipped ahead says where it is only if each step has had one call, after
         # or before it.
-        if dry is not None and not self._is_dry and dry.taken - self._step in (0, 1):
-            self._step += dry.position - dry.taken
+        if (
+            last_dry_step is not None
+            and not self._is_dry
+            and last_dry_step.taken - self._step in (0, 1)
+        ):
+            self._step += last_dry_step.position - last_dry_step.taken
         self._sums = {}
         self._latest = {}
         self._dry_calls = self._step % self._every
@@ -185,6 +201,7 @@ class Record:
         numbers = self._numbers(values)
         if self._is_dry or self._costs.last_dry_step is not self._last_dry_step:
             return  # the latest call was in a dry step, which has no record
+        # The values go to the open record, else before the first one, else into the last one.
         if self._step % self._every:
             self._latest |= numbers
         elif not self._rows:
@@ -210,6 +227,7 @@ class Record:
 
     def _numbers(self, values: Mapping[str, Any]) -> dict[str, float]:
         """Return metrics as numbers, without those that are ``None``, and note their names."""
+        # Step, time and bytes are reserved names.
         for name in values.keys() & {*_COSTS}:
             raise ArgumentError(f"Record has its own column {name!r}; give the metric another name")
         self._names |= dict.fromkeys(values)
@@ -257,6 +275,7 @@ class Record:
         self._latest = dict(state.get("latest", {}))
         self._dry_calls = state.get("dry_calls", 0)
         self._is_loaded = True
+        # Tell whoever watches the clock that the program now depends on measured times.
         if (on_read := self._comm._clock.on_read) is not None:
             on_read("the times of a saved Record")
         self._offset += np.array(state["spent"]) - self._spent()
@@ -279,7 +298,12 @@ class Record:
     def _gather(
         self, spent: tuple[Number, Number], members: Communicator, ranks: Sequence[int]
     ) -> tuple[dict[str, _Array], dict[str, _Mask], list[tuple[Number, Number]]]:
-        """Return the columns, shape (ranks, records), where they were logged, and own stamps."""
+        """Combine the logs of the live ranks into one table; collective.
+
+        ``spent`` is this rank's time and bytes so far. The results are each column's values, of
+        shape (ranks, records); masks of the values that were logged; and this rank's time and bytes
+        at each record. A rank is *late* if it has restarted, so that its log lacks the beginning.
+        """
         ends = bool(self._initial), bool(self._latest.keys() - self._sums.keys())
         summary = _LogSummary(self._is_late, len(self._rows), ends, [*self._names])
         gathered = LiveRanks(members, ranks).gather(summary)
@@ -289,6 +313,7 @@ class Record:
         reference = min(logs, key=lambda rank: (logs[rank].is_late, logs[rank].length))
         length = logs[reference].length
         names = list(dict.fromkeys(name for log in logs.values() for name in log.names))
+        # A late rank keeps its last rows, and is aligned with the end of the table.
         skipped = max(0, len(self._rows) - length) if self._is_late else 0
         rows = self._rows[skipped : skipped + length]
         stamps = [(0.0, 0.0)] * has_initial + self._stamps[:length] + [spent] * has_final
@@ -300,15 +325,17 @@ class Record:
             length += 1
             rows = [*rows, self._row(self._step, self._total(spent).tolist(), self._pending())]
         columns = [*_COSTS, *names]
-        own = np.full((2, length, len(columns)), np.nan)  # values, and 1 where there is one
-        places = [columns.index(name) for name in (*_COSTS, *self._names)]
+        local_table = np.full((2, length, len(columns)), np.nan)  # values, and 1 where there is one
+        column_indices = [columns.index(name) for name in (*_COSTS, *self._names)]
         for k, row in enumerate(rows, length - len(rows)):
-            for place, value in zip(places, row, strict=False):
+            for column_index, value in zip(column_indices, row, strict=False):
                 if value is not None:
-                    own[:, k, place] = value, 1.0
-        table = np.full((self._comm.size, *own.shape), np.nan)
-        table[list(ranks)] = members.allgather(own)
+                    local_table[:, k, column_index] = value, 1.0
+        table = np.full((self._comm.size, *local_table.shape), np.nan)
+        table[list(ranks)] = members.allgather(local_table)
         values, logged = np.moveaxis(table, (1, 3), (0, 1))
+        # Column 0 is the step. All ranks take the reference's, since a late one may count
+        # otherwise.
         np.copyto(values[0], values[0, reference], where=logged[0] == 1.0)
         masks = dict(zip(columns, logged == 1, strict=True))
         return dict(zip(columns, values, strict=True)), masks, stamps
