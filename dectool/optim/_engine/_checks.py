@@ -49,6 +49,7 @@ def check_arguments(optimizer: object, comm: object, model: object) -> None:
             f"comm is a {type(comm).__name__}; use the communicator that dectool.run passes to "
             "the program"
         )
+    # `lead` is the leading shape that a backend adds to each array to stack the ranks.
     if comm._operations.lead:
         raise UnsupportedOperation(
             f"backend {comm.backend!r} holds all ranks in one array, but a training loop runs "
@@ -67,6 +68,7 @@ def check_parameters(
         ArgumentTypeError: A parameter holds integers.
         UnsupportedOperation: A parameter is on a device that backends do not support.
     """
+    # The first trained parameter on a GPU (key True) and off it (False); both is an error.
     devices: dict[bool, str] = {}
     for index, parameter in enumerate(parameters_of(optimizer)):
         name = names.get(parameter, str(index))
@@ -101,7 +103,11 @@ def check_topology(strategy: Strategy, comm: Communicator) -> None:
 
 
 def check_tolerance(strategy: Strategy, ops: Fallible) -> None:
-    """Raise if a strategy cannot survive the faults of a run; warn if they degrade it."""
+    """Raise if a strategy cannot survive the faults of a run; warn if they degrade it.
+
+    A fault is possible if its name, such as "crash", is in ``ops.hazards``. Only one rank gives
+    each warning, so that it is printed once.
+    """
     tolerance = strategy.tolerance
     hazards = ops.hazards
     if fatal := [text for name, text in _HAZARD_NAMES.items() if name in hazards & tolerance.fatal]:

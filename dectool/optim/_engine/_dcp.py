@@ -42,7 +42,10 @@ _replica_shapes: list[frozenset[tuple[int, ...]]] = []
 
 
 def add_entry(state: dict[str, Any], entry: dict[str, Any], options: StateDictOptions) -> None:
-    """Put a strategy's state into an optimizer's ``state_dict``, where DCP keeps it.
+    """Store a strategy's state, ``entry``, in an optimizer's ``state_dict``, in place.
+
+    ``torch.distributed.checkpoint`` (DCP) drops unknown top-level keys, so the entry goes into the
+    first parameter group, as bytes.
 
     Raises:
         UnsupportedOperation: DCP's options drop it even there.
@@ -63,7 +66,11 @@ def read_entry(data: bytes) -> dict[str, Any]:
 
 
 def pop_entry(state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any] | None]:
-    """Separate the strategy's state, in either place, from an optimizer's ``state_dict``."""
+    """Return an optimizer's ``state_dict`` without the strategy's state, and that state or None.
+
+    The strategy's state is either a top-level entry, or bytes in the first parameter group, where
+    :func:`add_entry` puts it. The argument is not modified.
+    """
     groups = state.get("param_groups")
     first = dict(groups[0]) if isinstance(groups, list) and groups else {}
     for key in (KEY, RECORD):
@@ -72,8 +79,10 @@ def pop_entry(state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any] | N
             rest = {**state, "param_groups": [first, *groups[1:]]}
             if key == KEY:
                 return rest, entry
+            # The record of a sharded model is not returned: a later forward pass delivers it.
             pending_records.append(entry)
             return rest, None
+    # Check the content too, since another optimizer may use the same key.
     if isinstance(state.get(KEY), Mapping) and {"format", "strategy"} <= state[KEY].keys():
         return {key: value for key, value in state.items() if key != KEY}, state[KEY]
     return state, None
@@ -104,6 +113,12 @@ def _has_differing_replica(plans: Iterable[SavePlan]) -> bool:
 
 @functools.cache
 def _patch_save_planner() -> None:
+    """Make DCP's default planner save from the lowest rank if the ranks' models differ.
+
+    By default it spreads the writing of plain tensors over the ranks, which would mix the weights
+    of different replicas. The patch is applied once, when DCP is imported.
+    """
+
     def patch(planners: ModuleType) -> None:
         create = planners.DefaultSavePlanner.create_global_plan
 
@@ -123,7 +138,12 @@ def _patch_save_planner() -> None:
 
 @functools.cache
 def load_saved_entries() -> None:
-    """Make DCP load a strategy's state if the checkpoint has one, and only then."""
+    """Make DCP load a strategy's state if the checkpoint has one, and only then.
+
+    ``torch.distributed.checkpoint`` (DCP) loads exactly the keys that the receiving dict has, and
+    fails on one that the checkpoint lacks. So the patched planner removes the strategy's key from
+    each parameter group, and adds an empty placeholder where it was saved.
+    """
 
     def patch(planners: ModuleType) -> None:
         set_up = planners.DefaultLoadPlanner.set_up_planner
@@ -136,7 +156,7 @@ def load_saved_entries() -> None:
             *a: object,
             **k: object,
         ) -> object:
-            # Another planner may have stored anything there.
+            # The default planner stores the path of each saved value here; others may not.
             data = getattr(metadata, "planner_data", None)
             paths = data.values() if isinstance(data, Mapping) else ()
             saved = {tuple(map(str, path)) for path in paths if isinstance(path, (tuple, list))}

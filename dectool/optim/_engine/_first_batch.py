@@ -58,6 +58,7 @@ class FirstBatch:
     """
 
     def __init__(self, model: torch.nn.Module | None) -> None:
+        """Hook the forward pass under ``dectool run``, or if a training framework is imported."""
         self.pending = True
         self.digest = 0
         self._handles: list[RemovableHandle] = []
@@ -71,7 +72,11 @@ class FirstBatch:
                     self._handles.append(module.register_forward_pre_hook(hook, with_kwargs=True))
 
     def _record(self, module: torch.nn.Module, *inputs: object) -> None:
-        """Hash the inputs of the first forward pass that trains, and look for PyTorch's DDP."""
+        """Hash the inputs of the first forward pass that trains, and look for PyTorch's DDP.
+
+        It is a forward pre-hook. The hash becomes ``digest``, by which :meth:`compare` detects
+        ranks that train on the same data.
+        """
         if self.digest or not torch.is_grad_enabled():
             return
         tensors: list[torch.Tensor] = []
@@ -79,20 +84,27 @@ class FirstBatch:
         dense = (x for x in tensors if type(x) is torch.Tensor and x.layout == torch.strided)
         if batch := [x for x in dense if not x.is_meta]:
             self.digest = int(hash_sample(batch, 4096)[:8], 16)
+        # A DDP wrapper around the model is visible only as `self` of a calling forward().
         frames = [frame for frame, _ in traceback.walk_stack(None)]
         warn_of_ddp(f.f_locals.get("self") for f in frames if f.f_code.co_name == "forward")
 
     def compare(self, comm: Communicator) -> None:
-        """Compare the digests of all ranks, in a script or a step that a framework has called."""
+        """Remove the hooks, and warn if all ranks had the same first batch; collective.
+
+        It is called once, after the first step. The ranks compare their batches only in a script
+        under ``dectool run``, or if a training framework has called the step.
+        """
         self.pending = False
         for handle in self._handles:
             handle.remove()
         if _ambient.script is not None:
-            compared = not comm._clock.virtual  # a simulation's report does it, in no virtual time
+            # A simulation compares them in its report, where that takes no virtual time.
+            should_compare = not comm._clock.virtual
         else:
             modules = (f.f_globals.get("__name__", "") for f, _ in traceback.walk_stack(None))
-            compared = any(name.partition(".")[0] in _FRAMEWORKS for name in modules)
-        if compared and comm.size > 1 and not getattr(comm._operations, "loses", False):
+            should_compare = any(name.partition(".")[0] in _FRAMEWORKS for name in modules)
+        # The check is skipped in a run that may lose messages or ranks.
+        if should_compare and comm.size > 1 and not getattr(comm._operations, "loses", False):
             digests = comm.allgather(np.array(self.digest))
             if comm.rank == 0:
                 warn_of_same_batches(digests.tolist())

@@ -67,7 +67,9 @@ def check_strategy(strategy: Strategy, *, flat: bool = False) -> None:
 
 
 def warn_of_small_tiles(strategy: Strategy, parameters: Sequence[torch.Tensor]) -> None:
-    """Warn if a rank's shards have over twice their share of the whole matrices' tiles.
+    """Warn if sharding more than doubles the number of tiles that this rank sends.
+
+    Strategies such as DeMo cut each matrix into tiles and send the largest entries of each.
 
     A tile's height divides the rows of the shard, and a strategy sends as much of a small tile as
     of a large one.
@@ -77,6 +79,7 @@ def warn_of_small_tiles(strategy: Strategy, parameters: Sequence[torch.Tensor]) 
         return
     matrices = [p for p in parameters if p.dim() > 1 and local(p).numel()]
     counts = [Tiles(local(p).shape, side, side).count for p in matrices]
+    # The number of tiles that each shard would hold if the whole matrix were tiled.
     shares = [local(p).numel() / Tiles(p.shape, side, side).size for p in matrices]
     # Less than one tile for each shard is not possible.
     if sum(counts) <= 2 * sum(max(1.0, share) for share in shares):
@@ -147,8 +150,11 @@ class ShardOptimizer(torch.optim.Optimizer):
         self.on_gradient_ready: Callable[[torch.Tensor], None] = lambda copy: None
         self.before_read: Callable[[], None] = lambda: None
         self.on_caught_up: Callable[[], None] = lambda: None
+        # Whether the last access was a step, with no state_dict read or loaded since.
         self._after_step = False
+        # Whether a local step is running, which works on the shards and leaves the copies alone.
         self._skips_copies = False
+        # Whether such a step has changed the shards since they were last copied.
         self._copies_are_stale = False
         hook = ModuleHook(bind_weakly(self._catch_up))
         for module in model.modules():  # stale copies would make local steps look like a load
@@ -170,12 +176,16 @@ class ShardOptimizer(torch.optim.Optimizer):
             _ShardParamGroup(group, [self._copy_of(p) for p in group["params"]])
             for group in self.inner.param_groups
         ]
+        # Copies are left over if parameters were removed from the real optimizer.
         if sum(len(group["params"]) for group in groups) < len(self._copies):
             self.release(self._copies.keys() - set(parameters_of(self.inner)))
         return groups
 
     def release(self, parameters: Collection[torch.Tensor] | None = None) -> None:
-        """Forget some parameters, by default all, which another engine has taken."""
+        """Drop the copies and gradient hooks of parameters that another wrapper has taken over.
+
+        Without ``parameters``, all are dropped.
+        """
         for parameter in [*self._copies] if parameters is None else parameters:
             del self._copies[parameter]
             if parameter in self._hooks:
@@ -190,7 +200,11 @@ class ShardOptimizer(torch.optim.Optimizer):
         return {copy: local(parameter) for parameter, copy in self._copies.items()}
 
     def _copy_of(self, parameter: Any) -> torch.nn.Parameter:
-        """Return the plain copy of a parameter's local shard, which the first call creates."""
+        """Return the plain copy of a parameter's local shard, which the first call creates.
+
+        For FSDP2 that call also registers a hook, which passes each reduced gradient to the copy.
+        Every call gives the copy the parameter's present ``requires_grad``.
+        """
         if parameter not in self._copies:
             self._copies[parameter] = torch.nn.Parameter(local(parameter).detach().clone())
             if is_sharded(parameter):  # FSDP1 calls the hooks before it reduces the gradient
@@ -211,10 +225,16 @@ class ShardOptimizer(torch.optim.Optimizer):
         """Refresh stale copies before the model's ``state_dict`` is read or loaded."""
         if self._copies_are_stale:
             self.read_shards()
+        # A load may follow, so the next step must copy the shards even if it is local.
         self._after_step = False
 
     def read_shards(self) -> None:
-        """Read the model's shards and gradients."""
+        """Update the plain copies, on which the strategy works, from FSDP's local shards.
+
+        Gradients are shared, not copied. During a step without communication (``_skips_copies``)
+        the weights are not copied either, and the copies become stale. The call that refreshes them
+        reports that to ``on_caught_up``, so that the change is not taken for loaded weights.
+        """
         self.before_read()
         for parameter, copy in self._copies.items():
             if not self._skips_copies:
@@ -230,11 +250,16 @@ class ShardOptimizer(torch.optim.Optimizer):
         for parameter, copy in self._copies.items():
             if not self._skips_copies:
                 local(parameter).data.copy_(copy)
+            # The strategy may have replaced a gradient by another tensor, such as its mean.
             if copy.grad is not None and copy.grad is not local(parameter.grad):
                 parameter.grad = shard_like(copy.grad, parameter)
 
     def write_shards(self) -> None:
-        """Write the copies to the model, which drops the full parameters that it still holds."""
+        """Write the copies to FSDP's shards, and make FSDP gather the parameters anew.
+
+        An FSDP2 module may still hold the full parameters of its last forward pass, which would
+        hide the new values; ``reshard`` frees them.
+        """
         self._copy_to_model()
         for module in self._model.modules():
             if hasattr(module, "reshard") and hasattr(module, "unshard"):
@@ -250,9 +275,9 @@ class ShardOptimizer(torch.optim.Optimizer):
                 step, nothing that was loaded can be waiting, so no shard is copied.
         """
         # FSDP1, which has no hooks here, gathers its parameters before a state_dict could catch up.
-        skips = local_step and self._after_step and bool(self._hooks)
-        outer = self._skips_copies
-        self._skips_copies = skips
+        skips_copies = local_step and self._after_step and bool(self._hooks)
+        previous_skips_copies = self._skips_copies
+        self._skips_copies = skips_copies
         try:
             self.read_shards()
             yield
@@ -260,7 +285,7 @@ class ShardOptimizer(torch.optim.Optimizer):
             for copy in self._copies.values() if step else ():
                 copy.grad = None  # or the model's zero_grad() would free nothing
         finally:
-            self._skips_copies = outer
+            self._skips_copies = previous_skips_copies
             self._after_step = step
 
     def step(self, closure: None = None) -> None:  # type: ignore[override]

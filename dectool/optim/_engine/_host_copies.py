@@ -26,23 +26,30 @@ _KERNELS = {
 
 
 def warn_of_host_copies(strategy: object, r: Replica) -> None:
-    """Warn, on rank 0, if every exchange copies a model from its GPU to the host and back."""
+    """Warn, on rank 0, if every exchange copies a model from its GPU to the host and back.
+
+    That happens if the strategy's algorithm or compressor has no GPU implementation for the model's
+    dtypes. The warning names the alternatives that have one.
+    """
     if r.comm.rank or not r.on_device:
         return
+    # PerNode wraps the strategy that communicates between nodes.
     strategy = getattr(strategy, "between", strategy)
     compressor = vars(strategy).get("compressor")
     gossips = isinstance(strategy, (ATC, AWC, CHOCO))
+    # Only LINEAR algorithms run on a GPU. Gossip strategies have their own BlockTopK for it.
     if isinstance(strategy, ByAlgorithm) and type(strategy.algorithm) not in LINEAR:
         what = strategy.name
         fix = "a strategy of dectool.optim"
     elif compressor is None or (type(compressor) is BlockTopK and gossips):
         return
-    elif missing := sorted({bucket.dtype for bucket in r.x} - set(resident_with(compressor))):
+    # The model's dtypes that this compressor handles only on the CPU.
+    elif cpu_only := sorted({bucket.dtype for bucket in r.x} - set(resident_with(compressor))):
         what = f"the compressor {compressor.name}" + (
-            f" for {missing[0]}" if resident_with(compressor) else ""
+            f" for {cpu_only[0]}" if resident_with(compressor) else ""
         )
-        known = {name: resident_with(get(spec)) for name, spec in _KERNELS.items()}
-        names = [name for name, dtypes in known.items() if set(missing) <= set(dtypes)]
+        gpu_dtypes = {name: resident_with(get(spec)) for name, spec in _KERNELS.items()}
+        names = [name for name, dtypes in gpu_dtypes.items() if set(cpu_only) <= set(dtypes)]
         fix = " or ".join(filter(None, [", ".join(names[:-1]), *names[-1:]])) or "no compressor"
     else:
         return

@@ -45,6 +45,7 @@ def read(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
 
 
 def _to_plain(value: Any) -> Any:
+    """Return an option as a Python scalar, string or tuple of them; ``None`` for anything else."""
     if isinstance(value, (torch.Tensor, np.generic)):
         return value.item() if value.ndim == 0 and not getattr(value, "is_meta", False) else None
     if isinstance(value, (tuple, list)):
@@ -56,7 +57,10 @@ def _to_plain(value: Any) -> Any:
 def list_changes(
     optimizer: torch.optim.Optimizer, saved: Sequence[Mapping[str, Any]]
 ) -> list[Change]:
-    """Compare with an earlier :func:`read`; an option that only one has is no change."""
+    """Return the optimizer's initial options that differ from an earlier :func:`read`.
+
+    An option that only one side has is no change. Comparing ``repr`` too makes NaN equal itself.
+    """
     return [
         Change(index, name, old[name], value)
         for index, (new, old) in enumerate(zip(read(optimizer), saved, strict=False))
@@ -70,17 +74,23 @@ def apply_changes(
     saved: Sequence[Mapping[str, Any]],
     schedulers: Iterable[LRScheduler],
 ) -> None:
-    """Give a restored optimizer its new options; a new learning rate scales its whole schedule."""
-    own = [scheduler for scheduler in schedulers if _trains_with(scheduler, optimizer)]
+    """Give a restored optimizer its new options; a new learning rate scales its whole schedule.
+
+    ``saved`` holds the options that the checkpoint's optimizer was created with. Each one that the
+    script now sets differently overrides the restored value.
+    """
+    its_schedulers = [scheduler for scheduler in schedulers if _trains_with(scheduler, optimizer)]
     for change in list_changes(optimizer, saved):
         group = optimizer.param_groups[change.group]
+        # An old learning rate of 0 gives no ratio to scale by, so it is simply replaced.
         if change.name != "lr" or not change.old:
             _set_option(group, change.name, change.new)
             continue
         for name in _LEARNING_RATES:
             if name in group:
                 _set_option(group, name, _rescale(group[name], change))
-        for scheduler in own:
+        # Schedulers compute later rates from their own lists, which have one entry per group.
+        for scheduler in its_schedulers:
             for name in ("base_lrs", "_last_lr"):
                 if change.group < len(rates := list(getattr(scheduler, name, ()))):
                     rates[change.group] = _rescale(rates[change.group], change)

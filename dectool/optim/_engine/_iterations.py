@@ -70,7 +70,11 @@ class Iterations:
         self.marks: deque[IterationStart] = deque(maxlen=2)
 
     def begin_loop(self) -> None:
-        """Note the start of a loop."""
+        """Count a new ``comm.steps`` loop, and hash the state of each random generator.
+
+        :meth:`move_to` compares these hashes with a peer's to find the generators that all ranks
+        have seeded alike.
+        """
         self.loop += 1
         texts = {
             name: repr(_to_plain(_get_rng_state(rng))) for name, rng in self._find_streams().items()
@@ -78,7 +82,11 @@ class Iterations:
         self._origins = {k: hashlib.sha256(text.encode()).hexdigest() for k, text in texts.items()}
 
     def mark(self, step: int, positions: Mapping[int, int]) -> None:
-        """Note the start of an iteration."""
+        """Record the loaders' positions and the random states at the start of an iteration.
+
+        A rank that rejoins or resumes continues from such a record; see :meth:`move_to`.
+        ``positions`` holds the step count of each wrapped optimizer, by its number.
+        """
         loaders = (reference() for reference in self._loaders)
         loader_positions = [None if loader is None else loader.state_dict() for loader in loaders]
         streams = {name: _get_rng_state(rng) for name, rng in self._find_streams().items()}
@@ -89,12 +97,17 @@ class Iterations:
         )
 
     def move_to(self, mark: IterationStart, *, is_own: bool) -> None:
-        """Move the loaders and random streams to a peer's mark, or one that this rank has saved."""
+        """Set the data loaders and random generators to the start of a recorded iteration.
+
+        With ``is_own``, this rank has saved the record, and all its generators are restored. A
+        peer's record restores only those that are common to the ranks. The others are reseeded, so
+        that this rank repeats neither the peer's random numbers nor its own first ones.
+        """
         comm = self._comm
         for reference, position in zip(self._loaders, mark.loaders, strict=False):
             if position is not None and (loader := reference()) is not None:
                 loader._move_to(position)
-        # The peer may have first used a stream within the loop.
+        # Create the communicator's generators that the peer first used within the loop.
         for purpose in (
             name.removeprefix("comm ") for name in mark.streams if name.startswith("comm ")
         ):
@@ -125,6 +138,7 @@ def _to_plain(state: object) -> Any:
 
 
 def _get_rng_state(rng: Any) -> object:
+    """Return the state of a NumPy, PyTorch or Python generator, or of a module that has one."""
     if isinstance(rng, np.random.Generator):
         return rng.bit_generator.state
     if isinstance(rng, torch.Generator):
@@ -133,6 +147,7 @@ def _get_rng_state(rng: Any) -> object:
 
 
 def _set_rng_state(rng: Any, state: Any) -> None:
+    """Restore a state of :func:`_get_rng_state`; that of a PyTorch generator may be a list."""
     if isinstance(rng, np.random.Generator):
         rng.bit_generator.state = state
     elif isinstance(rng, torch.Generator):
@@ -142,6 +157,7 @@ def _set_rng_state(rng: Any, state: Any) -> None:
 
 
 def _seed_rng(rng: Any, seed: int) -> None:
+    """Reseed a NumPy, PyTorch or Python generator in place, since the program refers to it."""
     if isinstance(rng, np.random.Generator):
         rng.bit_generator.state = type(rng.bit_generator)(seed).state
     else:

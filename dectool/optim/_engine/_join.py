@@ -89,7 +89,11 @@ class Join:
 
     @contextmanager
     def block(self) -> Iterator[None]:
-        """Announce events inside the block, and follow those of other ranks at its end."""
+        """Run the body of ``join()``, and then serve the ranks that still have batches.
+
+        In the body, this rank announces each collective operation. After it, the rank is idle: it
+        takes part in what the others announce, until they have all finished.
+        """
         r = self._r
         self._stepper.resume_from_newest_state()  # collective; an idle rank takes no step
         blocks = _open_blocks.setdefault(r.comm, [])
@@ -109,13 +113,17 @@ class Join:
             self._uneven = False
 
     def announce(self, event: JoinEvent) -> None:
-        """Tell the idle ranks what this rank does next, if it trains inside a block."""
+        """Tell the idle ranks what this rank does next, if it trains inside a block.
+
+        It is an all-reduce, whose result also tells whether any rank is idle already.
+        """
         r = self._r
         sync = self._stepper.sync
         if r.passes.joining and not self._idle:
             index = _open_blocks[r.comm].index(self)
             message = JoinMessage(event, index, done=sync.done, pending=sync.pending is not None)
             self._uneven |= message.allreduce(r.comm).is_idle
+            # At the end, all ranks take the loss scale of the one that has trained longest.
             self._last_step = r.k + 1
 
     def _follow_training_ranks(self, blocks: list[Join]) -> None:
@@ -126,9 +134,14 @@ class Join:
             block._shadow_event(message.event, done=message.done, pending=message.pending)
 
     def _shadow_event(self, event: JoinEvent, *, done: bool, pending: bool) -> None:
-        """Take part in an event without a gradient of this rank's own."""
+        """On a rank without batches, run the collective operation that the others announce.
+
+        ``done`` and ``pending`` describe the training ranks: whether their gradients are averaged,
+        and whether an average since the last step has left a state that awaits that step.
+        """
         r = self._r
         stepper = self._stepper
+        # Drop this rank's last gradients, but keep an average that awaits the next step.
         if not pending or not self._idle:
             stepper.drop_gradients()
         self._idle = True
@@ -141,6 +154,8 @@ class Join:
             stepper.step()
             stepper.end_step()
             self.missed += 1
+            # The step has borrowed a training rank's options. Only ranks that must apply identical
+            # updates (replicas) keep them.
             if stepper.replicas is None:
                 self._set_options(own_options)
         else:
@@ -161,18 +176,25 @@ class Join:
             self.lagging = bool(allreduce_survivors(self._r.comm, float(scheduled), "max"))
 
     def before_step(self) -> None:
-        """Give idle ranks what the code that they skip would have set; collective."""
+        """Copy optimizer options and gradients from training ranks to idle ones; collective.
+
+        An idle rank in ``join()`` skips the training loop, and with it the scheduler's step and any
+        clipping of the averaged gradients. Ranks that must apply identical updates (``replicas``)
+        would otherwise drift apart.
+        """
         r = self._r
         replicas = self._stepper.replicas
         if self._uneven or self.lagging:
             ranks = r.comm if self._uneven or replicas is None else replicas
+            # The rank whose scheduler has taken the most steps sends; priority -1 never does.
             options = fetch_from_leader(
                 ranks, -1 if self._idle else r.k - self.missed, self._get_options()
             )
             if options is not None and (self._idle or replicas is not None):
                 self._set_options(options)
         if self._uneven and replicas is not None and self._stepper.sync.done:
-            # The training ranks may have clipped or unscaled the mean.
+            # The training ranks may have clipped or unscaled the mean, so the highest of them
+            # broadcasts its gradients. The root is -1 if all replicas are idle.
             root = int(allreduce_survivors(replicas, -1 if self._idle else replicas.rank, "max"))
             if root >= 0:
                 message = Buckets(r.message_layout, bucket_bytes=None, align=ALIGN)
@@ -193,7 +215,10 @@ class Join:
         return [float(x) for value in values for x in (value if _is_sequence(value) else [value])]
 
     def _set_options(self, options: list[float]) -> None:
-        """Invert :meth:`_get_options`."""
+        """Write a flat list of :meth:`_get_options` back to the parameter groups.
+
+        Tuples such as ``betas`` keep their type, and tensors are filled in place.
+        """
         values = iter(options)
 
         def replaced(old: Any) -> Any:

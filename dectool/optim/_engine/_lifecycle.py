@@ -74,7 +74,9 @@ class Lifecycle:
         hooked = None if follows_module else model  # a wrapper reports its forward passes
         self.overlap = Overlap(r, hooked, strategy, lambda: strategy.send_early(r, self.state))
         self._loads: LoadDetector | None = None
+        # A loaded state_dict that waits for resume(), which is collective.
         self._loaded: dict[str, Any] | None = None
+        # Whether the model had the weights of that state_dict when it was loaded.
         self._has_its_weights = False
 
     def start(self, *, equal: bool) -> None:
@@ -86,12 +88,17 @@ class Lifecycle:
         r = self._r
         strategy = self._strategy
         self.state = r.start(strategy.init) if equal else start_from_mean(strategy, r)
+        # Only a strategy with state must be reset when the program loads weights.
         if has_state(strategy, r, self.state):
             self._loads = LoadDetector(r, self._model, by_value=self._sees_updates)
         self.started = True
 
     def update(self) -> bool:
-        """Apply what user code has changed since the last step; return whether it changed any."""
+        """Apply what user code has changed since the last step; return whether it changed any.
+
+        That is a loaded optimizer state, loaded weights, which reset the strategy's state, or
+        another set of trained parameters. Each is collective, so all ranks must make it.
+        """
         r = self._r
         changed = self._loaded is not None
         self.resume()
@@ -113,8 +120,9 @@ class Lifecycle:
         return changed
 
     def step(self) -> None:
-        """Take the strategy's step."""
+        """Take the strategy's step, count it, and sample the weights to detect later loads."""
         r = self._r
+        # The strategy waits for the messages that were sent early, instead of sending again.
         r.started = self.overlap.take_request()
         try:
             self.state = self._strategy.step(r, self.state)
@@ -158,7 +166,11 @@ class Lifecycle:
             run_among_survivors(comm, lambda group: group.barrier())
 
     def rejoin(self, received: dict[str, Any]) -> None:
-        """Continue from the present model and what a peer's strategy has handed over."""
+        """Rebuild the strategy's state on a rank that rejoins a running job.
+
+        The model already holds a peer's weights, and ``received`` is the result of that peer's
+        ``Strategy.hand_over``. It supersedes any state that the program has loaded.
+        """
         r = self._r
         strategy = self._strategy
         if self.started:
@@ -181,7 +193,11 @@ class Lifecycle:
             self._loads.restart()
 
     def _any_rank(self, loaded: str, *flags: bool) -> list[bool]:
-        """Return for each flag whether any rank has set it."""
+        """Return for each flag whether any rank has set it; collective.
+
+        ``loaded`` names what this rank has loaded, for the error if other ranks have not, and so do
+        not make this call. Deadlock reports read ``__deadlock_hint__`` from the stack.
+        """
         __deadlock_hint__ = (
             f"rank {self._r.comm.rank} loaded {loaded} before step {self._r.k}, but another "
             f"rank did not; with {self._strategy.name}, load on all ranks at the same step"
@@ -203,14 +219,16 @@ class Lifecycle:
             ArgumentTypeError: The strategy's state contains an object that cannot be saved.
         """
         self.finish_average()
+        # A loaded state that has not taken effect yet is returned as it is.
         if self._loaded is not None:
             self._notice_later_load()
             return dict(_serialization.encode(self._loaded, "strategy"))
         r = self._r
         trained = set(self._r.trained)
         r.show_windows()
-        watching = self._loads is not None and not self.overlap.paused
-        load = self._loads.poll(consume=False) if self._loads and watching else WeightLoad.NONE
+        # Inside averaged(), the weights are replaced only temporarily, which is no load.
+        detects_loads = self._loads is not None and not self.overlap.paused
+        load = self._loads.poll(consume=False) if self._loads and detects_loads else WeightLoad.NONE
         windows = {name: window.state_dict() for name, window in r.windows.items()}
         encoded = {
             "state": _serialization.encode(
@@ -218,7 +236,8 @@ class Lifecycle:
             ),
             "windows": _serialization.encode(windows, "windows"),
         }
-        # A rank that has rejoined holds its donor's message, which would count twice if sent again.
+        # A rank that has rejoined holds a peer's message in flight. Sent again after a resume, it
+        # would count twice, so the result of that exchange is saved too.
         flights = find_flights(self.state).items()
         if results := {name: flight.finished() for name, flight in flights if flight.is_copy}:
             encoded["results"] = _serialization.encode(results, "strategy", copy=copy)
@@ -230,7 +249,7 @@ class Lifecycle:
             "world_size": int(r.comm.size),
             "trained": {i: p.numel() for i, p in enumerate(r.parameters.all) if p in trained},
             "auto_bytes": r.auto_bytes,
-            "weights": fingerprint(r.parameters.all) if watching else None,
+            "weights": fingerprint(r.parameters.all) if detects_loads else None,
             "weights_replaced": load is WeightLoad.NEW_VALUES,
             **encoded,
         }
@@ -256,6 +275,7 @@ class Lifecycle:
             )
             return False
         sizes = dict(enumerate(p.numel() for p in parameters_of(self._r.optimizer)))
+        # The sizes matter only to a strategy with state, which has a load detector.
         for index, size in saved.get("trained", {}).items() if self._loads else ():
             if sizes.get(index) != size:
                 raise ArgumentError(
@@ -270,14 +290,20 @@ class Lifecycle:
         self.finish_average()
         self._r.k = saved["step"]
         self.overlap.forget()
+        # A strategy that is stateless on all ranks has nothing to resume, and needs no collective.
         if self._loads is not None or self._strategy.kinds is None or saved["state"] or self.state:
             self._loaded = _serialization.encode(dict(saved), "strategy")
         if self._loads is not None:
+            # Consume an earlier load of weights: it belongs to this state, and must not reset it.
             self._loads.poll()
             self._has_its_weights = saved.get("weights") == fingerprint(self._r.parameters.all)
 
     def _notice_later_load(self) -> None:
-        """Mark loaded state as stale if its own weights were loaded, and then replaced again."""
+        """Mark a loaded state as stale if other weights were loaded after it.
+
+        This applies only if the model already had the state's own weights. Otherwise the later load
+        is taken to supply them, since a script may load the optimizer before the model.
+        """
         if self._loaded is not None and self._loads is not None and self._has_its_weights:
             self._loaded["weights_replaced"] |= self._loads.poll() is WeightLoad.NEW_VALUES
             self._loaded["weights"] = fingerprint(self._r.parameters.all)
@@ -295,7 +321,12 @@ class Lifecycle:
                 self._reset_tracking()
 
     def _resume(self, saved: dict[str, Any]) -> None:
-        """Make loaded state the strategy's, resharded or reanchored as needed; collective."""
+        """Make loaded state the strategy's, resharded or reanchored as needed; collective.
+
+        If any rank has loaded the state of another rank or world size, only the fields that ranks
+        share are kept (``resharded``). If the weights were replaced since the state was saved, the
+        fields that depend on them are reset (``reanchored``).
+        """
         r = self._r
         strategy = self._strategy
         is_from_other_rank, weights_replaced, has_stepped, has_results = self._any_rank(
@@ -311,16 +342,19 @@ class Lifecycle:
         parameters = parameters_of(r.optimizer)
         indices = saved.get("trained") or [i for i, p in enumerate(parameters) if p.requires_grad]
         layout_changed = r.lay_out([parameters[i] for i in indices])
+        # A state from before the first step holds no progress, so the strategy starts anew.
         if not has_stepped:
             self.state = start_from_mean(strategy, r)
             return
         r.keep_buckets(saved)
+        # Reopen the strategy's windows, if any, in the size of the new layout.
         if layout_changed:
             self.state = r.start(strategy.init)
         state = _serialization.decode(saved["state"], r, to_host=strategy._state_on_host)
         if is_from_other_rank:
             self.state = strategy.resharded(r, state)
         else:
+            # No earlier message may arrive in a window after its content is restored.
             self.fence()
             for name, content in saved["windows"].items():
                 window = r.windows[name]
@@ -335,7 +369,12 @@ class Lifecycle:
             self.state = strategy.reanchored(r, self.state)
 
     def _restore_results(self, saved: Any) -> None:
-        """Give the exchanges that were sent again the results that a rank has saved; collective."""
+        """Replace the results of resent exchanges by those in a checkpoint; collective.
+
+        A resume resends the messages that were in flight. If a rank had rejoined with a peer's
+        message, that would give another result, so this rank has saved the original one. ``saved``
+        is that on such a rank, and ``None`` on the others.
+        """
         r = self._r
         shared = run_among_survivors(r.comm, lambda group: share_state(group, saved))
         results = _serialization.decode(shared or {}, r, to_host=self._strategy._state_on_host)

@@ -53,11 +53,16 @@ class LoadDetector:
         self.restart()
 
     def restart(self) -> None:
-        """Take the current parameters and their values as the reference."""
+        """Choose the elements to sample, hook ``load_state_dict``, and forget earlier samples.
+
+        It is called at the start, and whenever the parameters or the strategy's state are replaced.
+        """
+        # A fixed seed makes all ranks sample the same elements.
         rng = np.random.default_rng(0)
         self._indices = []
         for bucket in self._r.x:
             group = bucket.layout.groups[0]
+            # One row of SAMPLES indices per parameter; a smaller parameter repeats its elements.
             rows = [
                 start + np.resize(rng.choice(count, min(count, SAMPLES), replace=False), SAMPLES)
                 for start, count in zip(group.starts, group.counts, strict=True)
@@ -84,18 +89,26 @@ class LoadDetector:
         return [flat.index_select(0, indices) for flat, indices in self._indices]
 
     def record_step(self) -> None:
-        """Record the result of a step."""
+        """Sample the weights after a step, as the reference for the next :meth:`poll`.
+
+        It also keeps the samples before and after this step, and before and after the program's own
+        edits between the last two steps. A load must be a larger change than either.
+        """
         if self._last_step is not None:
             self._last_edit = self._last_step[1], self._reference
         self._last_step = self._reference, self.sample()
         self._set_reference(self._last_step[1])
 
     def poll(self, *, consume: bool = True) -> WeightLoad:
-        """Return what has happened since the last step or the last consuming call."""
+        """Return whether weights were loaded since the last step or the last consuming call.
+
+        With ``consume``, the present weights become the reference, so a load is reported once.
+        """
+        # No load_state_dict hook has run, and values alone do not count.
         if self._before_first_load is None and not self._by_value:
             return WeightLoad.NONE
-        # Comparing values makes the host wait for a GPU, so after the first step it takes a new
-        # version. Writes through ``.data`` have none.
+        # Comparing values makes the host wait for a GPU. After the first step, that is done only if
+        # a hook has run or a version counter has changed, which misses writes through `.data`.
         on_gpu = self._r.on_device and not all(flat.is_cpu for flat, _ in self._indices)
         would_wait = on_gpu and self._last_step is not None
         if would_wait and self._before_first_load is None and self._version == self._versions():
@@ -124,12 +137,17 @@ class LoadDetector:
             self._was_swapped = not _equal(self._before_first_load, self.sample())
 
     def _classify(self, now: _Sample) -> WeightLoad:
-        """Return what has happened to the weights, given their present sample."""
+        """Return whether the weights were loaded, and with new values, given their sample.
+
+        ``_reference`` is the sample after the last step, and ``before_load`` the one before the
+        first ``load_state_dict`` since, if there was any.
+        """
         # Weights that were swapped out and restored, as to evaluate an EMA, are no load.
         unchanged = _equal(now, self._reference)
         before_load = self._before_first_load
         if before_load is not None and not _equal(now, before_load):
             return WeightLoad.NONE if unchanged else WeightLoad.NEW_VALUES
+        # No hook has seen a change, but the program may have copied weights in directly.
         if not unchanged and self._was_replaced(now):
             return WeightLoad.NEW_VALUES
         return (
@@ -137,7 +155,11 @@ class LoadDetector:
         )
 
     def _was_replaced(self, now: _Sample) -> bool:
-        """Return whether any parameter has values that are unrelated to its previous ones."""
+        """Return whether any parameter has values that are unrelated to its previous ones.
+
+        This heuristic tells a load without ``load_state_dict`` from an edit such as clamping. Each
+        row below holds the sampled elements of one parameter.
+        """
         old = _to_rows(self._reference)
         new = _to_rows(now)
         # After a divergence, only a load can make the weights finite again.
@@ -145,6 +167,7 @@ class LoadDetector:
             return bool(new.isfinite().all())
         size = old.norm(dim=1)
         jump = (new - old).norm(dim=1)
+        # A load moves a parameter by over 10% of its norm, or of the mean norm if that is larger.
         replaced = jump > 0.1 * size.clamp(min=float(size.mean()))
         if self._last_step is None:
             return bool(replaced.any())

@@ -14,7 +14,10 @@ from dectool.optim._engine._fsdp import shard_like
 
 
 def merge(own: Any, received: Any, *, keeps_keys: bool = True) -> Any:
-    """Return a decoded value with the classes, devices and opaque objects of ``own``.
+    """Return a received or loaded value, completed with what only the live value has.
+
+    Serialization loses devices, sharding and subclasses, and leaves an ``Opaque`` placeholder for
+    an object that it cannot store. These are taken from the same position in ``own``, recursively.
 
     Args:
         own: The live value, which is not modified.
@@ -36,6 +39,7 @@ def merge(own: Any, received: Any, *, keeps_keys: bool = True) -> Any:
         for key in own_entries if keeps_keys else ():
             merged.setdefault(key, own_entries[key])
         return merged
+    # Other containers, such as dataclasses and deques, are merged by content and rebuilt.
     if (parts := take_apart(received)) is not None:
         if not isinstance(parts.content, (list, dict)):
             return received
@@ -46,6 +50,7 @@ def merge(own: Any, received: Any, *, keeps_keys: bool = True) -> Any:
         content = merge(own_content, parts.content, keeps_keys=keeps_keys)
         return rebuild(parts.kind, parts.about, content, own)
     if isinstance(received, (list, tuple)):
+        # The received sequence decides the length; extra items have no live counterpart.
         padded = itertools.chain(
             own if isinstance(own, (list, tuple)) else (), itertools.repeat(None)
         )

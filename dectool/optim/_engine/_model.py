@@ -71,13 +71,18 @@ class ModelTensors:
         return not same(parameters_of(self.optimizer), self._optimized)
 
     def check_and_broadcast(self, lines: Sequence[str] = (), *, vote: bool = False) -> bool:
-        """Check that ranks have the same tensors and ``lines``; broadcast the new tensors.
+        """Check that all ranks have the same tensors, and broadcast the new ones; collective.
+
+        It is called at construction and when the optimizer gains parameters. ``lines`` describe
+        further settings that must be equal on all ranks, and ``vote`` is a flag that is reduced in
+        the same exchange.
 
         Returns:
             Whether ``vote`` is true on all ranks.
         """
         optimizer = self.optimizer
         known = {*self._optimized, *self.names}
+        # Buffers are checked and broadcast only in the first call.
         buffers = {} if known else self._named_buffers()
         if self.module is not None:
             named = self.module.named_parameters()

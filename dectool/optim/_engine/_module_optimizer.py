@@ -64,7 +64,10 @@ class ModuleOptimizer(torch.optim.Optimizer):
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
-        """Consecutive parameters of one group, whose options are read and written through."""
+        """The module's parameters in groups that share their options with the script's groups.
+
+        The groups are cached, and rebuilt when those of the script's optimizers change.
+        """
         groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
         # load_state_dict replaces the groups, and add_param_group appends one.
         layout = [(id(group), len(group["params"])) for group in groups]
@@ -75,7 +78,11 @@ class ModuleOptimizer(torch.optim.Optimizer):
         return self._groups
 
     def _regroup(self, groups: list[dict[str, Any]]) -> None:
-        """Split the parameters into runs that belong to the same one of ``groups``."""
+        """Rebuild ``_groups`` from consecutive parameters that share one of the script's groups.
+
+        This keeps the module's order of parameters. One that no optimizer trains any more keeps its
+        last options, and one that was never trained has none.
+        """
         self._options.update({p: group for group in groups for p in group["params"]})
         self._options = {p: self._options[p] for p in self.parameters if p in self._options}
         self._groups = []
@@ -86,13 +93,14 @@ class ModuleOptimizer(torch.optim.Optimizer):
             )
 
     def step(self, closure: None = None) -> None:  # type: ignore[override]
-        """Take the local step."""
+        """Step the script's optimizers, or call ``take_step`` once in their place if it is set."""
         take_step = self.take_step
         self.take_step = None
         if take_step is not None:
             take_step()
             return
         for optimizer in self.optimizers:
+            # Tell the step hooks that the strategy makes this call, and not the script.
             stepping.add(id(optimizer))
             try:
                 optimizer.step()

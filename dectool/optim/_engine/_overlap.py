@@ -74,18 +74,26 @@ class Overlap:
         self._graph: Topology | None = None
         self._request: Waitable | None = None
         self._may_send_early: bool | None = False  # None until a step has been observed
+        # Only a strategy that overrides send_early has anything to send before its step.
         self._has_early_messages = type(strategy).send_early is not Strategy.send_early
         if not self._has_early_messages or not r.overlaps:
             return
         self._may_send_early = None
         if r.by_nccl:
             r.passes.watch_launches()
+        # On a GPU, a forward pass of one rank alone would start an NCCL transfer that hangs.
         if model is not None and not r.on_device:
             hook = functools.partial(_if_training, bind_weakly(self.begin))
             model.register_forward_pre_hook(ModuleHook(hook, optional=True))
 
     def begin(self) -> None:
-        """Start the messages of the next step, once."""
+        """Send the model for the next step while its gradients are computed, if that is safe.
+
+        Forward and gradient hooks call it, and only the first call after a step acts. Before the
+        first step it sends nothing, and only records checksums and version counters, from which
+        :meth:`take_request` learns whether the program edits the parameters before a step.
+        """
+        # `_graph` is set from the first call until the step.
         if self._graph is not None or self._may_send_early is False or self.paused:
             return
         r = self._r
@@ -95,6 +103,7 @@ class Overlap:
             self._sent_checksums = [sum_of_bits(flat) for flat in r.x.flats]
             if self._may_send_early is None:
                 self._versions = [*map(version, r.trained)]
+            # `launches` keeps the NCCL calls of a backward pass in the same order on all ranks.
             launches = r.passes.launches
             waits = launches is not None and not launches.may_launch()
             if self._may_send_early and not (r.on_device and self._may_reorder_nccl(waits=waits)):
@@ -119,6 +128,9 @@ class Overlap:
     def take_request(self) -> Waitable | None:
         """Return the pending request, or ``None`` if the messages are sent during the step.
 
+        The step calls it once. The first step that follows :meth:`begin` also decides whether later
+        ones may send early: only if the parameters have not been touched in between.
+
         Raises:
             UnsupportedOperation: The parameters have changed since.
         """
@@ -128,7 +140,9 @@ class Overlap:
         self._graph = None
         self._request = None
         if self._may_send_early is False:
+            # Only a simulation has a request here. It is dropped if the parameters have changed.
             return request if self._sent_checksums == self._checksums(request) else None
+        # This step connects the edges of its graph, so later ones may use them early.
         if r.on_device:
             self._connected |= self._find_new_edges()
             self._used_graphs.add(r.comm.topology)
@@ -153,7 +167,8 @@ class Overlap:
     def wait_for_transfers(self) -> None:
         """On a GPU, order later work after the pending transfers, which read the parameters."""
         pending = self._request if self._r.on_device else None
-        if isinstance(pending, Exchange):  # whose own wait would also write the results
+        # Wait for the bare requests, since Exchange.wait would also write the results.
+        if isinstance(pending, Exchange):
             for _, request in pending.in_flight:
                 request.wait()
         elif pending is not None:

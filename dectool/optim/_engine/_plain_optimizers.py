@@ -83,7 +83,11 @@ def copy_options(group: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def split_entries(entry: dict[str, Any] | None) -> list[dict[str, Any]]:
-    """Return the entries of all engines from the entry of an optimizer."""
+    """Return the saved strategy states in an optimizer's ``state_dict`` entry, as a list.
+
+    One optimizer may train several wrapped modules, each with a strategy. The entry is the state of
+    the first, and holds the rest under "others".
+    """
     if entry is None:
         return []
     return [
@@ -118,6 +122,7 @@ class _SchedulerOptimizer:
     """Records each scheduler that sets ``optimizer``; not all call ``LRScheduler.__init__``."""
 
     def __get__(self, scheduler: LRScheduler | None, kind: type | None = None) -> object:
+        """Return the scheduler's optimizer, or raise as a missing plain attribute would."""
         if scheduler is None or "optimizer" not in vars(scheduler):
             owner = (kind or type(scheduler)).__name__
             raise AttributeError(f"{owner!r} object has no attribute 'optimizer'")
@@ -136,7 +141,11 @@ class _SchedulerOptimizer:
 
 @functools.cache
 def _patch_state_dict() -> None:
-    """Add the entry of the inner optimizer to the ``state_dict`` of one that wraps it."""
+    """Patch ``Optimizer.state_dict``, once, for optimizers that wrap another, like Lookahead.
+
+    The hooks that save a strategy's state are on the inner optimizer, so the outer one's
+    ``state_dict`` would lack that state. The patch copies it over.
+    """
     save = Optimizer.state_dict
 
     @SAVED_STATE.replace(Optimizer, "state_dict")
@@ -149,7 +158,12 @@ def _patch_state_dict() -> None:
 
 
 def _patch_at_import() -> None:
-    """Make all optimizers and schedulers register, and keep a strategy's state that they load."""
+    """Patch PyTorch to track all optimizers and schedulers, and the strategy state they load.
+
+    A script may create and load an optimizer before it wraps it. So ``__init__`` records the
+    initial options in ``created``, and ``load_state_dict`` moves a strategy's state to ``loaded``,
+    where a wrapper finds it.
+    """
     SCHEDULER_REGISTRY.set(LRScheduler, "optimizer", _SchedulerOptimizer())
     construct = Optimizer.__init__
     load = Optimizer.load_state_dict
@@ -168,10 +182,12 @@ def _patch_at_import() -> None:
             return
         _patch_state_dict()
         owner = _find_owner(optimizer)
+        # Until a wrapper takes the state, state_dict() includes it and a plain step drops it.
         if owner not in _has_keep_hooks:
             _has_keep_hooks[owner] = None
             owner.register_state_dict_post_hook(_keep_loaded, prepend=True)
             owner.register_step_post_hook(_drop_loaded)
+        # Set it first, since the hooks of load_state_dict read it.
         loaded[owner] = entry
         try:
             load(optimizer, state_dict)

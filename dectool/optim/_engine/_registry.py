@@ -54,6 +54,7 @@ def _check_registered(objects: Mapping[str, object]) -> None:
         if isinstance(value, (dict, list, deque, set, torch.Tensor, np.ndarray)) or _is_record(
             value
         ):
+            # Called only to raise if the content cannot be saved.
             flatten({name: value})
         elif not (_has_state(value) or isinstance(value, GENERATORS)):
             raise ArgumentTypeError(
@@ -106,6 +107,7 @@ class ObjectRegistry:
         Between a :meth:`load` and the next step, an object gets the state that was loaded for it.
         """
         self._drop_stale_states()
+        # The attributes tested below identify dectool's loaders and optimizers.
         for name, value in objects.items():
             if isinstance(value, GENERATORS):
                 self.generators[name] = value
@@ -168,6 +170,7 @@ class ObjectRegistry:
                 _warn(f"the checkpoint has no registered {name!r}, which keeps its value")
         for name in self.generators.keys() & generators.keys():
             _load_or_warn(name, self.generators[name], generators[name])
+        # Keep the states of objects that the program may still register before its next step.
         self._unclaimed = {n: state for n, state in (states or {}).items() if n not in objects}
         self._unclaimed_generators = {
             name: state for name, state in generators.items() if name not in self.generators
@@ -184,25 +187,29 @@ class ObjectRegistry:
     ) -> None:
         """Look among the program's variables for copies of the trained parameters, such as an EMA.
 
+        A copy with a ``state_dict`` is then saved and restored like a registered object. One
+        without is listed in ``lost``, for a warning, if its name suggests an averaged model.
+
         Args:
             models: The trained parameters of each model, whose shapes a copy has.
             own: The tensors that the wrappers restore.
         """
-        shapes = [Counter(p.shape for p in trained) for trained in models if trained]
-        taken = {address(x) for x in own}
+        shapes_per_model = [Counter(p.shape for p in trained) for trained in models if trained]
+        known_addresses = {address(x) for x in own}
         for registered in self._objects.values():
-            taken.update(map(address, _list_tensors(registered)))
+            known_addresses.update(map(address, _list_tensors(registered)))
         self.lost = []
         for name, value in _list_candidates():
             try:
-                tensors = [x for x in _list_tensors(value) if address(x) not in taken]
+                tensors = [x for x in _list_tensors(value) if address(x) not in known_addresses]
                 present = Counter(x.shape for x in tensors)
             except RuntimeError:  # nested and traced tensors have no shape or no address
                 continue
-            # A copy has at least the shapes of one model's trained parameters.
-            if all(needed - present for needed in shapes):
+            # A copy has at least the shapes of one model's trained parameters. The difference of
+            # two counters is empty if no shape is lacking.
+            if all(needed - present for needed in shapes_per_model):
                 continue
-            taken.update(map(address, tensors))
+            known_addresses.update(map(address, tensors))
             if _has_state(value) and hasattr(type(value), "__weakref__"):
                 self._model_copies[name] = value
             elif re.search(
@@ -213,7 +220,10 @@ class ObjectRegistry:
 
 
 def _list_candidates() -> Iterator[tuple[str, object]]:
-    """Yield the program's variables, and the objects with a state in those that have none."""
+    """Yield the names and values of the program's variables that may hold a copy of the model.
+
+    For a variable without a ``state_dict``, its items or attributes that have one come first.
+    """
     for name, value in read_variables().items():
         if type(value) in weakref.ProxyTypes:  # its object may be gone
             continue
@@ -226,6 +236,7 @@ def _list_items(value: object) -> list[tuple[object, object]]:
     """Return the items of a small container, or the attributes of a small object."""
     if isinstance(value, (list, tuple)):
         return [*enumerate(value)] if len(value) <= _MAX_ITEMS else []
+    # Classes and Python modules are not searched.
     if isinstance(value, (type, type(torch))):
         return []
     items = value if isinstance(value, dict) else getattr(value, "__dict__", None)
@@ -233,7 +244,12 @@ def _list_items(value: object) -> list[tuple[object, object]]:
 
 
 def _list_tensors(value: object, depth: int = 2) -> list[torch.Tensor]:
-    """Return the tensors of an object, without calling any of its code."""
+    """Return the tensors of an object, without calling any of its code.
+
+    Modules and containers give their own tensors; lazy parameters and huge containers are skipped.
+    Other objects with a ``state_dict``, except optimizers, are searched through ``depth`` levels of
+    attributes.
+    """
     if isinstance(value, torch.Tensor):
         return [] if torch.nn.parameter.is_lazy(value) else [value]
     if isinstance(value, torch.nn.Module):
@@ -299,6 +315,7 @@ def _load_or_warn(name: str, target: object, state: object) -> None:
 
 def _restore(target: Any, state: Any) -> None:
     """Load a state into an object, in place."""
+    # The placeholder of a state that could not be stored: the object keeps its value.
     if isinstance(state, Opaque):
         return
     if isinstance(target, GENERATORS):
@@ -314,8 +331,9 @@ def _restore(target: Any, state: Any) -> None:
 
 
 def _fill(target: Any, source: Any) -> None:
-    """Give a container or a dataclass the content of another."""
+    """Replace the content of a container or a dataclass by that of ``source``, in place."""
     if isinstance(target, (list, deque)):
+        # Copy first, since the source may be the target itself.
         items = list(source)
         target.clear()
         target.extend(items)

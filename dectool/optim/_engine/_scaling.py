@@ -57,11 +57,13 @@ class LossScale:
         """
         self.voters = voters
         scaler = None if overflow is None else self.scaler
-        # One all-reduce of maxima gives the flag, the highest scale and the lowest.
+        # One all-reduce of maxima gives the flag, the highest scale and the lowest. A rank without
+        # a scaler or a batch sends -inf, which never wins.
         scales = [-math.inf] * 2 if scaler is None else [scaler.get_scale(), -scaler.get_scale()]
         skip, highest, negated_lowest = allreduce_survivors(
             voters, np.array([bool(overflow), *scales]), "max"
         )
+        # The first vote fixes the reference of `factor`, so that a restored factor continues.
         if self._first_scale is None and highest > 0:
             self._first_scale = self._factor * float(highest)
         if averaged and scaler is not None and highest != -negated_lowest:
@@ -70,7 +72,11 @@ class LossScale:
         return bool(skip)
 
     def share_scaler_state(self, priority: int) -> None:
-        """Copy the state of the scaler from the voter with the highest priority; collective."""
+        """Give all voters the ``GradScaler`` state of the one with the highest ``priority``.
+
+        It is collective, and ends a ``join()`` block, in which idle ranks have not updated their
+        scale. A rank without an enabled scaler takes part with priority -1, which is never chosen.
+        """
         if self.voters is None:
             return
         state = {} if self.scaler is None else self.scaler.state_dict()

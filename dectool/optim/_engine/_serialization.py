@@ -100,6 +100,10 @@ def encode(value: Any, path: str, *, copy: bool = True) -> Any:
 
     Without ``copy`` it shares the tensors, and :func:`decode` moves those of a device back there.
 
+    This is what ``torch.load(weights_only=True)`` accepts. Any other supported type becomes a dict
+    with one tag, such as ``"__array__"``, which :func:`decode` converts back. ``path`` names the
+    value in an error.
+
     Raises:
         ArgumentTypeError: The value contains an object of another type.
     """
@@ -111,6 +115,7 @@ def encode(value: Any, path: str, *, copy: bool = True) -> Any:
         return {"__device__": value} if lives_on_device(value) else value
     inner = functools.partial(encode, copy=copy)
     if fits_tensor(value):
+        # torch.from_numpy needs the native byte order.
         native = value.astype(value.dtype.newbyteorder("="), order="C")
         return {"__array__": torch.from_numpy(native)}
     if isinstance(value, Buckets):
@@ -163,13 +168,18 @@ def decode(value: Any, r: Replica, *, to_host: bool = False) -> Any:
     if "__buckets__" not in value:
         return {key: inner(item) for key, item in value.items()}
     flats = inner(value["__buckets__"])
+    # Arrays of the model's size get its padding back; others, such as fragments, stay flat.
     if [len(flat) for flat in flats] == [_flat.numel(bucket) for bucket in r.x]:
         return r.in_state_dtype(_flat.pad(flats, r.x, device))
     return r.in_state_dtype(_flat.as_buckets([flat.to(device) for flat in flats]))
 
 
 def decode_window(saved: object, like: object, r: Replica) -> dict[str, Any]:
-    """Return the state of a window whose value is ``like``; format 1 has no padding or float32."""
+    """Decode the saved state of a one-sided window, in the form of its live value ``like``.
+
+    Each cell holds one buffer of the window. Checkpoints of format 1 lack the padding between
+    parameters and may have a narrower dtype, so their content is converted.
+    """
     state: dict[str, Any] = decode(saved, r)
     for cell in state["cells"].values():
         flats = cell["content"]

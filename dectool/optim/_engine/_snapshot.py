@@ -32,10 +32,10 @@ def save(stepper: StrategyStepper, path: Path) -> None:
     stepper.lifecycle.finish_average()
     stepper.read_shards()
     module = stepper.model.module
-    local = stepper.r.optimizer
+    local_optimizer = stepper.r.optimizer
     states = [optimizer.state_dict() for optimizer in stepper.model.list_optimizers()]
-    # The optimizers of a wrapped module add the entry themselves.
-    if not isinstance(unwrap(local), ModuleOptimizer):
+    # The optimizers of a DistributedDataParallel module add the strategy's state themselves.
+    if not isinstance(unwrap(local_optimizer), ModuleOptimizer):
         states[0][_serialization.KEY] = stepper.state_dict()
     checkpoint = {
         "model": module.state_dict()
@@ -117,7 +117,9 @@ def restore_model(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
 
 
 def restore(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
-    """Continue from a :func:`capture`; call it within ``stepper.shards_synced()``.
+    """Load a :func:`capture` into the model, optimizers, schedulers, scaler and step count.
+
+    Call it within ``stepper.shards_synced()``. The strategy's state is restored separately.
 
     Raises:
         ContractError: The peer has other tensors or optimizers.
@@ -141,6 +143,7 @@ def restore(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
         )
     for name, tensor in tensors.items():
         tensor.requires_grad_(name not in saved["frozen"])
+    # Rebuild the flat buffers for the parameters that were trained, before values are written.
     trained = {tensors[name] for name in saved["trained"]}
     r.lay_out([p for p in parameters_of(r.optimizer) if p in trained])
     r.keep_buckets(saved)
@@ -150,6 +153,8 @@ def restore(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
     for optimizer, state, options in zip(
         optimizers, saved["optimizers"], saved["options"], strict=True
     ):
+        # The options are captured apart from the optimizer's state, since schedulers change them.
+        # The second merge adds devices and unstorable values from the live groups.
         options = merge(state["param_groups"], options)
         options = merge(_capture_optimizer(optimizer)["param_groups"], options)
         optimizer.load_state_dict({**merge({}, state), "param_groups": options})
@@ -168,7 +173,11 @@ def restore(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
 
 
 def _match_layouts(optimizer: torch.optim.Optimizer, *, is_sharded: bool) -> None:
-    """Lay out the state like the weights, as fused optimizers need; a file has lost that."""
+    """Give the optimizer's state tensors the sharding or the strides of their parameters.
+
+    A loaded state has plain, contiguous tensors. FSDP needs ``DTensor`` objects, and fused
+    optimizers need the parameter's memory format, such as ``channels_last``.
+    """
     for p in (p for p in parameters_of(optimizer) if is_sharded or not p.is_contiguous()):
         entries = optimizer.state.get(p, {})
         for key, x in entries.items():
@@ -179,7 +188,7 @@ def _match_layouts(optimizer: torch.optim.Optimizer, *, is_sharded: bool) -> Non
 
 
 def list_tensors(stepper: StrategyStepper) -> dict[str, torch.Tensor]:
-    """Return the parameters and buffers by name."""
+    """Return the parameters and buffers by name; those without a known name are numbered."""
     model = stepper.model
     default_names = {p: f"parameter {i}" for i, p in enumerate(parameters_of(stepper.r.optimizer))}
     buffers = {f"buffer {i}": buffer for i, buffer in enumerate(model.buffers())}

@@ -82,21 +82,26 @@ class StrategyStepper:
         self.model = model
         self.strategy = strategy
         if model.module is not None:
+            # An earlier wrapper of this model may have left an average to the next forward pass.
             finish_averages(model.module)
         if check:
             check_topology(strategy, comm)
         shards = model.shards
         self._recovery = get_recovery(comm, strategy, shards and shards.workers)
         identity = _serialization.describe(_serialization.identity(strategy))
-        lines = [f"strategy {identity}", f"sync={sync!r}"]
+        # Descriptions that all ranks must have in common, or the check below raises.
+        settings = [f"strategy {identity}", f"sync={sync!r}"]
         if not follows_module:
-            real = model.list_optimizers()[0]
-            lines.insert(1, f"{type(real).__name__} with the state of {len(real.state)} parameters")
-        all_loaded = model.check_and_broadcast(lines, vote=loaded is not None)
+            inner = model.list_optimizers()[0]
+            settings.insert(
+                1, f"{type(inner).__name__} with the state of {len(inner.state)} parameters"
+            )
+        all_loaded = model.check_and_broadcast(settings, vote=loaded is not None)
         declared = strategy.kinds is not None
         r = Replica(comm, optimizer, model.names, flops, declared=declared, sync=sync)
         self.r = r
         self._follows_module = follows_module
+        # The number, from 1, of the step in progress; 0 between steps.
         self._running_step = 0
         self.averages = averages_gradients(strategy)
         self._after_backward = self.averages and r.sync == "backward"
@@ -106,6 +111,7 @@ class StrategyStepper:
         if self._recovery is not None:
             self._trainable = StepperState(self)
             r.number = self._recovery.add(self._trainable)
+            # A rank that rejoins or resumes needs its weights before the strategy starts from them.
             self._recovery.restore_model(r.number)
         self.lifecycle = Lifecycle(r, strategy, model.module, follows_module=follows_module)
         if self.averages or not follows_module:
@@ -117,6 +123,7 @@ class StrategyStepper:
         self.first_batch = FirstBatch(model.module)
         r.passes.report_to(self, end=self._after_backward)
         warn_of_host_copies(strategy, r)
+        # Cut a compiled graph at the buckets, so that gradients are ready during the pass.
         self._splits = None
         if not follows_module and r.has_buckets and is_compiled(model.module) and r.overlaps:
             assert model.module is not None
@@ -147,7 +154,8 @@ class StrategyStepper:
             self.r.lay_out(self.r.parameters.trainable())
             if self._recovery is not None:
                 self._recovery.restore_model(self.r.number)
-            # An algorithm may average the models before it asks for its first gradient.
+            # Starting may change the weights, since an algorithm may average the models before it
+            # asks for its first gradient. Those of a checkpoint are put back.
             loaded = self.r.x.copy() if resumes else None
             self.lifecycle.start(equal=False)
             if loaded is not None:
@@ -204,7 +212,11 @@ class StrategyStepper:
         return nullcontext() if self.model.shards is None else self.model.shards.shards_synced()
 
     def _synced_step(self) -> AbstractContextManager[None]:
-        """Return :meth:`shards_synced` for a step, which copies no shards if it is local."""
+        """Return :meth:`shards_synced` for a step, which copies no shards if it is local.
+
+        A local step is one without communication, in which the strategy only calls the optimizer.
+        New or unfrozen parameters need the copies even then.
+        """
         r = self.r
         shards = self.model.shards
         if shards is None:
@@ -226,7 +238,11 @@ class StrategyStepper:
             self.r.watch_gradients()
 
     def prepare(self) -> None:
-        """Apply what user code has changed in the model and the optimizer; collective if any."""
+        """Apply what user code has changed in the model and the optimizer; collective if any.
+
+        It runs before gradients are averaged and before a step, and covers added parameters, loaded
+        weights and loaded state.
+        """
         r = self.r
         if self.lifecycle.overlap.paused:
             raise UnsupportedOperation(
@@ -235,8 +251,10 @@ class StrategyStepper:
         if r.on_device and device_arrays().is_capturing("torch"):
             self._check_capture()
         self.adopt_parameters()
+        # Take the gradient hooks back from another optimizer that shares parameters.
         r.passes.claim()
         if self.lifecycle.update():
+            # An average from before the change belongs to the old state.
             self.sync.discard()
 
     def _check_capture(self) -> None:
@@ -251,7 +269,11 @@ class StrategyStepper:
             )
 
     def synchronize(self, *, again: bool = False) -> None:
-        """Average the gradients, unless they are averaged and ``again`` is false."""
+        """Average the gradients, unless they are averaged and ``again`` is false.
+
+        If every backward pass ends with an average, ``again`` has no effect. A rank that is
+        catching up after a restart (``is_dry``) sends nothing.
+        """
         self.lifecycle.finish_average()
         self.resume_from_newest_state()
         if self.is_dry:
@@ -292,11 +314,17 @@ class StrategyStepper:
                     gradient.fill_(float("nan"))
 
     def unscale(self, scaler: torch.amp.GradScaler, unscale: Callable[[], FoundInf]) -> FoundInf:
-        """Let a scaler unscale or check the gradients; return the overflow that ranks agree on."""
+        """Let a scaler unscale or check the gradients; return the overflow that ranks agree on.
+
+        ``unscale`` is the scaler's own operation, and returns its overflow flag for each device.
+        The flags are overwritten with the result of a vote, so that ranks that apply the same
+        update skip the step together.
+        """
         self.loss_scale.scaler = scaler
         # These gradients are sent while scaled, so the average must end before unscaling.
         if (self._after_backward or self.r.has_buckets) and not self._only_in_backward:
             self.synchronize()
+        # Warn of the program's edits of the gradients so far; unscaling must not count as one.
         self.sync.check_edits()
         found_inf = unscale()
         self.sync.accept_edits()
@@ -315,17 +343,23 @@ class StrategyStepper:
         return found_inf
 
     def scaled_step(self, overflow: bool, scale: torch.Tensor | None) -> bool:
-        """Step with gradients that are multiplied by ``scale``; return whether a step was taken."""
+        """Step with gradients that are multiplied by ``scale``; return whether a step was taken.
+
+        After an ``overflow``, the step is skipped only if all ranks skip it. Otherwise this rank
+        steps without gradients. ``scale`` is ``None`` if the gradients are unscaled already.
+        """
         r = self.r
         voters = self.loss_scale.voters
         if overflow:
             # If all ranks have voted, they all skip, and nobody waits for a message.
             if r.comm.size == 1 or (voters is not None and voters.size >= r.comm.size):
                 self.sync.discard()
+                # A simulated clock still advances by the time of the backward pass.
                 r.compute()
                 return False
             r.optimizer.zero_grad()  # other ranks step, and wait for this one's messages
         elif scale is not None:
+            # The reciprocal is taken in float64, as GradScaler does.
             self._unscale_own(scale.double().reciprocal().float())
             self.sync.accept_edits()
         self.step()
@@ -339,6 +373,7 @@ class StrategyStepper:
     def step(self) -> None:
         """Take a step together with the other ranks; call :meth:`end_step` after it."""
         self.begin_step()
+        # A restarted rank runs its loop without effect until it reaches the step of its peers.
         if self.is_dry:
             self.sync.discard()
             self.lifecycle.overlap.forget()
@@ -350,6 +385,7 @@ class StrategyStepper:
                 self._step()
         finally:
             self._running_step = 0
+        # The comparison is a collective that join() does not announce to idle ranks.
         if self.first_batch.pending and not self.r.passes.joining:
             self.first_batch.compare(self.r.comm)
         self.r.timing.stepped()
@@ -364,6 +400,7 @@ class StrategyStepper:
         if (recovery := self._recovery) is None:
             return
         r = self.r
+        # This rank is catching up and may jump to a peer's step, which its timing must follow.
         if r.comm._operations.rejoining:
             with r.timing.ending_dry_step(lambda: recovery.progress.positions[r.number]):
                 recovery.end_step(r.number)
@@ -414,6 +451,7 @@ class StrategyStepper:
 
     @contextmanager
     def _average_temporarily(self) -> Iterator[None]:
+        """Set the model to the mean over ranks, and restore this rank's own after the block."""
         overlap = self.lifecycle.overlap
         with torch.no_grad(), self.shards_synced():
             iterate = self.lifecycle.iterate()
@@ -421,12 +459,13 @@ class StrategyStepper:
             originals = [tensor.clone() for tensor in tensors]
             self.r.vector = allreduce_survivors(self.r.comm, iterate)
             self.model.share_buffers("mean")
-        paused = overlap.paused
+        # Passes inside the block must not send the mean as if it were this rank's model.
+        was_paused = overlap.paused
         overlap.paused = True
         try:
             yield
         finally:
-            overlap.paused = paused
+            overlap.paused = was_paused
             with torch.no_grad(), self.shards_synced():
                 for tensor, before in zip(tensors, originals, strict=True):
                     if tensor.shape != before.shape:  # a quantization observer has resized it
@@ -443,7 +482,8 @@ class StrategyStepper:
         """Return the squared distance of this rank's parameters from the mean; collective."""
         with torch.no_grad(), self.shards_synced():
             self.lifecycle.finish_average()
-            # After a cast or a move, the flat buffers still hold what training has left.
+            # Move reassigned parameters back into the flat buffers. After a cast or a move that
+            # would raise, and the buffers still hold what training has left.
             if not self.r.parameters.is_converted():
                 self.r.parameters.take_back()
             x = self.r.position()
@@ -451,10 +491,13 @@ class StrategyStepper:
             # In parts, since the squares in float64 would take several copies of the model.
             parts = (
                 pair
-                for own, shared in zip(x.flats, mean.flats, strict=True)
-                for pair in zip(own.split(1 << 22), shared.split(1 << 22), strict=True)
+                for local_part, mean_part in zip(x.flats, mean.flats, strict=True)
+                for pair in zip(local_part.split(1 << 22), mean_part.split(1 << 22), strict=True)
             )
-            return sum(float((own - shared).abs().double().square().sum()) for own, shared in parts)
+            return sum(
+                float((local_part - mean_part).abs().double().square().sum())
+                for local_part, mean_part in parts
+            )
 
     # -- saving and loading ----------------------------------------------------------------------
 
@@ -462,6 +505,7 @@ class StrategyStepper:
         """Return everything but the wrapped optimizer's state; without ``copy``, live tensors."""
         self.read_shards()
         recovery = self._recovery
+        # The position also counts skipped steps, and is saved only if it differs from `r.k`.
         position = self.r.k if recovery is None else recovery.progress.positions[self.r.number]
         return {
             **({} if position == self.r.k else {"position": position}),
@@ -476,6 +520,7 @@ class StrategyStepper:
         self.sync.discard()
         if self._recovery is not None:
             self._recovery.set_position(self.r.number, saved.get("position", saved["step"]))
+            # The rank will get a newer state, from a peer or from the run's checkpoint.
             if self._recovery.awaits_state:
                 return
         self.lifecycle.load_state_dict(saved)

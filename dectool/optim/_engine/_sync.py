@@ -60,12 +60,19 @@ class GradientSync:
         return self._lifecycle.state if self.pending is None else self.pending
 
     def _factor(self) -> float:
-        """Return the multiple of the gradients that a strategy with state is to see."""
+        """Return the factor that undoes changes of the loss scale, for a strategy with state.
+
+        Error feedback on scaled gradients must stay at one scale. Without state, or if gradients
+        are averaged only after unscaling, the factor is 1.
+        """
         scaled = self._r.sync == "backward" or self._r.has_buckets
         return self._loss_scale.factor if scaled and self._state else 1.0
 
     def average(self) -> None:
-        """Average the gradients."""
+        """Average the gradients by the strategy's ``synchronize``; collective.
+
+        The strategy's new state stays in ``pending`` until a step commits it.
+        """
         r = self._r
         self.check_edits()
         self._baselines.clear()
@@ -73,6 +80,7 @@ class GradientSync:
         self._averages += 1
         r.select_graph(r.k)
         self._lifecycle.overlap.before_gradient_average()
+        # Error feedback is kept at the first loss scale, so convert the gradients to it and back.
         factor = self._factor()
         if r.pipeline.buckets is not None:  # they apply it while they add the error feedback
             r.pipeline.buckets.factor = factor
@@ -109,7 +117,11 @@ class GradientSync:
                 parameter.grad.mul_(factor)
 
     def begin_pass(self, first: torch.Tensor) -> None:
-        """Start a backward pass, whose first gradient is that of ``first``."""
+        """Start a backward pass, whose first gradient is that of ``first``.
+
+        If the program has reset the gradients without a step, the average of the old ones is
+        discarded, with its pending state and any buckets that have started.
+        """
         self.done = False
         r = self._r
         buckets = self._r.pipeline.buckets
@@ -121,7 +133,11 @@ class GradientSync:
             self.discard()
 
     def send(self, parameter: torch.Tensor, backward: object) -> None:
-        """Hand a gradient that is ready to its bucket, which starts when it is full."""
+        """Hand a gradient that is ready to its bucket, which starts when it is full.
+
+        ``backward`` identifies the running backward pass. Nothing is sent inside ``no_sync()`` or
+        ``averaged()``, or if the strategy has no buckets.
+        """
         if self._watches_edits:
             self._record_baseline(parameter)
         buckets = self._r.pipeline.buckets
@@ -133,10 +149,16 @@ class GradientSync:
         buckets.mark_ready(parameter)
 
     def _was_cleared(self, first: torch.Tensor) -> bool:
-        """Return whether gradients were reset before this pass, as by ``model.zero_grad()``."""
-        others = [p.grad for p in self._r.trained if p is not first and p.grad is not None]
-        if others:
-            return not any(gradient.is_meta or gradient.any() for gradient in others)
+        """Return whether gradients were reset before this pass, as by ``model.zero_grad()``.
+
+        It is called when only ``first`` has its new gradient, so any other nonzero gradient is left
+        from an earlier pass.
+        """
+        other_gradients = [p.grad for p in self._r.trained if p is not first and p.grad is not None]
+        if other_gradients:
+            return not any(gradient.is_meta or gradient.any() for gradient in other_gradients)
+        # No other gradient exists. They were set to None if the previous pass had several, or if
+        # this one is a new tensor, to which nothing was added in place.
         return first.grad is None or version(first.grad) == 0 or self._r.passes.gradients > 1
 
     # -- edits before the average ----------------------------------------------------------------
@@ -144,9 +166,9 @@ class GradientSync:
     def _record_baseline(self, parameter: torch.Tensor) -> None:
         """Note a parameter's gradient, so that :meth:`check_edits` can tell if it changes."""
         gradient = parameter.grad
-        mark = self._fingerprint(gradient)
-        self._baselines[parameter] = mark
-        if gradient is not None and mark is not None:
+        fingerprint = self._fingerprint(gradient)
+        self._baselines[parameter] = fingerprint
+        if gradient is not None and fingerprint is not None:
             # Views of one buffer share a version, which each of their accumulations increments.
             self._versions[gradient.untyped_storage().data_ptr()] = version(gradient)
 
@@ -159,11 +181,15 @@ class GradientSync:
         )
 
     def _fingerprint(self, gradient: torch.Tensor | None) -> object:
-        """Return a gradient's address and, in the first averages on a CPU, its checksum."""
+        """Return a gradient's address and, in the first averages on a CPU, its checksum.
+
+        ``None`` means that edits of this gradient cannot be tracked. A checksum also finds edits
+        through ``.data``, but reads the whole gradient, so it is not computed for long.
+        """
         if gradient is None or gradient.is_meta or gradient.layout != torch.strided:
             return None
-        summed = self._averages < _CHECKSUMMED_AVERAGES and not self._r.on_device
-        return gradient.data_ptr(), summed and sum_of_bits(gradient.detach())
+        uses_checksum = self._averages < _CHECKSUMMED_AVERAGES and not self._r.on_device
+        return gradient.data_ptr(), uses_checksum and sum_of_bits(gradient.detach())
 
     def accept_edits(self) -> None:
         """Record the current gradients as the baseline of :meth:`check_edits`."""
@@ -171,10 +197,14 @@ class GradientSync:
             self._record_baseline(parameter)
 
     def check_edits(self) -> None:
-        """Warn, once, if a gradient has changed since its backward pass."""
-        for parameter, mark in self._baselines.items():
+        """Warn, once, if a gradient has changed since its backward pass.
+
+        With ``sync="step"``, an edit such as clipping applies to the rank's own gradient, whereas
+        under DDP it applies to the mean. A gradient that was only zeroed does not count.
+        """
+        for parameter, fingerprint in self._baselines.items():
             gradient = parameter.grad
-            if gradient is not None and self._was_edited(gradient, mark) and gradient.any():
+            if gradient is not None and self._was_edited(gradient, fingerprint) and gradient.any():
                 self._watches_edits = False
                 self._baselines = {}
                 warnings.warn(

@@ -76,7 +76,10 @@ class StepperState:
         return _snapshot.describe(self._stepper)
 
     def list_tensors(self) -> tuple[Sequence[torch.Tensor], Sequence[torch.Tensor]]:
-        """Return the trained parameters, and all parameters and buffers."""
+        """Return the trained parameters, and all parameters and buffers.
+
+        They serve the search for copies of the model, which leaves out sharded models.
+        """
         stepper = self._stepper
         if stepper.model.shards is not None:
             return (), ()
@@ -89,23 +92,30 @@ class StepperState:
         _health.check_finite(self._stepper.r)
 
     def should_skip_step(self) -> bool:
-        """Return whether the mean gradient is not finite; raise if a local value is not."""
+        """Return whether the mean gradient is not finite; raise if a local value is not.
+
+        All ranks see the same mean, so they can skip the step together. A rank whose own values are
+        not finite raises a ``BackendError`` instead, before it sends them to the others.
+        """
         stepper = self._stepper
         r = stepper.r
         if r.comm.size == 1:
             return False
+        # There is no mean gradient to look at, so check what this step would send.
         if not (stepper.averages and stepper.sync.done):
             if not stepper.strategy._is_local_step(r.k):
                 stepper.read_shards()
                 _health.check_finite(r, gradients=not stepper.averages)
             return False
-        skips = not _health.are_finite(p.grad for p in r.trained)
-        self._consecutive_skips = self._consecutive_skips + 1 if skips else 0
-        if skips:
+        is_skipped = not _health.are_finite(p.grad for p in r.trained)
+        self._consecutive_skips = self._consecutive_skips + 1 if is_skipped else 0
+        if is_skipped:
+            # Raise if the weights are the cause, or if too many steps in a row were skipped.
             _health.check_finite(r, gradients=self._consecutive_skips > _MAX_SKIPS)
+            # Only the lowest rank that is still alive logs it.
             if set(range(r.comm.rank)) <= set(r.comm.gone):
                 logger.warning("step %d is skipped, since its mean gradient is not finite", r.k)
-        return skips
+        return is_skipped
 
     # -- for a rank that rejoins -----------------------------------------------------------------
 
@@ -142,7 +152,11 @@ class StepperState:
         self._step_end = None
 
     def _sample(self) -> list[torch.Tensor]:
-        """Return a copy of a few weights, without waiting for their device."""
+        """Return a copy of a few weights, without waiting for their device.
+
+        :meth:`save` compares two samples to tell whether the weights have changed since a step. A
+        sample is the first elements, in memory order, of a few evenly spaced parameters.
+        """
         stepper = self._stepper
         shards = stepper.model.shards
         trained = stepper.r.trained if shards is None else shards.list_parameters()
@@ -151,33 +165,45 @@ class StepperState:
         return [x.as_strided([min(x.numel(), _WATCHED_ELEMENTS)], [1]).clone() for x in weights]
 
     def save(self, *, is_late: bool) -> SavedStepper:
-        """Return this rank's whole state at the end of the last step."""
+        """Return this rank's whole state at the end of the last step.
+
+        ``is_late`` means that the program has run on since that step, as when it exits. If it has
+        changed the weights meanwhile, they no longer match the rest, and a ``BackendError`` is
+        raised.
+        """
         stepper = self._stepper
-        end = self._step_end
-        if is_late and end is not None:
+        step_end = self._step_end
+        if is_late and step_end is not None:
             sample = self._sample()
-            if len(sample) != len(end.sample) or not all(map(torch.equal, sample, end.sample)):
+            if len(sample) != len(step_end.sample) or not all(
+                map(torch.equal, sample, step_end.sample)
+            ):
                 raise BackendError("the program has changed the weights after that step")
-        state = _snapshot.capture(stepper) | ({} if end is None else end.schedules)
+        # Schedulers may have stepped since, so use their state from the end of the step.
+        state = _snapshot.capture(stepper) | ({} if step_end is None else step_end.schedules)
         self.check_finite()
-        entry = stepper.state_dict(copy=False)
-        if stepper.r.windows:  # ranks save without a fence, so the windows begin anew from the mean
-            entry |= {"rank": -1, "windows": {}}
-        if (shards := stepper.model.shards) is not None:  # the same values, stored only once
+        strategy_entry = stepper.state_dict(copy=False)
+        # Ranks save without a fence, so messages to windows may be in flight. No rank is -1, so a
+        # resume takes this for another rank's state, and starts the windows anew from the mean.
+        if stepper.r.windows:
+            strategy_entry |= {"rank": -1, "windows": {}}
+        # Refer to FSDP's shards instead of their equal copies, so that they are stored only once.
+        if (shards := stepper.model.shards) is not None:
             originals = shards.map_to_shards()
             state["tensors"] = {n: originals.get(x, x) for n, x in state["tensors"].items()}
         optimizers = stepper.model.list_optimizers()
-        state["saved"] = entry
+        state["saved"] = strategy_entry
         state["initial_options"] = [*map(_initial_options.read, optimizers)]
+        # One part per optimizer, in the form that optim.load reads.
         parts = [
             {
                 **self._read_model(),
                 "parameters": {str(i): local(p) for i, p in enumerate(parameters_of(optimizer))},
-                "optimizer": {**own, _serialization.KEY: entry},
+                "optimizer": {**optimizer_state, _serialization.KEY: strategy_entry},
             }
-            for optimizer, own in zip(optimizers, state["optimizers"], strict=True)
+            for optimizer, optimizer_state in zip(optimizers, state["optimizers"], strict=True)
         ]
-        return SavedStepper(state, parts, entry["strategy"])
+        return SavedStepper(state, parts, strategy_entry["strategy"])
 
     def _read_model(self) -> dict[str, Any]:
         """Return the model's ``state_dict`` under its key, unless it is unknown or sharded."""
@@ -191,10 +217,11 @@ class StepperState:
         _snapshot.save(self._stepper, path)
 
     def list_differences(self, saved: Mapping[str, Any]) -> list[str]:
-        """Return the strategy and the optimizers' initial options of a state, where they differ."""
+        """Describe the options and the strategy of a saved state that differ from this run's."""
         stepper = self._stepper
         pairs = zip(stepper.model.list_optimizers(), saved["initial_options"], strict=False)
         changes = [change for pair in pairs for change in _initial_options.list_changes(*pair)]
+        # Several parameter groups may have the same change, which is listed once.
         texts = [*dict.fromkeys(f"{c.name}={c.old!r} instead of {c.new!r}" for c in changes)]
         if _serialization.mismatch(strategy := saved["saved"]["strategy"], stepper.strategy):
             texts.append(_serialization.describe(strategy))
@@ -207,7 +234,11 @@ class StepperState:
         _snapshot.restore_model(self._stepper, saved)
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Continue from a state; the strategy of a saved one waits for :meth:`resume`."""
+        """Load a peer's :meth:`capture` or a checkpoint's :meth:`save`.
+
+        Only a peer's has the key "strategy", which is applied at once. The strategy's state in a
+        checkpoint waits for :meth:`resume`, which is collective.
+        """
         stepper = self._stepper
         with stepper.shards_synced():
             _snapshot.restore(stepper, saved)
@@ -216,13 +247,18 @@ class StepperState:
                 given = _serialization.decode(saved["strategy"], stepper.r, to_host=to_host)
                 stepper.lifecycle.rejoin(given)
                 self._restore_bucket_order(saved)
+        # Options that the script has changed since the checkpoint override the restored ones.
         schedulers = _snapshot.find_schedulers(stepper.r)
         initial = saved.get("initial_options", ())
         for optimizer, options in zip(stepper.model.list_optimizers(), initial, strict=False):
             _initial_options.apply_changes(optimizer, options, schedulers)
 
     def resume(self, saved: Mapping[str, Any] | None) -> None:
-        """Continue the strategy from a saved state, or from one that the program has loaded."""
+        """Continue the strategy from a saved state, or from one that the program has loaded.
+
+        It is collective. ``saved`` is a result of :meth:`save`, or ``None`` for what the program
+        has loaded. If it is of another strategy, this one starts anew from the mean model.
+        """
         stepper = self._stepper
         if saved is None:
             stepper.lifecycle.resume()

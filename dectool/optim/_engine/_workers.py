@@ -39,38 +39,45 @@ class WorkerGroups(NamedTuple):
 def divide(
     world: Communicator, peers: Sequence[int], topology: Topology | Schedule | None
 ) -> WorkerGroups:
-    """Return the workers, given this rank's peers; it sends nothing, so it suits a rejoin.
+    """Return the communicators of this rank's worker and of its peers, without communication.
+
+    A worker is a group of ranks that together hold one sharded model. ``peers`` are the ranks that
+    hold the same shard as this one, one per worker and evenly spaced. The strategy runs among them,
+    on ``topology``. A rank that rejoins can call this alone.
 
     Raises:
         UnsupportedOperation: The peers are not a dimension of a mesh of all ranks.
     """
-    count = len(peers)
+    num_workers = len(peers)
     stride = peers[1] - peers[0] if len(peers) > 1 else 1
-    index = world.rank // max(1, stride) % count
-    first = world.rank - index * stride
+    worker_index = world.rank // max(1, stride) % num_workers
+    first_peer = world.rank - worker_index * stride
     if (
         stride < 1
-        or world.size % (count * stride)
-        or [*peers] != [*range(first, world.size, stride)][:count]
+        or world.size % (num_workers * stride)
+        or [*peers] != [*range(first_peer, world.size, stride)][:num_workers]
     ):
         raise UnsupportedOperation(
             f"the ranks {[*peers]} hold the same shard, but are not a dimension of a mesh of all "
             f"{world.size} ranks; create the mesh with init_device_mesh"
         )
+    # Number the calls, so that the groups of each model have their own names.
     number = world._operations.count("workers")
-    own = [rank for rank in range(world.size) if rank // stride % count == index]
-    group = world.subgroup(f"peers {number}", peers)
+    worker_ranks = [
+        rank for rank in range(world.size) if rank // stride % num_workers == worker_index
+    ]
+    peer_group = world.subgroup(f"peers {number}", peers)
     if isinstance(topology, Schedule):
-        group._schedule = topology
+        peer_group._schedule = topology
     if topology is not None:
-        group.topology = topology.at(0) if isinstance(topology, Schedule) else topology
-    return WorkerGroups(world, world.subgroup(f"worker {number}", own), group)
+        peer_group.topology = topology.at(0) if isinstance(topology, Schedule) else topology
+    return WorkerGroups(world, world.subgroup(f"worker {number}", worker_ranks), peer_group)
 
 
 def find_workers(
     world: Communicator, parameters: Sequence[torch.Tensor], topology: Topology | Schedule | None
 ) -> WorkerGroups:
-    """Return the workers of parameters that are sharded over the mesh of one worker."""
+    """Return the groups of :func:`divide`, derived from the device mesh of sharded parameters."""
     meshes = {getattr(p, "device_mesh", None) for p in parameters}
     if len(meshes) > 1 or (mesh := meshes.pop()) is None:
         raise UnsupportedOperation(
@@ -83,8 +90,9 @@ def find_workers(
             f"{torch.distributed.get_world_size()}; pass the communicator of all ranks"
         )
     members = sorted(mesh.mesh.flatten().tolist())
-    # A mesh of workers and shards has either as its inner dimension.
+    # The distance between ranks with the same shard is the length of the worker's first run of
+    # consecutive ranks: its size if workers are contiguous, 1 if they are interleaved.
     stride = next((k for k, rank in enumerate(members) if rank != members[0] + k), len(members))
-    count = world.size // len(members)
-    first = world.rank - world.rank // stride % count * stride
-    return divide(world, range(first, first + count * stride, stride), topology)
+    num_workers = world.size // len(members)
+    first_peer = world.rank - world.rank // stride % num_workers * stride
+    return divide(world, range(first_peer, first_peer + num_workers * stride, stride), topology)

@@ -29,7 +29,7 @@ def is_sharded_optimizer(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def find_inner(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
-    """Return the optimizers that one holds as attributes."""
+    """Return the optimizers among an optimizer's attributes, or in lists or tuples there."""
     attributes = getattr(optimizer, "__dict__", {})  # GradScaler takes any object with a step
     values = [value for name, value in attributes.items() if name != "param_groups"]
     items = (x for value in values for x in (value if type(value) in (list, tuple) else (value,)))
