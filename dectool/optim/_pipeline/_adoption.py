@@ -36,13 +36,15 @@ class MeanMemory:
         self._trained = trained
         self._spans = spans
         self._spare = spare
+        # The start of each bucket in its flat buffer, and the size and dtype of each buffer.
         self._offsets: list[int] = []
         self._sizes: dict[int, tuple[int, torch.dtype]] = {}
         for span in spans:
             dtype = trained[span.parts[0].parameter].dtype
             self._offsets.append(start := self._sizes.get(span.buffer, (0,))[0])
             self._sizes[span.buffer] = start + span.numel, dtype
-        # With zero_grad(set_to_none=False), the gradients keep the first.
+        # A pool of two arrays per buffer: with zero_grad(set_to_none=False), the gradients still
+        # refer to the previous mean while the next is computed.
         self._room = Room(most=2 * len(self._sizes), largest=None)
 
     @staticmethod
@@ -53,13 +55,22 @@ class MeanMemory:
         )
 
     def allocate(self) -> dict[int, torch.Tensor]:
-        """Return uninitialized tensors by buffer, aligned behind their spare elements."""
+        """Return an uninitialized flat tensor for the means of each buffer, by its index.
+
+        Each begins with ``_spare`` elements for the flags that tell which gradients exist. The
+        element after them is aligned like a new PyTorch tensor.
+        """
         flats = {}
         for buffer, (size, dtype) in self._sizes.items():
-            kind = np.dtype(_DTYPES[dtype])
-            whole = self._room.empty((self._spare + size + _ALIGNMENT,), kind)
-            first = -(whole.ctypes.data + self._spare * kind.itemsize) % _ALIGNMENT // kind.itemsize
-            flats[buffer] = torch.from_numpy(whole[first : first + self._spare + size])
+            numpy_dtype = np.dtype(_DTYPES[dtype])
+            padded = self._room.empty((self._spare + size + _ALIGNMENT,), numpy_dtype)
+            # The number of elements to skip for that alignment.
+            first = (
+                -(padded.ctypes.data + self._spare * numpy_dtype.itemsize)
+                % _ALIGNMENT
+                // numpy_dtype.itemsize
+            )
+            flats[buffer] = torch.from_numpy(padded[first : first + self._spare + size])
         return flats
 
     def select(self, flats: dict[int, torch.Tensor], k: int) -> torch.Tensor:
@@ -69,7 +80,10 @@ class MeanMemory:
         return flats[span.buffer][start if k else 0 : start + span.numel]
 
     def adopt(self, flats: dict[int, torch.Tensor], is_alone: Mapping[int, bool]) -> None:
-        """Make the values those of the gradients, which must exist and stay the same objects.
+        """Give each existing ``.grad`` its mean, without replacing the tensor object.
+
+        A large gradient is pointed at the memory of its mean if that is aligned, which saves a
+        copy.
 
         Args:
             flats: The means.
@@ -82,6 +96,7 @@ class MeanMemory:
                 parameter = self._trained[i]
                 gradient = self._trained[i].grad
                 assert gradient is not None
+                # A parameter that spans several buckets is handled whole, at its first part.
                 if start == 0:
                     rest = flats[span.buffer][offset:]
                     mean = rest.as_strided(parameter.shape, parameter.stride())

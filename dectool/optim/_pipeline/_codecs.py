@@ -35,6 +35,7 @@ def regroup(words: torch.Tensor, old: int, new: int) -> torch.Tensor:
     """Cut a little-endian stream of ``old``-bit words into ``new``-bit words, on any device."""
     dtype = torch.uint8 if max(old, new) <= 8 else torch.int32
     shifts = torch.arange(max(old, new), dtype=dtype, device=words.device)
+    # Expand the words to one element per bit, and pad to a whole number of new words.
     stream = torch.bitwise_right_shift(words.to(dtype)[:, None], shifts[:old]).flatten() & 1
     rows = pad(stream, (0, -len(stream) % new)).view(-1, new)
     result = torch.bitwise_left_shift(rows, shifts[:new]).sum(1, dtype=dtype)
@@ -45,26 +46,35 @@ _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def encode_topk(C: BlockTopK, x: Tensor) -> Tensor:
-    """Return the payload's bytes of a vector."""
-    kind = _INTEGERS[x.element_size()]
-    full = len(x) // C.block * C.block
-    magnitudes = x.view(kind) & torch.iinfo(kind).max  # ordered like |x|, with NaN last
-    within = [
+    """Compress a vector to the ``C.k`` largest magnitudes of each block, as bytes.
+
+    The result is the bit-packed indices within the blocks, followed by the values.
+    """
+    int_dtype = _INTEGERS[x.element_size()]
+    full_blocks_end = len(x) // C.block * C.block
+    # Without the sign bit, floats read as integers are ordered like |x|, with NaN largest.
+    magnitudes = x.view(int_dtype) & torch.iinfo(int_dtype).max
+    # First the full blocks, then the shorter rest. A stable sort breaks ties by position.
+    indices_in_blocks = [
         torch.sort(blocks, descending=True, stable=True).indices[:, : C.k].sort().values.flatten()
-        for blocks in (magnitudes[:full].view(-1, C.block), magnitudes[None, full:])
+        for blocks in (
+            magnitudes[:full_blocks_end].view(-1, C.block),
+            magnitudes[None, full_blocks_end:],
+        )
     ]
-    indices = torch.cat(within)
+    indices = torch.cat(indices_in_blocks)
     values = x[indices + _starts(C, indices)]
     return torch.cat([regroup(indices, C._bits(len(x)), 8), values.view(torch.uint8)])
 
 
 def decode_topk(C: BlockTopK, data: Tensor, like: Tensor) -> Tensor:
-    """Return the vector of a payload's bytes."""
+    """Invert :func:`encode_topk`: return a vector like ``like``, with zeros where none was kept."""
     count = len(like)
     kept = C.kept(count)
-    head = C.head_size(count, kept)
-    indices = regroup(data[:head], 8, C._bits(count))[:kept].long()
-    values = data[head:].clone().view(like.dtype)  # the copy is aligned
+    index_bytes = C.head_size(count, kept)
+    indices = regroup(data[:index_bytes], 8, C._bits(count))[:kept].long()
+    # Viewing bytes as a wider dtype needs aligned memory, which the clone provides.
+    values = data[index_bytes:].clone().view(like.dtype)
     return torch.zeros_like(like).index_copy_(0, indices + _starts(C, indices), values)
 
 

@@ -44,6 +44,7 @@ class DeferredAverage:
     """
 
     def __init__(self, r: FlatModel, model: torch.nn.Module) -> None:
+        """Hook each module with parameters, so that it gets their average before it uses them."""
         self._r = r
         self._model = model
         self._exchange: Exchange | None = None
@@ -72,19 +73,28 @@ class DeferredAverage:
         return self._exchange is not None
 
     def begin(self, exchange: Exchange) -> None:
-        """Start all buckets of an exchange."""
+        """Start all buckets of an exchange, and leave their results to the next forward pass.
+
+        A blocking exchange cannot stay in flight, and is completed at once.
+        """
         if exchange.blocking:
             exchange.wait()
             return
         self._exchange = exchange.post_all()
-        self._access.keeps = self  # the model may outlive its optimizer or wrapper
+        # The model may outlive its optimizer or wrapper, so its hook keeps this object alive.
+        self._access.keeps = self
+        # Checksums, with which finish() detects edits of parameters that are in flight.
         self._sums = [sum_of_bits(span.read(self._r.x)) for span in exchange.spans]
+        # Plan again if the buckets have changed, or further modules have been called.
         if self._planned != (planned := (exchange.spans, len(self._called))):
             self._planned = planned
             self._plan(exchange)
 
     def _plan(self, exchange: Exchange) -> None:
-        """Work out for each module how many buckets must be applied before it runs."""
+        """Work out for each module how many buckets must be applied before it runs.
+
+        Buckets are applied in order, so a count is enough. The result is stored in ``_needs``.
+        """
         trained = self._r.trained
         buckets_until = {
             trained[part.parameter]: k + 1
@@ -94,10 +104,12 @@ class DeferredAverage:
 
         @functools.cache
         def needs(module: torch.nn.Module) -> int:
+            # Another pre-hook may read the parameters of any submodule.
             hooked = _torch_compat.has_forward_pre_hooks(module, besides=ModuleHook)
-            own = (buckets_until.get(p, 0) for p in module.parameters(recurse=hooked))
+            of_parameters = (buckets_until.get(p, 0) for p in module.parameters(recurse=hooked))
+            # A child that is never called has its parameters used by this module's forward().
             of_uncalled = (needs(child) for child in module.children() if child not in self._called)
-            return max(itertools.chain(own, of_uncalled), default=0)
+            return max(itertools.chain(of_parameters, of_uncalled), default=0)
 
         # No hook would apply the parameters of an uncalled root, or those outside the model.
         outside = buckets_until.keys() - set(self._model.parameters())
@@ -130,21 +142,25 @@ class DeferredAverage:
         exchange = self._exchange
         if exchange is None:
             return
-        why = (
+        error_message = (
             f"the parameters were changed after step {r.k - 1}, while overlap=True was still "
             "averaging them; call optimizer.synchronize() before changing them"
         )
         while exchange.in_flight and (count is None or exchange.in_flight[0].bucket < count):
             k = exchange.in_flight[0].bucket
             if computing:
+                # Advance a simulated clock through the part of the pass that precedes bucket k.
                 r.passes.begin_next(FORWARD * k / len(exchange.spans))
             with torch.no_grad():
-                self._guard.check([self._sums[k]], [exchange.spans[k].read(r.x)], lambda _: why)
+                self._guard.check(
+                    [self._sums[k]], [exchange.spans[k].read(r.x)], lambda _: error_message
+                )
                 exchange.complete()
         if not exchange.in_flight:
             self._exchange = None
-            done = self.done
+            on_done = self.done
             self.done = None
+            # Nothing is in flight, so the model need not keep this object alive any more.
             self._access.keeps = None
-            if done is not None:
-                done()
+            if on_done is not None:
+                on_done()

@@ -26,6 +26,7 @@ def allgather_members(comm: Communicator, x: Any) -> Any:
     """Do :meth:`dectool.Communicator.allgather`, with a row for each rank that is present."""
     if not comm._operations.survives:
         return comm.allgather(x)
+    # Ranks may fail in this run, so gather among the group of survivors.
     buffers, layout = comm._operations.pack_collective(x, MOVED)
     request = comm._start_collective(
         lambda members, mine, _: members.allgather(mine, layout), buffers, layout
@@ -89,6 +90,7 @@ class PendingGather:
     @classmethod
     def of_finished(cls, value: Parts, others: Parts, place: int, inserted: Parts) -> Self:
         """Return a copy of another rank's gather."""
+        # Bypass __init__, which would start a new gather.
         pending = cls.__new__(cls)
         pending.value = value
         pending.take_result(value, others, place, inserted)
@@ -103,7 +105,9 @@ class PendingGather:
 
 def _gather_others(ops: Operations, buffers: Sequence[Buffer], layout: Layout) -> list[Buffer]:
     """Send buffers to all other ranks at once; return theirs, with a row for each."""
+    # The counter keeps the messages of successive gathers apart.
     channel = (*ops.context, "gather", ops.count("gather"))
+    # own() gives the message buffers that the caller cannot change while it is in flight.
     message = Message(own(buffers), layout)
     for offset in range(1, ops.size):
         ops.post(message, (ops.rank + offset) % ops.size, channel)

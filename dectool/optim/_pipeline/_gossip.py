@@ -41,6 +41,7 @@ class ModelExchange(Exchange):
         self._r = r
         self._W = topology
         self._x = r.x if x is None else x
+        # Messages that stay in flight use a duplicate communicator, apart from other calls.
         self._comm = r.apart if later else r.comm
 
     def _write(self, k: int, values: torch.Tensor) -> None:
@@ -77,6 +78,7 @@ class NodeAverage(ModelExchange):
         super().__init__(r, topology, later=later and not staged)
         self.blocking |= staged
         self._compressor = compressor
+        # Bucket k uses this number plus k for a random compressor, so no two calls share one.
         self._draws = r.k * len(self.spans)
 
     def start(self, k: int) -> Request[Any]:
@@ -149,6 +151,7 @@ class CompressedAverage(ModelExchange):
         **options: Any,
     ) -> None:
         super().__init__(r, topology, **options)
+        # The neighbors' estimates were summed with another W, so all estimates restart from zero.
         if s and s.graph != (graph := _identify(topology)):
             for flat in (*s.sent.flats, *s.pull.flats):
                 flat.zero_()
@@ -157,32 +160,43 @@ class CompressedAverage(ModelExchange):
         self._s = s
         self._gamma = gamma
         self._rng = r.comm.rng("compression", r.k) if compressor.uses_rng else None
+        # This rank's compressed pieces of each bucket in flight, which apply() needs too.
         self._own: dict[int, list[Payload]] = {}
 
     def start(self, k: int) -> Request[Any]:
-        """Compress bucket k and send it."""
+        """Compress x - x̂ of bucket k, piece by piece, and start sending it to the neighbors.
+
+        The estimate x̂ that the neighbors have of this rank's x is ``sent`` in the state; without a
+        state it is zero.
+        """
         span = self.spans[k]
         x = span.read(self._x)
-        C, size = _at_a_time(x, self._compressor)
-        pieces: Any = torch.split(x, size)
+        C, piece_size = _at_a_time(x, self._compressor)
+        pieces: Any = torch.split(x, piece_size)
+        # A dry run has no values, and only sends a message of the right size.
         if x.is_meta:
             dtype = self._x[span.buffer].dtype
             nbytes = sum(C.wire_bytes(len(piece), dtype) for piece in pieces)
             wire: Any = torch.empty(nbytes, dtype=torch.uint8, device="meta")
         else:
             if self._s:
-                sent = torch.split(span.read(self._s.sent), size)
+                sent = torch.split(span.read(self._s.sent), piece_size)
                 pieces = ((a - b).to(x.dtype) for a, b in zip(pieces, sent, strict=True))
             payloads = [_compress(C, piece, self._rng) for piece in pieces]
             wire = join([payload.stored[0] for payload in payloads])
             wire = wire.flat if is_on_device(wire) else wire
             self._own[k] = payloads
+        # Charge a simulated clock with the time of the compression.
         self._comm._clock.spend_on(self._compressor, "compress", x.nbytes)
         # No substitute for a lost difference keeps the replicas, or the mean, right.
         return self._comm.ineighbor_allgather(wire, self._W, missing="error")
 
     def apply(self, k: int, result: Any) -> None:
-        """Add the decompressed values of bucket k."""
+        """Update the estimates x̂ with the messages of bucket k, and move x toward the neighbors.
+
+        ``result`` has one row of bytes per in-neighbor. In the state, ``sent`` is this rank's x̂ᵢ,
+        and ``pull`` is the running sum Σⱼ Wᵢⱼ (x̂ⱼ - x̂ᵢ), of which γ times is added to x.
+        """
         span = self.spans[k]
         s = self._s
         i = self._comm.rank
@@ -192,13 +206,15 @@ class CompressedAverage(ModelExchange):
         self._comm._clock.spend_on(self._compressor, "decompress", (len(weights) + 1) * x.nbytes)
         if x.is_meta:
             return
-        _, size = _at_a_time(x, self._compressor)
+        _, piece_size = _at_a_time(x, self._compressor)
         sent, pull = (span.read(s.sent), span.read(s.pull)) if s else (None, None)
         begin = 0
         for index, payload in enumerate(self._own.pop(k)):
-            piece = slice(index * size, (index + 1) * size)
+            piece = slice(index * piece_size, (index + 1) * piece_size)
+            # A neighbor's payload for this piece has the same size as this rank's.
             end = begin + payload.nbytes
             q = _decompress(payload, x[piece])
+            # Each row of W sums to 1, so this rank's own difference q has the weight Wᵢᵢ - 1.
             if sent is None or pull is None:
                 total = q.to(torch.promote_types(q.dtype, torch.float32)).mul_(W.self_weight(i) - 1)
             else:
@@ -208,6 +224,7 @@ class CompressedAverage(ModelExchange):
                 total.add_(_decompress(_as_payload(row[begin:end], payload, q), q), alpha=weight)
             x[piece].add_(total, alpha=self._gamma)
             begin = end
+        # span.read may have returned copies.
         if sent is not None and pull is not None:
             span.write(s.sent, sent)
             span.write(s.pull, pull)
@@ -236,6 +253,7 @@ def _compress(C: Compressor, x: torch.Tensor, rng: Any) -> Payload:
 
 
 def _decompress(payload: Payload, like: torch.Tensor) -> Any:
+    """Decompress a piece; a :class:`BlockTopK` payload on a GPU gets the form of ``like``."""
     C = payload.compressor
     if type(C) is BlockTopK and is_on_device(payload.stored):
         return _codecs.decode_topk(C, payload.stored.flat[0], like)

@@ -43,19 +43,26 @@ class GradientMean(Mean):
         self._scratch = buckets.scratch
         self._early = early
         self._factor = factor if how.error_feedback else 1.0
+        # Indices of the parameters that had no gradient, and were given zeros to receive the mean.
         self._missing: set[int] = set()
         self._flags: torch.Tensor | None = None
         self._fused = buckets.fused
         self._memory = buckets.memory
+        # By parameter index, whether its gradient shares its storage with no other tensor.
         self._is_alone: dict[int, bool] = {}
         self._means = {} if self._memory is None else self._memory.allocate()
-        # Other compressors may hide an overflow from a GradScaler.
+        # A compressor other than a cast may hide an overflow from a GradScaler, so the sums of the
+        # uncompressed buckets are kept for finish() to check.
         self._sums: list[torch.Tensor] | None = None
         if not (how.compressor is None or isinstance(how.compressor, Cast)):
             self._sums = []
 
     def _parts(self, k: int, *, writing: bool = False) -> list[torch.Tensor]:
-        """Return views of the gradients in bucket k; a missing gradient is zero."""
+        """Return flat views of the gradients in bucket k; a missing gradient reads as zeros.
+
+        With ``writing``, those zeros become the parameter's ``.grad``, so that the mean can be
+        stored there, and the parameter is noted in ``_missing``.
+        """
         r = self._r
         views = []
         for i, start, stop in self.spans[k].parts:
@@ -74,14 +81,17 @@ class GradientMean(Mean):
         return parts
 
     def borrow(self, k: int) -> tuple[torch.Tensor, list[torch.Tensor] | None]:
-        """Return memory for the mean of bucket k and its gradients, if those need no copy.
+        """Return memory for the mean of bucket k, and the gradients to send without a copy.
+
+        If the backend cannot send them in place, return the gathered gradients and ``None``.
 
         If a backward pass adds to one meanwhile, this average is discarded.
         """
         if self._memory is None:
             return super().borrow(k)
         for i, *_ in self.spans[k].parts:
-            if i not in self._is_alone:  # before the views of this average exist
+            # Check this before views of the gradient are made below, which share its storage.
+            if i not in self._is_alone:
                 gradient = self._r.trained[i].grad
                 is_dense = gradient is not None and gradient.layout == torch.strided
                 self._is_alone[i] = is_dense and has_own_storage(cast(torch.Tensor, gradient))
@@ -90,9 +100,11 @@ class GradientMean(Mean):
     def read(self, k: int) -> torch.Tensor:
         """Return the gradients of bucket k: in place if possible, else in reused memory."""
         parts = self._list_values(k)
+        # The mean overwrites this memory, so a gradient that may still grow must be copied.
         if len(parts) == 1 and not self._early:
             return self._record_sum(parts[0])
         size = sum(_count(parts))
+        # Blocking buckets follow each other and can share memory; others each need their own.
         key = parts[0].dtype if self.blocking else k
         if key not in self._scratch or self._scratch[key].numel() < size:
             self._scratch[key] = parts[0].new_empty(size)
@@ -114,27 +126,37 @@ class GradientMean(Mean):
         return values
 
     def write(self, k: int, mean: torch.Tensor) -> None:
-        """Copy the mean of bucket k to the gradients, or leave it for :meth:`finish`."""
+        """Copy the mean of bucket k to the gradients, or leave it for :meth:`finish`.
+
+        It is left in ``_memory`` if there is one, whose storage the gradients then take over.
+        """
         parts = self._parts(k, writing=True)
         if self._memory is not None:
             target = self._memory.select(self._means, k)
             if target.data_ptr() != mean.data_ptr():
                 target.copy_(mean)
+        # The first bucket begins with one flag per parameter, which tells if it has a gradient.
         if self._fused and k == 0:
             count = len(self._r.trained)
             self._flags = mean[:count].clone()
             mean = mean[count:]
         if self._memory is not None:
             return
+        # Convert back from the loss scale of the error feedback to the present one.
         if self._factor != 1.0:
             mean = mean.div_(self._factor)
+        # A single gradient may have been averaged in place.
         if mean.is_meta or (len(parts) == 1 and parts[0].data_ptr() == mean.data_ptr()):
             return
         for part, values in zip(parts, mean.split_with_sizes(_count(parts)), strict=True):
             part.copy_(values)
 
     def _own_flags(self, arrived: Sequence[int]) -> torch.Tensor:
-        """Return 0 for each missing gradient, else 1 plus its position in ``arrived``."""
+        """Return 0 for each missing gradient, else 1 plus its position in ``arrived``.
+
+        ``arrived`` lists parameter indices in the order in which their gradients became ready, or
+        is empty. The mean over ranks thus tells both which gradients exist and their order.
+        """
         trained = self._r.trained
         flags = [float(p.grad is not None) for p in trained]
         for i in self._missing:
@@ -153,6 +175,9 @@ class GradientMean(Mean):
 
         A gradient that is missing on all ranks stays ``None``. After an overflow that compression
         may hide, all gradients are NaN.
+
+        There is one flag per parameter; see :meth:`_own_flags`, also for ``arrived``. Flags that
+        are not fused into the first bucket take an all-reduce of their own.
         """
         request = None
         if not self._fused:
@@ -172,6 +197,7 @@ class GradientMean(Mean):
         if flags.is_meta:
             return flags
         trained = self._r.trained
+        # Adding 0 * flag spreads a NaN. A GPU always does it, since a test would wait for it.
         if self._sums and (self._r.on_device or flags[0].isnan()):
             for parameter in trained:
                 if parameter.grad is not None:
@@ -197,9 +223,11 @@ class PersistentMean(GradientMean):
     def _list_gradients(self, k: int, *, writing: bool) -> list[torch.Tensor]:
         """Return the gradients of bucket k, shaped like its views."""
         parameters = self._persistent.buckets[k].parameters
+        # The bucket holds only a part of a parameter, so its view is flat.
         if not parameters:
             return self._parts(k, writing=writing)
         gradients: list[Any] = [p.grad for p in parameters]
+        # Take the slower path if a gradient is missing (zeros) or sparse (an error).
         if {getattr(gradient, "layout", None) for gradient in gradients} != {torch.strided}:
             parts = zip(self._parts(k, writing=writing), parameters, strict=True)
             return [view_like(*pair) for pair in parts]

@@ -62,11 +62,13 @@ class GradientBuckets:
         self.lay_out()
 
     def lay_out(self) -> None:
-        """Cut the parameters that are trained now into buckets."""
+        """Cut the parameters that are trained now into buckets, and choose how to send them."""
         r = self.r
         most = self._most
         self.spans = split_by_tensors(r.x, r.auto_bytes if isinstance(most, str) else most)
+        # Whether each flat buffer (one per dtype) is a single bucket, so that nothing can overlap.
         self.whole = len(self.spans) == len({span.buffer for span in self.spans})
+        # Gradients usually arrive in reverse. `ordered` tells whether the order is final.
         self.order = list(reversed(range(len(self.spans))))
         self.ordered = self.whole or not (self.how.overlap and self.how.reorder)
         self._place_parameters()
@@ -82,6 +84,7 @@ class GradientBuckets:
             self.memory = MeanMemory(r.trained, self.spans, len(r.trained) * self.fused)
         self._indices = {id(parameter): i for i, parameter in enumerate(r.trained)}
         self._can_use_hooks = how.overlap and self._concurrent and not self.whole and r.overlaps
+        # On a GPU, hooks start buckets only after the first average has connected NCCL.
         self._in_hooks = self._can_use_hooks and not r.on_device
         if self._can_use_hooks and r.by_nccl:
             r.passes.watch_launches()
@@ -111,17 +114,26 @@ class GradientBuckets:
 
     def _begin(self) -> None:
         """Reset what is known of the gradients, for the next average."""
+        # The backward passes since the last average.
         self._passes: set[Any] = set()
+        # By parameter index, the result of _mark() for gradients that are ready or will not come.
         self._arrived: dict[int, Any] = {}
         self._unused: dict[int, Any] = {}
+        # The parameter whose gradient the next bucket waits for.
         self._awaited: int | None = None
+        # Whether buckets must wait for the end of the pass, to keep the order of NCCL calls.
         self._holds = False
         self._mean: GradientMean | None = None
+        # Whether a gradient has grown after it was reported, so that all must be sent again.
         self._repeated = False
 
     def _start_mean(self, s: State, *, early: bool) -> GradientMean:
-        """Return the average in progress, which the first call creates."""
+        """Return the average in progress, which the first call creates.
+
+        ``early`` tells whether its buckets start during the backward pass.
+        """
         if self._mean is None:
+            # Decided once per layout: buckets that NCCL can all-reduce directly are reused.
             if self._kind is None:
                 fits = bool(self.spans) and PersistentBuckets.fits(self.r, self.comm, self.how)
                 self._kind = PersistentMean if fits else GradientMean
@@ -139,14 +151,21 @@ class GradientBuckets:
         return backward in self._passes
 
     def begin_pass(self, backward: Any, s: State) -> None:
-        """Expect the gradients of a backward pass, given the strategy's state."""
+        """Prepare to send buckets from the gradient hooks of a backward pass.
+
+        ``backward`` identifies the pass, and ``s`` is the strategy's state, with any error
+        feedback.
+        """
         self._passes.add(backward)
         passes = self.r.passes
+        # With NCCL, `launches` tells whether a call now has the same position on all ranks.
         launches = passes.launches if self._can_use_hooks else None
         self._holds = launches is not None and not launches.may_launch()
+        # Inside join(), an average must first be announced to the idle ranks.
         if self._in_hooks and not passes.joining:
             self._start_mean(s, early=True)
             if launches is not None:
+                # With NCCL, all buckets must have started when backward() returns.
                 passes.call_at_end(self._post_rest)
 
     def mark_ready(self, parameter: torch.Tensor) -> None:
@@ -159,9 +178,11 @@ class GradientBuckets:
             self._repeated = True
         self._arrived[i] = self._mark(parameter)
         mean = self._mean
+        # The buckets start after this pass, not from its hooks.
         if mean is None or self._holds:
             return
-        # A gradient of a later bucket is the first sign that the awaited one may be unused.
+        # `followers` counts the buckets after this gradient's. Try to send if it is the awaited
+        # gradient, or belongs to a later bucket, which suggests that the awaited one is unused.
         followers = self._followers.get(i, len(self.spans))
         if self._awaited in (None, i) or followers < len(mean.waiting) - 1:
             with torch.no_grad():
@@ -175,10 +196,16 @@ class GradientBuckets:
         return self._guard.mark(parameter.grad)
 
     def _post_complete(self, mean: GradientMean, ready: torch.Tensor, followers: int) -> None:
-        """Start buckets up to the first that lacks a gradient, which is then the awaited one."""
+        """Start the waiting buckets in order, up to the first that still lacks a gradient.
+
+        That gradient's index is stored in ``_awaited``. ``ready`` is the parameter whose gradient
+        has just arrived, and ``followers`` the number of buckets that are sent after its bucket.
+        """
         trained = self.r.trained
         passes = self.r.passes
         while mean.waiting:
+            # With NCCL, once the pass has reached this bucket or a later one, the bucket does not
+            # wait for parameters that the pass will not reach.
             is_due = passes.launches is not None and followers < len(mean.waiting)
             for i, _, _ in self.spans[mean.waiting[0]].parts:  # the first usually arrives last
                 if i in self._arrived or i in self._unused:
@@ -193,7 +220,10 @@ class GradientBuckets:
                 passes.launches.launch(mean.post)
 
     def _post_rest(self) -> None:
-        """Start the remaining buckets, ahead of the calls that follow the pass."""
+        """Start the remaining buckets at the end of a backward pass, before any later NCCL call.
+
+        Parameters whose gradients have not arrived are recorded as unused.
+        """
         if self._mean is not None and self._mean.waiting:
             for i, parameter in enumerate(self.r.trained):
                 if i not in self._arrived and i not in self._unused:
@@ -204,8 +234,11 @@ class GradientBuckets:
     def discard(self) -> None:
         """Forget the gradients reported so far, without waiting for other ranks."""
         if self._mean is not None:
-            with torch.no_grad():  # ranks may have sent different numbers of buckets
+            # Ranks may have started different numbers of buckets, so start the rest to keep their
+            # collectives matched. The next average waits for them.
+            with torch.no_grad():
                 self._abandoned.append(self._mean.post_all())
+            # The abandoned transfers still use this memory.
             self.scratch = {}
             self._persistent = None
         self._begin()
@@ -220,6 +253,7 @@ class GradientBuckets:
         arrived = list(self._arrived)
         if not r.passes.reports_end:
             self._check()
+        # A gradient has grown since its bucket may have been sent, so send all of them again.
         if self._repeated:
             self.discard()
         mean = self._start_mean(s or State(), early=False)
@@ -227,21 +261,29 @@ class GradientBuckets:
         while mean.waiting:
             parts = self.spans[mean.waiting[0]].parts
             overlap = self.how.overlap and not mean.blocking
+            # Advance a simulated clock to the time at which the bucket's last gradient was ready.
             r.compute(max(r.passes.ready_at[p.parameter] for p in parts) if overlap else 1.0)
             mean.post()
         r.compute()
+        # Until the order of the buckets is final, the flags also carry the order of arrival.
         flags = mean.finish(() if self.ordered else arrived)
         while self._abandoned:  # they were started earlier, so this does not block for long
             for _, request in self._abandoned.pop().in_flight:
                 request.wait()
         if not self.ordered:
             self._reorder(flags)
+        # NCCL has connected now, so hooks may start buckets on a GPU too.
         self._in_hooks = self._can_use_hooks
         return mean.state()
 
     def _reorder(self, flags: torch.Tensor) -> None:
-        """Sort the buckets by the arrival of their last gradient; unused parameters come last."""
+        """Sort the buckets by the arrival of their last gradient; unused parameters come last.
+
+        ``flags`` has for each parameter the mean over ranks of its position of arrival, from 1, or
+        0 if it had no gradient. All ranks have the same flags, and so choose the same order.
+        """
         if flags.is_meta:
+            # A dry run has no values, so use the estimated times.
             arrival = list(self.r.passes.ready_at)
         else:
             arrival = [flag or math.inf for flag in flags.tolist()]
@@ -261,6 +303,7 @@ class GradientBuckets:
                 'optimizer.no_sync():`, or pass sync="backward" to DistributedOptimizer'
             )
         trained = self.r.trained
+        # A mark records a gradient as the pass left it, for the guard to compare with.
         marks = self._unused | self._arrived
         indices = sorted(i for i, mark in marks.items() if mark is not None)
 

@@ -41,11 +41,16 @@ def init_errors(r: FlatModel) -> State:
 
 
 def restore_errors(r: FlatModel, saved: dict[str, Any]) -> State:
-    """Return a saved state with error feedback; format 1 has pairs of NumPy arrays."""
+    """Return a saved state, with the errors of error feedback on the model's device.
+
+    ``error`` is this rank's compression error, and ``mean_error`` that of its block of each
+    bucket's mean. Checkpoints of format 1 hold both under "errors", as pairs of NumPy arrays.
+    """
     if "errors" in saved:
-        own_errors, blocks = zip(*saved["errors"], strict=True)
+        own_errors, mean_errors = zip(*saved["errors"], strict=True)
         error = _flat.pad([torch.from_numpy(array) for array in own_errors], r.x)
-        saved = {"error": error, "mean_error": blocks, "draws": saved["draws"]}
+        saved = {"error": error, "mean_error": mean_errors, "draws": saved["draws"]}
+    # The state has no error feedback.
     if "mean_error" not in saved:
         return State(**saved)
     device = r.trained[0].device
@@ -83,6 +88,7 @@ class Mean(Exchange):
         self._how = how
         self._s = s
         self._error = error
+        # The error of compressing each bucket's mean; dropped if the number of buckets has changed.
         self._mean_error: list[Any] = [None] * len(spans)
         if error is not None and len(s.mean_error) == len(spans):
             self._mean_error[:] = s.mean_error
@@ -104,7 +110,11 @@ class Mean(Exchange):
         return self.read(k), None
 
     def start(self, k: int) -> Request[Any]:
-        """Start the mean of bucket k."""
+        """Start the mean of bucket k; with error feedback, that of its values plus their errors.
+
+        ``draws`` numbers the calls of a random compressor, so that each gets new random numbers.
+        With error feedback a bucket takes n + 1 numbers, for n ranks.
+        """
         comm = self._comm
         how = self._how
         span = self.spans[k]
@@ -129,11 +139,17 @@ class Mean(Exchange):
         )
 
     def apply(self, k: int, result: Any) -> None:
-        """Store the mean of bucket k, and its errors."""
+        """Store the mean of bucket k, and its errors.
+
+        ``result`` holds the mean and, with error feedback, this rank's compression error and the
+        error of its block of the mean.
+        """
         self.write(k, result[0])
         if self._error is not None:
             self.spans[k].write(self._error, result[1])
             self._mean_error[k] = result[2]
+            # The blocks depend on which ranks are alive. Note those on the tensor, so that the next
+            # mean drops this error if they have changed.
             if result[2] is not None and self._comm._operations.survives:
                 result[2].owners = self._comm.members
 
@@ -142,6 +158,7 @@ class Mean(Exchange):
         self.wait()
         if self._error is None:
             return self._s
+        # Advance the count of compressor calls past those that start() has used.
         draws = self._s.draws + len(self.spans) * (self._comm.size + 1)
         return self._s.replace(error=self._error, mean_error=self._mean_error, draws=draws)
 
@@ -188,19 +205,23 @@ def start_average(
     *,
     later: bool = True,
 ) -> Mean:
-    """Start an :func:`average`; ``later`` tells whether the program computes before it waits."""
-    # NCCL starts the kernels of all communicators in order, so later ones, within the node or of
-    # the script, would wait until the last bucket of a slow exchange has started.
+    """Start an :func:`average` of ``x`` in place, and return the exchange to wait for.
+
+    ``later`` tells whether the program computes before it waits.
+    """
+    # An exact mean that overlaps on GPUs is sent as one message per dtype. NCCL starts the kernels
+    # of all communicators in order, so later ones, within the node or of the script, would wait
+    # until the last bucket of a slow exchange has started.
     on_gpus = later and r.on_device and r.comm._operations.has_native_collectives([x[0].opened(0)])
     # Without data, one message has the same time and bytes, and is faster to simulate.
-    whole = compressor is None and (on_gpus or x[0].flat.is_meta)
-    spans = split_by_tensors(x, None) if whole else r.spans
+    is_unbucketed = compressor is None and (on_gpus or x[0].flat.is_meta)
+    spans = split_by_tensors(x, None) if is_unbucketed else r.spans
     s = State() if s is None else s
     how = MeanOptions(compressor=compressor)
     error = None if compressor is None else s.get("error")
     blocking = not later and (len(spans) == 1 or not r.concurrent)
-    kind = _WholeBufferMean if whole and on_gpus else _InPlaceMean
-    mean = kind(r, r.comm, how, s, error, spans, blocking=blocking)
+    mean_class = _WholeBufferMean if is_unbucketed and on_gpus else _InPlaceMean
+    mean = mean_class(r, r.comm, how, s, error, spans, blocking=blocking)
     mean.x = x
     return mean.post_all()
 

@@ -49,7 +49,8 @@ class PersistentBucket:
         if parameters:
             parts = flat[flags:].split_with_sizes([p.numel() for p in parameters])
             self.views = [view_like(*pair) for pair in zip(parts, parameters, strict=True)]
-        # With a dimension, it makes half precision divide in float32, as all other means do.
+        # A divisor of shape (1,), unlike a scalar, makes half precision divide in float32, as all
+        # other means do.
         self._size = torch.full((1,), comm.size, dtype=torch.float32, device=flat.device)
         self._start_sum = _stages.prepare_sum(comm, flat)
 
@@ -82,26 +83,33 @@ class PersistentBuckets:
         fused: bool,
     ) -> None:
         trained = r.trained
-        half = getattr(torch, how.compressor.dtype) if isinstance(how.compressor, Cast) else None
+        cast_dtype = (
+            getattr(torch, how.compressor.dtype) if isinstance(how.compressor, Cast) else None
+        )
         self.flags = PersistentBucket(comm, trained[0].new_empty(len(trained), dtype=torch.float32))
         self.buckets = []
         for k, span in enumerate(spans):
             parameters = [trained[part.parameter] for part in span.parts]
-            flags = len(trained) if fused and k == 0 else 0
-            flat = parameters[0].new_empty(flags + span.numel, dtype=half)
-            is_whole = span.numel == sum(p.numel() for p in parameters)
-            self.buckets.append(PersistentBucket(comm, flat, parameters if is_whole else (), flags))
+            num_flags = len(trained) if fused and k == 0 else 0
+            flat = parameters[0].new_empty(num_flags + span.numel, dtype=cast_dtype)
+            # A bucket that holds only a part of a parameter has one flat view.
+            has_whole_parameters = span.numel == sum(p.numel() for p in parameters)
+            self.buckets.append(
+                PersistentBucket(comm, flat, parameters if has_whole_parameters else (), num_flags)
+            )
 
     @staticmethod
     def fits(r: FlatModel, comm: Communicator, how: MeanOptions) -> bool:
         """Return whether each bucket's mean is one all-reduce of NCCL; all ranks ask together."""
         dtypes = {p.dtype for p in r.trained}
         C = how.compressor
+        # NCCL can sum real floats, also after a cast, but no other compressed form.
         if C is None:
-            is_sum = all(dtype.is_floating_point for dtype in dtypes)
+            is_plain_sum = all(dtype.is_floating_point for dtype in dtypes)
         else:
-            is_sum = type(C) is Cast and dtypes <= {torch.float32, getattr(torch, C.dtype)}
-        if not (is_sum and r.on_device and how.algorithm == "auto") or how.error_feedback:
+            is_plain_sum = type(C) is Cast and dtypes <= {torch.float32, getattr(torch, C.dtype)}
+        if not (is_plain_sum and r.on_device and how.algorithm == "auto") or how.error_feedback:
             return False
         ops = comm._operations
+        # A run that survives the loss of ranks needs dectool's own collectives.
         return not ops.survives and ops.has_native_collectives([r.x[0].opened(0)])

@@ -40,6 +40,7 @@ class Pipeline:
         if most is not None and comm is self._comm:
             self.buckets = self.buckets or GradientBuckets(r, comm, most, how)
             return self.buckets
+        # All others are sent after the backward pass, and cached by their arguments.
         key = comm, most, dataclasses.replace(how, overlap=False)
         if key not in self._after_backward:
             self._after_backward[key] = GradientBuckets(r, *key)
