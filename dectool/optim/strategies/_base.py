@@ -67,7 +67,11 @@ class GossipStrategy(Strategy[State]):
         return not self.defers
 
     def init(self, r: Replica) -> State:
-        """Begin with replicas at zero; on a schedule, whose neighbors change, keep none."""
+        """Return zero estimates of the models, from which compressed differences are taken.
+
+        There is no state without a compressor, or on a schedule, whose neighbors change. Whole
+        models are then compressed, so the compressor must be accurate.
+        """
         if self.compressor is not None and r._schedule is None:
             return init_replicas(r)
         check_accurate(self.name, resolved(self.compressor))
@@ -84,7 +88,11 @@ class GossipStrategy(Strategy[State]):
 
 
 def check_accurate(who: str, compressor: Compressor | None) -> None:
-    """Warn if a compressor is too coarse for whole models, whose consensus its error limits."""
+    """Warn if a compressor is too coarse for whole models, whose consensus its error limits.
+
+    The relative error is measured on a fixed Gaussian vector, and may be up to 20%. ``who`` names
+    the strategy in the warning.
+    """
     if compressor is None:
         return
     rng = np.random.default_rng(0)
@@ -147,12 +155,18 @@ class FrozenAdam(Strategy[AdamState]):
         return r.comm
 
     def step(self, r: Replica, s: AdamState) -> AdamState:
-        """Update the moments of all tensors that have a gradient on any rank, and descend."""
+        """Update the moments of all tensors that have a gradient on any rank, and descend.
+
+        A tensor in its warm-up gets m and v from the exact mean gradient. After it, v is frozen and
+        m is averaged with compression. Both cases end with AdamW's update of x.
+        """
         r.compute()
-        used = r.comm.allreduce(np.array([p.grad is not None for p in r.trained], np.uint8), "max")
-        active = [i for i, p in enumerate(r.trained) if used[i] and p.numel()]
-        if exact := [i for i in active if s.steps[i] < self.warmup]:
-            self._exact_moments(r, s, exact)
+        has_gradient = r.comm.allreduce(
+            np.array([p.grad is not None for p in r.trained], np.uint8), "max"
+        )
+        active = [i for i, p in enumerate(r.trained) if has_gradient[i] and p.numel()]
+        if warming_up := [i for i in active if s.steps[i] < self.warmup]:
+            self._exact_moments(r, s, warming_up)
         frozen = {i for i in active if s.steps[i] >= self.warmup}
         if frozen:
             self._average_momentum(r, s, sorted(frozen))
@@ -160,24 +174,31 @@ class FrozenAdam(Strategy[AdamState]):
         ms = s.m.views
         vs = s.v.views
         groups = r.groups
+        # Meta tensors, in a dry run, have no values to update.
         for i in () if r.trained[0].is_meta else active:
             lr, eps, decay = (float(groups[i][name]) for name in ("lr", "eps", "weight_decay"))
             c1, c2 = self._bias_corrections(groups[i]["betas"], s.steps[i] + 1)
+            # The bias correction c2 of v is moved into ε and the step size. The lower bound avoids
+            # 0 / 0 where v is zero.
             eps = max(eps * c2**0.5, torch.finfo(vs[i].dtype).tiny)
             for x, m, v in pieces(xs[i], ms[i], vs[i]):
-                if i in frozen:  # compression turns a momentum of zero into noise
+                # Where v is zero there was never a gradient, and m holds only compression noise.
+                if i in frozen:
                     m.mul_(v.sign())
                 if decay:
                     x.mul_(1 - lr * decay)
                 x.addcdiv_(m, v.sqrt().add_(eps), value=-lr * c2**0.5 / c1)
         r.changed()
-        return s.replace(steps=[k + int(flag) for k, flag in zip(s.steps, used, strict=True)])
+        return s.replace(
+            steps=[k + int(flag) for k, flag in zip(s.steps, has_gradient, strict=True)]
+        )
 
     def _exact_moments(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
-        """Update m and v of some tensors with their exact mean gradient."""
+        """Update Adam's m and v with the exact mean gradient; ``tensors`` indexes ``r.trained``."""
         m = s.m.views
         v = s.v.views
         groups = r.groups
+        # Reduce a few tensors at a time, which bounds the temporary memory.
         parts = in_parts([r.flat_gradient(i) for i in tensors])
         means = (mean for part in parts for mean in r.comm.allreduce(part))
         for i, mean in zip(tensors, means, strict=True):
@@ -190,7 +211,7 @@ class FrozenAdam(Strategy[AdamState]):
 
     @abc.abstractmethod
     def _average_momentum(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
-        """Replace m of some tensors by the compressed mean of β₁ m + (1 - β₁) g."""
+        """Replace m by the compressed mean of β₁ m + (1 - β₁) g, at the indices ``tensors``."""
 
     @abc.abstractmethod
     def _bias_corrections(self, betas: tuple[float, float], t: int) -> tuple[float, float]:

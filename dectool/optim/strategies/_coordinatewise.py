@@ -35,23 +35,29 @@ class Coordinatewise(OfAlgorithm):
         return self.algorithm.step(comm, s, lambda x: d)  # type: ignore[arg-type]
 
     def init(self, r: Replica) -> State:
-        """Start the algorithm at x."""
+        """Return the algorithm's initial state for the whole model, starting at x.
+
+        The algorithm's ``init`` runs on a single element, only to show its fields. A field that is
+        the starting point becomes a copy of the model, and any other is repeated for each bucket.
+        """
         x = r.snapshot()
-        first = self.algorithm.init(r.comm, point := _open(x[0].flat[:1]), None)  # type: ignore[arg-type]
+        probe_state = self.algorithm.init(r.comm, point := _open(x[0].flat[:1]), None)  # type: ignore[arg-type]
         fields = {
             name: x.copy() if value is point else [value] * len(_spans(r))
-            for name, value in first.items()
+            for name, value in probe_state.items()
             if name != "x"
         }
         return State(x=x, **fields)
 
     def step(self, r: Replica, s: State) -> State:
-        """Descend, and pass the optimizer's step to the algorithm."""
+        """Take the optimizer's step, and pass it to the algorithm as the gradient d, by buckets."""
         r.descend()
         for k, span in enumerate(_spans(r)):
             x = span.read(s.x)
             model = span.read(r.x)
-            d = _open(x.to(model.dtype).to(x.dtype) - model)  # rounding is no local progress
+            # d is the old point minus the stepped model. The model began at x rounded to its dtype,
+            # so x is rounded too, or that rounding would count as a part of the step.
+            d = _open(x.to(model.dtype).to(x.dtype) - model)
             self._advance_bucket(r, s, k, span, d)
             span.write(r.x, span.read(s.x))
         r.changed()
@@ -59,6 +65,7 @@ class Coordinatewise(OfAlgorithm):
 
     def _advance_bucket(self, r: Replica, s: State, k: int, span: BucketSpan, d: Any) -> None:
         """Take the algorithm's step on bucket k, and write its part of the state in place."""
+        # A field is either a list with one value per bucket, or a vector laid out like the model.
         part = {n: v[k] if isinstance(v, list) else _open(span.read(v)) for n, v in s.items()}
         new = self.advance(r.comm, State(**part), d)
         for name, field in s.items():
@@ -80,13 +87,16 @@ class Coordinatewise(OfAlgorithm):
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> State:
         """Return the saved state; format 1 has the algorithm's state of the whole model."""
+        # Only format 1, a saved ReplayState, has this key.
         if "answers" not in saved:
             return State(**saved)
+        # It was saved before the algorithm had a state.
         if saved["state"] is None:
             return self.init(r)
         sizes = [_flat.numel(bucket) for bucket in r.x]
 
         def converted(name: str, value: Any) -> Any:
+            # The push-sum weight is a scalar, of which each bucket now has its own.
             if name == "w":
                 return [value] * len(_spans(r))
             if isinstance(value, Buckets):

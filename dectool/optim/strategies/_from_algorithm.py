@@ -89,6 +89,7 @@ class OfAlgorithm(Strategy[State]):
 
     def check(self, optimizer: torch.optim.Optimizer) -> None:
         """Warn if an exact method gets steps that are not linear in the gradients."""
+        # Adam and its relatives have the option "eps", and Rprop has "etas".
         adaptive = any("eps" in group or "etas" in group for group in optimizer.param_groups)
         if adaptive and self.algorithm.exact:
             warnings.warn(
@@ -131,13 +132,18 @@ class OfAlgorithm(Strategy[State]):
         saved = _without_padding(saved)
         state = saved["state"]
         past = ReplayState(**{**saved, "state": None if state is None else State(**state)})
-        # It may have been saved on another kind of device.
+        # Keep the saved form of the vectors, Buckets or NumPy, even on another kind of device.
         r.in_buckets = isinstance(past.start if past.state is None else past.state.x, Buckets)
         return AlgorithmCoroutine(self.algorithm, r, past).start()
 
 
 def _point(r: Replica, x: Buckets | None = None) -> Any:
-    """Return the model, or ``x``, in at least float32: as a NumPy vector (d,) where possible."""
+    """Return the model, or ``x``, in at least float32: as a NumPy vector (d,) where possible.
+
+    That is the form in which algorithms compute, without padding. The result is ``Buckets`` instead
+    if it is to stay on a GPU (``r.in_buckets``), or has meta tensors or several dtypes. It may
+    share memory with the model.
+    """
     x = _flat.widen(r.x if x is None else x)
     if r.in_buckets or r.trained[0].is_meta or len({bucket.dtype for bucket in x}) > 1:
         return _flat.dense(x)
@@ -146,7 +152,11 @@ def _point(r: Replica, x: Buckets | None = None) -> Any:
 
 
 def _as_in_model(r: Replica, point: Any) -> Any:
-    """Return a point with the rounding that a half-precision model applies to it."""
+    """Return a point with the rounding that a half-precision model applies to it.
+
+    ``point`` and the result are in the form of :func:`_point`. Subtracting the model from the
+    result gives the optimizer's step without the rounding error.
+    """
     if not _flat.is_half(r.x):
         return point
     if isinstance(point, Buckets):
@@ -157,7 +167,10 @@ def _as_in_model(r: Replica, point: Any) -> Any:
 
 
 def has_moved(r: Replica, point: Any) -> bool:
-    """Return whether the model differs in any bit from a point."""
+    """Return whether the model differs in any bit from a point.
+
+    ``point`` is first rounded to the model's dtype. Bytes are compared, so NaN equals itself.
+    """
     model = _point(r)
     point = _as_in_model(r, point)
     if isinstance(model, Buckets):
@@ -283,6 +296,7 @@ class AlgorithmCoroutine:
         begun = ReplayState(replica.k, start=_point(replica).copy()) if past is None else past
         self._algorithm = algorithm if any(map(torch.numel, replica.trained)) else _Idle()
         self._replica = replica
+        # `_k` is the loop's step at which the next answer is expected; `_step` is the algorithm's.
         self._k = replica.k
         self._step = begun.step
         self._state = begun.state
@@ -290,6 +304,7 @@ class AlgorithmCoroutine:
         self._replayed_answers = list(begun.answers)
         self._resumes = past is not None
         self._answers: list[Any] = []
+        # The point of the last gradient that was answered; compared with the iterate by identity.
         self._answered = begun.state.x if begun.state and begun.at_iterate else None
         self.asked: Any = begun.asked
 
@@ -306,6 +321,7 @@ class AlgorithmCoroutine:
         return State(dialogue=self, token=token)
 
     def _close(self) -> None:
+        """End the suspended greenlet, by raising ``GreenletExit`` in it and returning here."""
         with contextlib.suppress(ValueError, greenlet.error):  # collected by another thread
             self._greenlet.parent = greenlet.getcurrent()
             self._greenlet.throw()
@@ -330,6 +346,7 @@ class AlgorithmCoroutine:
     def past(self) -> ReplayState:
         """The data needed to replay the algorithm up to this point."""
         at_iterate = self._state is not None and self._state.x is self._answered
+        # The point must be saved if the model cannot supply it: after an edit, or if rounded.
         asked = self.asked if self.moved or _flat.is_half(self._replica.x) else None
         return ReplayState(
             self._step, self._state, self._start, list(self._answers), at_iterate, asked
@@ -353,12 +370,18 @@ class AlgorithmCoroutine:
 
     def _switch(self, gradient: Any) -> None:
         """Resume the algorithm's greenlet with a gradient, until it asks for the next."""
+        # The algorithm switches back to its parent, which must be the present caller.
         self._greenlet.parent = greenlet.getcurrent()
         self._greenlet.switch(gradient)
         if self._greenlet.dead:  # the run ends, and with it both greenlets
             raise greenlet.GreenletExit
 
     def _run(self, _: None) -> None:
+        """Run the algorithm as the greenlet's body, and explain errors that ``Buckets`` cause.
+
+        An algorithm that is written for NumPy vectors fails with one of these errors when it gets
+        the model as ``Buckets``.
+        """
         try:
             self._run_steps()
         except (AttributeError, IndexError, TypeError, ValueError) as error:
@@ -380,6 +403,7 @@ class AlgorithmCoroutine:
         if state is None:
             state = algorithm.at(0).init(comm, self._start.copy(), gradient)
         while True:
+            # A checkpoint replays from the start of this step, so earlier answers can be dropped.
             self._state = state
             self._start = None
             self._answers = []
@@ -393,6 +417,7 @@ class AlgorithmCoroutine:
         return self._step
 
     def __getattr__(self, name: str) -> Any:
+        """Explain the error if an algorithm uses a part of ``grad`` that a training loop lacks."""
         if name not in ("sample", "samples", "batch_size", "full", "per_sample", "value"):
             raise AttributeError(name)
         raise UnsupportedOperation(
@@ -401,12 +426,17 @@ class AlgorithmCoroutine:
         )
 
     def __call__(self, x: Any) -> Any:
-        """Request the gradient at x from the loop."""
+        """Return the gradient at x; this is the ``grad`` that the algorithm calls.
+
+        It moves the model to x, and suspends the algorithm until the training loop calls
+        :meth:`answer`. After a resume, the saved gradients are returned first, without suspending.
+        """
         if self._replayed_answers:
             gradient = self._replayed_answers.pop(0)
         else:
             if self._resumes:
-                # What waits in a window may have changed since the point was read from it.
+                # The restored model stays as it is, and the saved point replaces x. A replay may
+                # compute another x, since a window may have changed since it was read.
                 x = _point(self._replica).copy() if self.asked is None else self.asked
                 self._resumes = False
             else:
@@ -414,6 +444,7 @@ class AlgorithmCoroutine:
             self.asked = x
             gradient = self._greenlet.parent.switch()
         self._answers.append(gradient)
+        # The loop may have selected the graph of another step meanwhile.
         self._replica.select_graph(self._step)
         return gradient
 

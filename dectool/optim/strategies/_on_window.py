@@ -35,6 +35,7 @@ class OnWindow(OfAlgorithm):
     def step(self, r: Replica, s: State) -> State:
         """Take the optimizer's step, and pass it to :meth:`communicate` as the gradient."""
         r.descend()
+        # g is the point before the step, rounded as the model held it, minus the stepped model.
         g = _as_in_model(r, s.x)
         g -= _point(r)
         s = self.communicate(r, r.comm.windows[self.algorithm.name], s, g)
@@ -50,13 +51,14 @@ class OnWindow(OfAlgorithm):
         return _point(r) if has_moved(r, s.x) else cast("Buckets", s.x)
 
     def saved(self, r: Replica, s: State) -> dict[str, Any]:
-        """Return the state, in the form in which the adapter of algorithms does."""
+        """Return the state as a :class:`ReplayState`, the checkpoint format of all algorithms."""
         x = s.x.copy()
+        # x is saved as the gradient's point if the model cannot supply it: edited, or rounded.
         asked = x if has_moved(r, x) or _flat.is_half(r.x) else None
         return ReplayState(r.k, s.replace(x=x), asked=asked)._asdict()
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> State:
-        """Return the stored state."""
+        """Return the saved state, whose x is the model unless :meth:`saved` has stored a point."""
         past = _without_padding(saved)
         s = State(**past["state"])
         r.in_buckets = isinstance(s.x, Buckets)  # it may have been saved on another kind of device

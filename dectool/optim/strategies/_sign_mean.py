@@ -37,9 +37,9 @@ def sign_mean(
         out: Receive the means.
     """
     n = comm.size
-    widths = [_block_bytes(z, n) for z in values]
+    block_bytes = [_block_bytes(z, n) for z in values]
     if values[0].is_meta:  # only the messages matter, and meta arithmetic is slow
-        packed = values[0].new_empty(sum(widths), dtype=torch.uint8)
+        packed = values[0].new_empty(sum(block_bytes), dtype=torch.uint8)
         norms = values[0].new_empty(0)
         for dtype in {z.dtype for z in values}:
             norms = norms.new_empty(len(values), dtype=torch.promote_types(norms.dtype, dtype))
@@ -47,9 +47,10 @@ def sign_mean(
         comm.allgather((packed, norms))
         return
 
+    # Send block j of the signs of each z, with its scale mean|z|, to rank j.
     signs = []
     scales = []
-    for z, width in zip(values, widths, strict=True):
+    for z, width in zip(values, block_bytes, strict=True):
         signs.append(_pack_signs(z, n * width).view(n, width))
         scales.append(_norm(z) / len(z))
         _subtract_signs(z, scales[-1])
@@ -57,7 +58,8 @@ def sign_mean(
 
     signs = []
     sums = []
-    for y, block, factor in zip(errors, blocks.split(widths, 1), factors.T / n, strict=True):
+    # Add the received blocks to e, which gives this rank's block of y, and share its signs.
+    for y, block, factor in zip(errors, blocks.split(block_bytes, 1), factors.T / n, strict=True):
         for row, scale in zip(block, factor, strict=True):
             for part, decoded in _unpack(row, scale, y):
                 part.add_(decoded)
@@ -65,8 +67,9 @@ def sign_mean(
         sums.append(_norm(y))
     blocks, parts = comm.allgather((torch.cat(signs), torch.stack(sums)))
 
+    # The scale of C(y) comes from the sums of all blocks. What it misses of y is the next e.
     for y, mean, block, total in zip(
-        errors, out, blocks.split(widths, 1), parts.sum(0), strict=True
+        errors, out, blocks.split(block_bytes, 1), parts.sum(0), strict=True
     ):
         scale = (total / len(mean)).to(y.dtype)
         _subtract_signs(y, scale)
@@ -97,8 +100,12 @@ def _pack_signs(z: Tensor, nbytes: int) -> Tensor:
 
 
 def _unpack(signs: Tensor, scale: Tensor, like: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield the pieces of a flat tensor, each with ±scale for its bits of the bytes."""
+    """Yield each cache-sized piece of ``like``, with its values decoded from packed ``signs``.
+
+    A set bit decodes to ``-scale``, and a clear one to ``scale``.
+    """
     byte = torch.arange(256, device=signs.device)
+    # Row b holds the eight values that the byte b encodes, lowest bit first.
     table = torch.where(byte[:, None] & 2 ** byte[:8] != 0, -scale, scale)
     start = 0
     for (piece,) in pieces(like):

@@ -53,8 +53,10 @@ class Tiles:
 
         ``x`` is the tensor, or whole rows of its tiles.
         """
+        # Rearrange to one row per tile.
         tiles = x.reshape(-1, self.height, self._across, self.width).transpose(1, 2)
         tiles = tiles.reshape(-1, self.size)
+        # Both branches return the indices of a tile in ascending order.
         if tiles.is_cpu and tiles.element_size() >= 4:
             indices = torch.from_numpy(largest_places(tiles.numpy(), k))
         else:
@@ -64,13 +66,16 @@ class Tiles:
     def flat_indices(self, indices: Tensor, k: int) -> Tensor:
         """Convert the indices of :meth:`topk` to indices in the flattened tensor."""
         height = self.height
-        across = self._across
+        tiles_per_row = self._across
         width = self.width
-        indices = indices.view(-1, across, k)
-        down = torch.arange(len(indices), device=indices.device)
-        row = height * down[:, None, None] + indices // width
-        column = width * torch.arange(across, device=indices.device)[:, None] + indices % width
-        return (row * (across * width) + column).flatten()
+        # The axes are the row of tiles, the tile in that row, and its k entries.
+        indices = indices.view(-1, tiles_per_row, k)
+        tile_rows = torch.arange(len(indices), device=indices.device)
+        row = height * tile_rows[:, None, None] + indices // width
+        column = (
+            width * torch.arange(tiles_per_row, device=indices.device)[:, None] + indices % width
+        )
+        return (row * (tiles_per_row * width) + column).flatten()
 
 
 def _largest_divisor(length: int, limit: int) -> int:

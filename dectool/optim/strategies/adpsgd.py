@@ -50,7 +50,11 @@ class ADPSGD(OnWindow):
         return algorithms.ADPSGD(lr=1.0)
 
     def communicate(self, r: Replica, window: Window, s: State, g: Any) -> State:
-        """Average with a neighbor, descend, and read the model."""
+        """Average with a random neighbor, subtract the step g, and return the new state.
+
+        This rank's model lives in the window, where neighbors may average with it at any time. So g
+        is subtracted there, and the result is read back into the memory of g.
+        """
         comm = r.comm
         average_pair(comm, window, random_neighbor(comm, window, "ADPSGD", s.k), _point(r))
         window.add(g, {comm.rank: -1.0})

@@ -88,6 +88,7 @@ class AllReduce(Strategy[State]):
 
     @property
     def _has_errors(self) -> bool:
+        """Whether error feedback is on; by default with any compressor but a bucketed cast."""
         if self.compressor is None or self.error_feedback is not None:
             return self.compressor is not None and bool(self.error_feedback)
         return self.bucket_bytes is None or not isinstance(self.compressor, Cast)
@@ -99,14 +100,18 @@ class AllReduce(Strategy[State]):
 
     def init(self, r: Replica) -> State:
         """Initialize the error feedback to zero."""
+        # Create the buckets now, so that the first backward pass already fills them.
         self._buckets(r)
         return init_errors(r) if self._has_errors else State()
 
     def _buckets(self, r: Replica) -> GradientBuckets:
         """Return the replica's gradient buckets for these options."""
-        most = self.bucket_bytes or ("auto" if r.sync == "backward" else None)
+        # None means one message per dtype, after the backward pass.
+        max_bytes = self.bucket_bytes or ("auto" if r.sync == "backward" else None)
         algorithm = self.algorithm
-        unbucketed = self._has_errors and most is None and algorithm == "auto"
+        # A compressed mean is either hierarchical or flat, so named algorithms such as "ring"
+        # become flat. So does "auto" for error feedback without buckets.
+        unbucketed = self._has_errors and max_bytes is None and algorithm == "auto"
         if unbucketed or (self.compressor is not None and algorithm not in FAMILIES):
             algorithm = "flat"
         how = {
@@ -116,7 +121,7 @@ class AllReduce(Strategy[State]):
             "overlap": self.overlap,
             "reorder": self.reorder,
         }
-        return r.gradient_buckets(most, how)
+        return r.gradient_buckets(max_bytes, how)
 
     def synchronize(self, r: Replica, s: State) -> State:
         """Average the gradients."""

@@ -68,6 +68,7 @@ class AsynchronousLocalSGD(Periodic[RoundState]):
         """Apply this round's pseudo-gradient, and start the next round from the global model."""
         window = r.comm.windows[self.name]
         share = self.lr / math.sqrt(r.comm.size)
+        # Turn `start` into the update -γ (x⁰ - x) / √n, and add it to the global model on rank 0.
         by_pieces(lambda start, x: start.sub_(x).mul_(-share), s.start, r.x)
         window.add(s.start.flats, [0])
         if (model := window._read_into(s.start.flats, 0)) is not None:  # if rank 0 answers

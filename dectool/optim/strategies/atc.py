@@ -53,6 +53,7 @@ class ATC(GossipStrategy):
     def step(self, r: Replica, s: State) -> State:
         """Descend, then average."""
         r.descend()
+        # With overlap=True, the next forward pass completes the average.
         if r.deferred is not None:
             r.deferred.begin(self._exchange(r, s, later=True))
         elif self.compressor is None:

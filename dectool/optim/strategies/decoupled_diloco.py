@@ -119,6 +119,8 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
                 f"{self.name}: quorum={self.quorum} must be below the {n} ranks; omit it to "
                 "wait for all ranks"
             )
+        # Rank 0 holds the global model, its momentum, the sum of the reported pseudo-gradients, and
+        # a tally of three numbers; see _report.
         star = topology.star(n)
         for name, x in (("model", s.start), ("momentum", s.m), ("reports", s.m)):
             r.comm.window(x.flats, f"{self.name} {name}", star, zero_init=True)
@@ -126,7 +128,11 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         return s.replace(version=0)
 
     def step(self, r: Replica, s: _DecoupledState) -> _DecoupledState:
-        """Descend; at the end of the rank's round, report."""
+        """Take a local step; at the end of this rank's round, contribute to the outer step.
+
+        Without a quorum, all ranks take the outer step together, on the weighted mean of their
+        pseudo-gradients.
+        """
         r.descend()
         s = s.replace(steps=s.steps + 1)
         every, batch = (
@@ -135,7 +141,7 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         )
         if s.steps < every:
             return s
-        # (steps * batch)^2 / steps
+        # The unnormalized weight b² / h, for b = h * batch samples in h steps.
         weight = float(s.steps * batch**2)
         if self.quorum is not None:
             return self._report(r, s, weight)
@@ -152,7 +158,11 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         return super().resharded(r, saved if self.quorum is None else {})
 
     def _report(self, r: Replica, s: _DecoupledState, weight: float) -> _DecoupledState:
-        """Report a pseudo-gradient, step if that completes a quorum, and fetch the global model."""
+        """Report a pseudo-gradient, step if that completes a quorum, and fetch the global model.
+
+        A report adds ``weight`` times x⁰ - x to a sum on rank 0. The rank that completes a quorum
+        takes the outer step for all. Windows are changed by adding to them, under one lock.
+        """
         d = s.start  # the round is over, so its start serves as scratch memory
         by_pieces(lambda d, x: d.sub_(x).mul_(weight), d, r.position(s.start))
         windows = r.comm.windows
@@ -163,9 +173,12 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
             reports.add(d.flats, [0])
             # The tally holds the reports' total weight, their number, and the model's version.
             tally.add(np.array([weight, 1.0, 0.0]), [0])
-            weights, count, version = (float(entry) for entry in tally._read_into(np.zeros(3), 0))
+            total_weight, count, version = (
+                float(entry) for entry in tally._read_into(np.zeros(3), 0)
+            )
             if has_quorum := count >= self.quorum:  # type: ignore[operator]
                 d = d.of(reports._read_into(d.flats, 0))
+                # Clear the sum of the reports by adding its negative.
                 by_pieces(torch.Tensor.neg_, d)
                 reports.add(d.flats, [0])
                 # x is about to be replaced, so its memory is free too.
@@ -173,15 +186,17 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
 
                 def outer_step(d: torch.Tensor, m: torch.Tensor) -> None:
                     """Replace the negated reports and the momentum by the changes of x and m."""
-                    new = self.momentum * m + d.div_(-weights)
-                    d.add_(new, alpha=self.momentum).mul_(-self.lr)
-                    torch.sub(new, m, out=m)
+                    new_momentum = self.momentum * m + d.div_(-total_weight)
+                    d.add_(new_momentum, alpha=self.momentum).mul_(-self.lr)
+                    torch.sub(new_momentum, m, out=m)
 
                 by_pieces(outer_step, d, dm)
                 model.add(d.flats, [0])
                 momentum.add(dm.flats, [0])
-                tally.add(np.array([-weights, -count, 1.0]), [0])
+                # Reset the weight and the count, and advance the version.
+                tally.add(np.array([-total_weight, -count, 1.0]), [0])
                 version += 1
+            # If the global model has not changed, this rank continues from its own.
             if has_quorum or version != s.version:
                 r.x = d.of(model._read_into(d.flats, 0))
         by_pieces(torch.Tensor.copy_, s.start, r.x)

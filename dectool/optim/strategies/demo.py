@@ -102,30 +102,34 @@ class DeMo(Strategy[_DeMoState]):
         groups = r.groups
         x_views = r.x.views
         deltas = s.delta.views
-        weights = {
+        blocks_by_index = {
             i: _Blocks(p, self.keep, self.chunk) for i, p in enumerate(r.trained) if p.numel()
         }
         sent = {
             i: self._extract(r, i, blocks, deltas[i], float(groups[i]["lr"]))
-            for i, blocks in weights.items()
+            for i, blocks in blocks_by_index.items()
         }
         has_gradients = np.array([p.grad is not None for p in r.trained])
         message = [chunk for chunks in sent.values() for chunk in chunks]
-        received, used = allgather_members(r.comm, (message, has_gradients))
+        received, has_gradient_by_rank = allgather_members(r.comm, (message, has_gradients))
         rows = iter(received)
-        for i, blocks in weights.items():
+        for i, blocks in blocks_by_index.items():
             p = r.trained[i]
             gathered = [next(rows) for _ in sent[i]]
-            if p.is_meta or not used[:, i].any():  # PyTorch skips parameters without a gradient
+            if (
+                p.is_meta or not has_gradient_by_rank[:, i].any()
+            ):  # PyTorch skips parameters without a gradient
                 continue
+            # Another rank has a gradient, so update δ now, which _extract has put off.
             if p.grad is None:
                 with on_device_of(p, deltas[i]) as flat:
                     chunks = blocks.tiles.split(view_like(flat, p))
-                    for delta, own in zip(chunks, sent[i], strict=True):
-                        delta.mul_(self.decay).sub_(blocks.mean([own], delta))
+                    for delta, own_components in zip(chunks, sent[i], strict=True):
+                        delta.mul_(self.decay).sub_(blocks.mean([own_components], delta))
             chunks = blocks.tiles.split(view_like(x_views[i], p))
-            for x, everyone in zip(chunks, gathered, strict=True):
-                direction = _sign(blocks.mean(list(zip(*everyone, strict=True)), x))
+            # x ← x - η (sign(F⁻¹ q̄) + λ x), a few rows of blocks at a time.
+            for x, all_components in zip(chunks, gathered, strict=True):
+                direction = _sign(blocks.mean(list(zip(*all_components, strict=True)), x))
                 if decay := groups[i]["weight_decay"]:
                     direction.add_(x, alpha=decay)
                 x.sub_(direction, alpha=float(groups[i]["lr"]))
@@ -135,13 +139,18 @@ class DeMo(Strategy[_DeMoState]):
     def _extract(
         self, r: Replica, index: int, blocks: _Blocks, momentum: torch.Tensor, lr: float
     ) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """Return q for each chunk of a trained parameter; if it has a gradient, update δ too."""
+        """Return the top-k frequency components q of the momentum δ of parameter ``index``.
+
+        There is one pair of indices and values for each group of rows that is processed together.
+        If the parameter has a gradient g, δ becomes β δ + η g - F⁻¹ q, in place.
+        """
         p = r.trained[index]
         sent = []
         with on_device_of(p, momentum) as flat:
             arrays = (view_like(array, p) for array in (flat, r.flat_gradient(index)))
             for delta, g in zip(*map(blocks.tiles.split, arrays), strict=True):
-                if p.grad is None:  # δ stays as it is if no rank has a gradient
+                # δ must stay as it is if no rank has a gradient, which only step() learns.
+                if p.grad is None:
                     sent.append(blocks.largest(self.decay * delta))
                     continue
                 sent.append(blocks.largest(delta.mul_(self.decay).add_(g, alpha=lr)))
@@ -174,13 +183,17 @@ class _Blocks:
         return indices.to(torch.int16), values
 
     def mean(self, sent: list[tuple[Any, Any]], like: torch.Tensor) -> torch.Tensor:
-        """Return the weight whose frequencies are means over the ranks that sent them.
+        """Return the inverse DCT of the components in ``sent``, each averaged over its senders.
+
+        ``sent`` holds one result of :meth:`largest` per rank.
 
         It has the shape and device of ``like``, and at least float32.
         """
         total = like.new_zeros(like.numel(), dtype=self._left.dtype)
+        # Indices are sent as int16, so the mask restores those of 32768 and more.
         terms = [(self.tiles.flat_indices(i.long() & 0xFFFF, self._keep), v) for i, v in sent]
-        # One rank at a time: atomic additions of a GPU would round differently on each rank.
+        # `total` first counts the senders of each entry, and is then cleared to hold the mean. One
+        # rank at a time: atomic additions of a GPU would round differently on each rank.
         for indices, values in terms:
             total.index_add_(0, indices, torch.ones_like(values))
         terms = [(indices, values / total[indices]) for indices, values in terms]
@@ -200,8 +213,9 @@ def _transform(x: torch.Tensor, left: torch.Tensor, right: torch.Tensor) -> torc
 def _sign(x: torch.Tensor) -> torch.Tensor:
     """Return the signs, overwriting x, with 0 for values within rounding error of 0."""
     low, high = torch.aminmax(x)
-    least = 8 * torch.finfo(x.dtype).eps * torch.maximum(-low, high)
-    return (x - least).sign_().add_(x.add_(least).sign_()).mul_(0.5)
+    tolerance = 8 * torch.finfo(x.dtype).eps * torch.maximum(-low, high)
+    # The mean of sign(x - tolerance) and sign(x + tolerance) is 0 between the two bounds.
+    return (x - tolerance).sign_().add_(x.add_(tolerance).sign_()).mul_(0.5)
 
 
 @functools.cache

@@ -94,16 +94,20 @@ class DiLoCo(OuterSteps[OuterState]):
         """Begin a round at x, with zero momentum."""
         device = "cpu" if self.offload and r.on_device else None
         m = _flat.zeros(r.x, device)
+        # Compressed pseudo-gradients need error feedback, and the same start on all ranks.
         if self.compressor is not None and self.topology is None:
             return self._offload_state(r, OuterState(m=m, **init_errors(r), start=common_start(r)))
+        # On a graph whole models are compressed, without error feedback.
         check_accurate(self.name, resolved(self.compressor))
         return OuterState(start=_flat.copy(r.x, device), m=m)
 
     def outer(self, r: Replica, s: OuterState) -> OuterState:
-        """Average, and take the outer step."""
+        """End a round: compute the averaged pseudo-gradient d, and take the Nesterov step."""
         x = r.position(s.start)
         W = self.topology
         C = resolved(self.compressor)
+        # Either branch leaves d in the memory of x. This one compresses x⁰ - x with error feedback;
+        # the other averages the models first, and then subtracts them from x⁰.
         if W is None and C is not None:
             s = average(r, change(s.start, x), C, s)
         else:

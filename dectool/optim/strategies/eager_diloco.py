@@ -53,9 +53,13 @@ class EagerDiLoCo(OuterSteps[_EagerState]):
         return _EagerState(start=r.snapshot(), m=r.zeros(), flight=None)
 
     def outer(self, r: Replica, s: _EagerState) -> _EagerState:
-        """Take the outer step, and send the pseudo-gradient."""
+        """Take the outer step, and send the pseudo-gradient.
+
+        The step uses the mean of the previous round's pseudo-gradients, in which this rank's term
+        is replaced by its new one, d. The all-reduce of d then runs during the next round.
+        """
         d = change(s.start, r.position(s.start))
-        # e is the mean of the last pseudo-gradients, including this rank's.
+        # e is that mean and `last` this rank's term in it; both are zero in the first round.
         e, last = (r.zeros(), r.zeros()) if s.flight is None else (s.flight.wait(), s.flight.value)
         n = r.comm.size if s.flight is None else s.flight.count
 
@@ -66,6 +70,7 @@ class EagerDiLoCo(OuterSteps[_EagerState]):
         by_pieces(exchange, e, last, d)
         nesterov(s.start, e, s.m, self.lr, self.momentum)
         r.x = s.start
+        # `last` now holds d, and the memory of e is reused for the next mean.
         return s.replace(flight=PendingAllReduce(r, last, e))
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> _EagerState:

@@ -43,12 +43,17 @@ class GradientTracking(Coordinatewise):
         return State(x=r.snapshot(), y=r.zeros())
 
     def advance(self, comm: Communicator, s: State, d: Any) -> State:
-        """Complete the tracker with d, and take the algorithm's step up to its gradient."""
+        """Complete the tracker with d, and take the algorithm's step up to its gradient.
+
+        The stored y lacks the newest gradient d, which is added here. The algorithm's step ends
+        with the gradient at the new x, which is not known yet, so it gets 0 in its place.
+        """
         return super().advance(comm, State(x=s.x, y=s.y + d, g=d), 0.0)
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> State:
         """Return the saved state; format 1 has the state before the last average."""
         s = super().restored(r, saved)
+        # Only format 1 stores the last gradient g. Its pending average is done here, collectively.
         if "g" not in s:
             return s
         r.select_graph(saved["step"])

@@ -89,10 +89,11 @@ class Hierarchical(Strategy):
         return self._exchange(r, later=r.concurrent).post_all() if self.update == "awc" else None
 
     def step(self, r: Replica, s: State) -> State:
-        """Descend, and average before or after."""
+        """Take the optimizer's step, after the average for "awc" and before it for "atc"."""
         if self.update == "awc":
             r.while_computing(lambda: cast("Waitable", self.send_early(r, s)))
         r.descend()
+        # With overlap=True, the next forward pass completes the average.
         if r.deferred is not None:
             r.deferred.begin(self._exchange(r, later=True))
         elif self.update == "atc":

@@ -57,7 +57,11 @@ class LocalSGD(Periodic[RoundState]):
         return RoundState(**init_errors(r), start=common_start(r))
 
     def outer(self, r: Replica, s: RoundState) -> RoundState:
-        """Average over all ranks."""
+        """End a round with the mean of the models over all ranks.
+
+        With a compressor, the ranks average their progress d = x⁰ - x instead, with error feedback,
+        and subtract the mean from the common start x⁰ of the round.
+        """
         if self.compressor is None:
             average(r, r.x)
             r.changed()

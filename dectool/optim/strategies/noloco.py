@@ -65,6 +65,7 @@ class NoLoCo(OuterSteps[OuterState]):
         """Return each rank's partner in a round; an unpaired rank is its own."""
         if self.pairs is not None:
             return self.pairs(turn)
+        # All ranks draw the same permutation, and pair its first half with its second.
         order = np.random.default_rng([self.seed, turn]).permutation(size)
         partners = np.arange(size)
         half = size // 2
@@ -86,16 +87,19 @@ class _PairStep(Exchange):
         self._d = change(s.start, r.position(s.start))
 
     def start(self, k: int) -> Request[Any]:
+        """Start averaging bucket k of the pseudo-gradient d and the start x⁰ with the partner."""
         values = (self.spans[k].read(array) for array in (self._d, self._s.start))
         return combine_requests(
             self._comm, [self._comm.ipair_gossip(x, self._peer) for x in values], list
         )
 
     def apply(self, k: int, result: Any) -> None:
+        """Update m and x⁰ of bucket k, given the pair's means of d and of x⁰."""
         d, mean_start = result
         span = self.spans[k]
         start = span.read(self._s.start)
         m = span.read(self._s.m)
+        # m ← μ m + γ (mean d + x⁰ - mean x⁰), where x⁰ - mean x⁰ is (x⁰ᵢ - x⁰ⱼ) / 2.
         m.mul_(self._strategy.momentum).add_(d.add_(start).sub_(mean_start).mul_(self._strategy.lr))
         span.write(self._s.m, m)
         span.write(self._s.start, start.sub_(m))

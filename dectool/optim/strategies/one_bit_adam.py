@@ -75,11 +75,17 @@ class OneBitAdam(FrozenAdam):
         return 1.0, 1.0
 
     def _average_momentum(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
+        """Replace m by the 1-bit mean of β₁ m + (1 - β₁) g, at the indices ``tensors``.
+
+        The local momentum is added to the error feedback z. :func:`sign_mean` then writes the mean
+        to m, and leaves the new compression error in z.
+        """
         m = s.m.views
         v = s.v.views
         z = s.error.views
         groups = r.groups
         for i in () if r.trained[0].is_meta else tensors:
+            # When v is frozen, raise its nonzero entries to 1% of its mean, or they would diverge.
             if s.steps[i] == self.warmup:
                 v[i].clamp_(min=v[i].sign().mul_(0.01 * v[i].mean()))
             b1 = float(groups[i]["betas"][0])
@@ -99,6 +105,7 @@ class OneBitAdam(FrozenAdam):
         # own error has the same effect on the mean.
         dtypes = dict.fromkeys(p.dtype for p in r.trained)
         for dtype, block in zip(dtypes, saved["mean_error"], strict=True):
+            # The position of each parameter relative to this rank's block; their overlap is added.
             offset = -r.comm.rank * len(block)
             for p, z in zip(r.trained, s.error.views, strict=True):
                 if p.dtype == dtype:
@@ -119,9 +126,10 @@ def mean_of_signs(comm: Any, z: torch.Tensor, error: Any) -> tuple[Any, Any, Any
     residual = z.clone()
     mean = torch.empty_like(z)
     block = server_error(comm, z)
-    after = np.zeros(8 * -(-len(z) // (8 * comm.size))) + error
-    block.copy_(torch.from_numpy(after[: len(block)]))
+    # The error has the full length of a block, even where the tensor ends before that.
+    next_error = np.zeros(8 * -(-len(z) // (8 * comm.size))) + error
+    block.copy_(torch.from_numpy(next_error[: len(block)]))
     sign_mean(comm, [residual], [block], [mean])
     if not z.is_meta:
-        after[: len(block)] = block.cpu().double().numpy()
-    return mean, z - residual, after
+        next_error[: len(block)] = block.cpu().double().numpy()
+    return mean, z - residual, next_error

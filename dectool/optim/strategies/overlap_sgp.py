@@ -60,11 +60,18 @@ class OverlapSGP(OnWindow):
         return algorithms.OSGP(lr=1.0, delay=self.delay)
 
     def init(self, r: Replica) -> State:
-        """Open the window, whose value is the algorithm's s; only a loaded state has its own."""
+        """Open the window, which holds the push-sum numerator s.
+
+        The state's field ``s`` is therefore ``None``, except directly after a checkpoint is loaded.
+        """
         return super().init(r).replace(s=None)
 
     def communicate(self, r: Replica, window: Window, s: State, g: Any) -> State:
-        """Descend, send shares, and add those received."""
+        """Take a push-sum step: subtract g, send shares to the neighbors, and add those received.
+
+        The numerator is the window's value, or ``s.s`` directly after a checkpoint is loaded. The
+        new model x is the numerator over the push-sum weight. The memory of g is reused.
+        """
         g *= -1.0
         u = window._add_value_to(g, 1.0) if s.s is None else g + s.s
         s = self.algorithm._push(r.comm, window, u, s)

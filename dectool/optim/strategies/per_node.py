@@ -109,6 +109,7 @@ class PerNode(Strategy):
     def step(self, r: Replica, s: State) -> State:
         """Take the step between nodes, and broadcast the model within them."""
         s = self._on_leader(r, self.between.step, s.between)
+        # The strategy has consumed the early request on a copy of the replica, so clear it here.
         r.started = None
         self._share(r)
         return s
@@ -129,7 +130,11 @@ class PerNode(Strategy):
         return s
 
     def resharded(self, r: Replica, saved: dict[str, Any]) -> State:
-        """Reshard the state between nodes; restart unless each node has a first rank's state."""
+        """Adapt the state between nodes to another world size; collective.
+
+        Only the first rank of a node saves that state. If a rank that is first now has loaded a
+        file without it, the strategy restarts on all nodes.
+        """
         missing = r.comm.allreduce(float(self._leads(r) and "between" not in saved), "max")
         return self._on_leader(r, self.between.resharded, {} if missing else saved.get("between"))
 

@@ -82,7 +82,11 @@ class PowerSGD(Strategy[_PowerState]):
         return _PowerState(error=r.zeros(), right=right, since=r.k)
 
     def synchronize(self, r: Replica, s: _PowerState) -> _PowerState:
-        """Replace the gradients by the low-rank approximation of their mean."""
+        """Replace the gradients by the low-rank approximation of their mean.
+
+        This is one power iteration, in two all-reduces: of M Q, and of Mᵀ P. The new errors go to
+        separate memory, since ``s`` must stay valid if the step is skipped.
+        """
         r.compute()
         if self.warmup and r.k < s.since + self.warmup:
             r.average_gradients()
@@ -92,8 +96,9 @@ class PowerSGD(Strategy[_PowerState]):
         flags = r.has_gradients()
         M = []
         P = []
-        plain = []
+        uncompressed = []
         Q = iter(s.right)
+        # M = gradient + error is built in the new error's memory; P Qᵀ is subtracted there below.
         for i, (p, old, new) in enumerate(zip(trained, s.error.views, error.views, strict=True)):
             if self._fits(p):
                 M.append(
@@ -101,11 +106,12 @@ class PowerSGD(Strategy[_PowerState]):
                 )
                 P.append(M[-1] @ next(Q).to(M[-1]))
             else:
-                plain.append(r.flat_gradient(i).to(new.dtype))
-        used, *means = r.comm.allreduce([flags, *P, *plain])
+                uncompressed.append(r.flat_gradient(i).to(new.dtype))
+        # The flags tell which gradients exist. Small tensors are averaged exactly alongside.
+        used, *means = r.comm.allreduce([flags, *P, *uncompressed])
         P = [_orthonormal(p) for p in means[: len(M)]]
-        exact = iter(means[len(M) :])
-        # (Pᵀ M)ᵀ reads M in memory order.
+        exact_means = iter(means[len(M) :])
+        # The next Q. It is computed as (Pᵀ M)ᵀ, which reads M in memory order.
         right = r.comm.allreduce([(p.T @ m).T for m, p in zip(M, P, strict=True)]) if M else []
         factors = iter(zip(P, right, strict=True))
         gradients = []
@@ -114,7 +120,7 @@ class PowerSGD(Strategy[_PowerState]):
             if self._fits(p):
                 _approximate(view_like(g, p), view_like(e, p), *next(factors))
             else:
-                g.copy_(next(exact))
+                g.copy_(next(exact_means))
         r.set_gradients(gradients, used)
         return s.replace(error=error, right=[self._reinitialize_zeros(q) for q in right])
 
@@ -156,14 +162,20 @@ class PowerSGD(Strategy[_PowerState]):
 
 
 def _approximate(g: torch.Tensor, M: torch.Tensor, P: torch.Tensor, Q: torch.Tensor) -> None:
-    """Write P Qᵀ to g and subtract it from M, a cache-sized block of rows at a time."""
+    """Write P Qᵀ to g and subtract it from M, a cache-sized block of rows at a time.
+
+    ``g`` and ``M`` have the shape of the parameter. What remains in ``M`` is the next error.
+    """
     rows = max(1, PIECE // len(Q)) if g.is_cpu else len(g)
-    for into, error, left in zip(*(torch.split(matrix, rows) for matrix in (g, M, P)), strict=True):
-        if into.is_contiguous() and into.dtype == left.dtype:
-            mean = torch.mm(left, Q.T, out=into.view(len(into), -1)).view(into.shape)
+    for g_rows, M_rows, P_rows in zip(
+        *(torch.split(matrix, rows) for matrix in (g, M, P)), strict=True
+    ):
+        # Multiply directly into the gradient if its layout and dtype allow that.
+        if g_rows.is_contiguous() and g_rows.dtype == P_rows.dtype:
+            mean = torch.mm(P_rows, Q.T, out=g_rows.view(len(g_rows), -1)).view(g_rows.shape)
         else:
-            into.copy_(mean := (left @ Q.T).view(into.shape))
-        error.sub_(mean)
+            g_rows.copy_(mean := (P_rows @ Q.T).view(g_rows.shape))
+        M_rows.sub_(mean)
 
 
 def _orthonormal(p: torch.Tensor) -> torch.Tensor:

@@ -67,6 +67,7 @@ class QAdam(FrozenAdam):
         return AdamState(m=r.zeros(), v=r.zeros(), steps=[0] * len(r.trained))
 
     def _exact_moments(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
+        """Update m and v, except with ``drop_last`` for tensors in their last warm-up step."""
         if used := [i for i in tensors if s.steps[i] + self.drop_last < self.warmup]:
             super()._exact_moments(r, s, used)
 
@@ -74,12 +75,14 @@ class QAdam(FrozenAdam):
         return 1 - float(betas[0]) ** t, 1 - float(betas[1]) ** t
 
     def _average_momentum(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
+        """Replace m by the compressed mean of β₁ m + (1 - β₁) g, at the indices ``tensors``."""
         m = s.m.views
         groups = r.groups
-        others = {i: m[i].clone() for i in set(range(len(m))).difference(tensors)}
+        # The all-reduce covers the whole buffer, so the m of other tensors is put back after it.
+        unchanged = {i: m[i].clone() for i in set(range(len(m))).difference(tensors)}
         for i in () if r.trained[0].is_meta else tensors:
             b1 = float(groups[i]["betas"][0])
             m[i].mul_(b1).add_(r.flat_gradient(i), alpha=1 - b1)
         average(r, s.m, resolved(self.compressor))
-        for i, values in others.items():
+        for i, values in unchanged.items():
             m[i].copy_(values)

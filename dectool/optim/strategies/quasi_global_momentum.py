@@ -70,11 +70,14 @@ class QuasiGlobalMomentum(Strategy[_MomentumState]):
         before = r.x.copy()
         for i, (x, m, group) in enumerate(zip(r.x.views, s.m.views, groups, strict=True)):
             if r.trained[i].grad is not None:
+                # Entry 0 of the gradient message holds flags, so parameter i is entry i + 1.
                 r.copy_gradient(i + 1, g := torch.empty_like(m))
                 g.add_(x, alpha=group["weight_decay"])
+                # x ← x - η (g + μ (μ m + g)), expanded.
                 x.sub_(g.mul_(1 + mu).add_(m, alpha=mu * mu), alpha=float(group["lr"]))
         r.mix()
         for old, x, m, group in zip(before.views, r.x.views, s.m.views, groups, strict=True):
+            # m follows the model's whole change divided by η, and is kept while η is 0.
             if lr := float(group["lr"]):
                 m.mul_(mu).add_(old.to(m.dtype).sub_(x).div_(lr), alpha=1 - mu)
         return s

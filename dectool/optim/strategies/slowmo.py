@@ -71,7 +71,8 @@ class SlowMo(Periodic[_SlowMoState]):
         views = zip(s.start.views, change(s.start, x).views, s.u.views, r.groups, strict=True)
         for start, d, u, group in views:
             eta = float(group["lr"])
-            # η u without the division, so that a round that ends at η = 0 keeps its progress.
+            # With d = x₀ - x̄, subtract α η (β u + d / η). It is expanded to avoid the division, so
+            # that a round that ends at η = 0 keeps its progress.
             start.sub_(u, alpha=self.lr * self.momentum * eta).sub_(d, alpha=self.lr)
             u.mul_(self.momentum).add_(d, alpha=1 / eta if eta else 0.0)
         r.x = s.start

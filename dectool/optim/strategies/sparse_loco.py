@@ -151,6 +151,7 @@ class SparseLoCo(Periodic[_SparseState]):
     def step(self, r: Replica, s: _SparseState) -> _SparseState:
         """Descend; send the largest entries, or take the outer step, if it is time."""
         s = super().step(r, s)
+        # With a delay, send τ steps before the round ends; outer() applies the result.
         if self.delay and (r.k + 1 + self.delay) % self.every == 0:
             s = self._complete_flight(r, s)
             return s.replace(flight=PendingGather(r.comm, self._compress(r, s)))
@@ -194,22 +195,27 @@ class SparseLoCo(Periodic[_SparseState]):
         return s.replace(flight=PendingGather.of_finished(**given["gather"]))
 
     def _compress(self, r: Replica, s: _SparseState) -> Parts:
-        """Return the message q, and update the error; with a delay, continue from x⁰ - α q."""
+        """Return the message q, and update the error; with a delay, continue from x⁰ - α q.
+
+        For each tensor, e ← β e + x⁰ - x, q = Q(e) and e ← e - q. With a delay, the model is also
+        overwritten, as if the mean were this rank's q.
+        """
         message = []
         for p, model, start, error in _tensors(r, r.x, s.start, s.error):
-            anchor = start.to(p.device)
+            start_on_device = start.to(p.device)
             with on_device_of(p, error) as flat:
-                for x, x0, e in pieces(model, anchor, flat):
+                for x, x0, e in pieces(model, start_on_device, flat):
                     # The model began at start rounded to its dtype, which is no local progress.
                     e.mul_(self.decay).add_(x0.to(p.dtype).to(x0.dtype) - x)
-                sent, own = self._encode(view_like(flat, p))
-                message.append(sent)
+                encoded, q = self._encode(view_like(flat, p))
+                message.append(encoded)
                 if not p.is_meta:
-                    _subtract(view_like(flat, p), *own)
+                    _subtract(view_like(flat, p), *q)
                     if self.delay:
-                        view_like(model, p).copy_(self._predict(view_like(anchor, p), own))
+                        view_like(model, p).copy_(self._predict(view_like(start_on_device, p), q))
         if self.delay:
             r.changed()
+        # Charge a simulated clock with the time of the compression.
         r.comm._clock.spend("compress", r.x.nbytes)
         return message
 
@@ -229,7 +235,11 @@ class SparseLoCo(Periodic[_SparseState]):
     def _apply(
         self, r: Replica, s: _SparseState, gather: PendingGather, *, keeps_progress: bool
     ) -> None:
-        """Step x⁰ along the mean; with ``keeps_progress``, move the model along with it."""
+        """Wait for the gathered messages, and take the outer step x⁰ ← x⁰ - α mean(q).
+
+        With ``keeps_progress``, the model has trained on from x⁰ - α qᵢ since this rank sent qᵢ. It
+        is then set to the new x⁰ plus that progress. Otherwise the model is left to the caller.
+        """
         others, place = gather.wait()
         r.comm._clock.spend("decompress", (len(others[0][0]) if others else 0) * r.x.nbytes)
         tensors = _tensors(r, r.x, s.start)
@@ -238,20 +248,24 @@ class SparseLoCo(Periodic[_SparseState]):
             if p.is_meta:
                 continue
             messages = [*zip(*(part.to(p.device) for part in rows), strict=True)]
+            # All ranks sum the messages in rank order, so that x⁰ stays bitwise equal.
             messages.insert(place, tuple(part.to(p.device) for part in inserted))
             q = [self._decode(p, *message) for message in messages]
             with on_device_of(p, start) as flat:
-                anchor = view_like(flat, p)
+                x0 = view_like(flat, p)
                 x = view_like(model, p)
                 if keeps_progress:
-                    own = q[place]
+                    own_q = q[place]
+                    # After a rejoin or a resume, the model may have continued from another message
+                    # than the one that completes the gather.
                     if sent is not inserted:
-                        own = self._decode(p, *(part.to(p.device) for part in sent))
-                    progress = x - self._predict(anchor, own).to(p.dtype).to(anchor.dtype)
-                for indices, values in self._terms_of_mean(q, anchor):
-                    _subtract(anchor, indices, self.lr * values)
+                        own_q = self._decode(p, *(part.to(p.device) for part in sent))
+                    # Round the prediction as the model did, so that rounding is no progress.
+                    progress = x - self._predict(x0, own_q).to(p.dtype).to(x0.dtype)
+                for indices, values in self._terms_of_mean(q, x0):
+                    _subtract(x0, indices, self.lr * values)
                 if keeps_progress:
-                    x.copy_(progress.add_(anchor.to(p.dtype)))
+                    x.copy_(progress.add_(x0.to(p.dtype)))
 
     def _predict(self, start: Tensor, own: _Sparse) -> Tensor:
         """Return the result of the outer step if the mean were this rank's message."""
@@ -263,12 +277,17 @@ class SparseLoCo(Periodic[_SparseState]):
     def _layout(self, x: Tensor) -> tuple[Tiles, int, int]:
         """Return the tiles of a tensor, the entries kept of each, and the bits of an index."""
         side = math.isqrt(self.chunk)
+        # A vector is a single row, which is cut into runs much shorter than a whole tile.
         width = self.chunk // side if x.dim() > 1 else max(side, min(self.chunk, 64))
         tiles = Tiles(x.shape, side, width)
         return tiles, min(self.keep, tiles.size), max(1, (tiles.size - 1).bit_length())
 
     def _encode(self, x: Tensor) -> tuple[list[Tensor], _Sparse]:
-        """Return Q(x) as a message (packed indices, then values or levels and codes), and as is."""
+        """Compress a tensor; return the message, and Q(x) as flat indices and values.
+
+        The message holds the packed indices within the tiles, and then either the values or, with 2
+        bits, the four levels and the packed code of each value.
+        """
         tiles, k, index_bits = self._layout(x)
         largest = [tiles.topk(rows, k) for rows in tiles.split(x)]
         indices, values = map(torch.cat, zip(*largest, strict=True))
@@ -298,6 +317,7 @@ class SparseLoCo(Periodic[_SparseState]):
             return [(i, v / len(q)) for i, v in q]
         norms = torch.stack([torch.linalg.vector_norm(v) for _, v in q])
         clip = (norms.median() / (norms + 1e-8)).clamp(max=1.0)
+        # The number of senders of each entry, in one byte if possible, since it is dense.
         count = like.new_zeros(like.numel(), dtype=torch.uint8 if len(q) < 256 else torch.int32)
         for i, _ in q:
             count.index_add_(0, i, count.new_ones(len(i)))
@@ -311,12 +331,16 @@ def _tensors(r: Replica, *arrays: Buckets) -> list[tuple[Tensor, ...]]:
 
 
 def _quantize(values: Tensor) -> tuple[Tensor, Tensor]:
-    """Return four levels, and the index of each value's level."""
+    """Return four levels, and the index of each value's level.
+
+    The values are put into four bins, 1.5 standard deviations apart, and a level is the mean of its
+    bin. If all values are equal, 0 / 0 counts as no deviation.
+    """
     deviation = values - values.mean()
     sigma = torch.linalg.vector_norm(deviation) / math.sqrt(max(1, len(values) - 1))
     codes = (deviation / (1.5 * sigma)).nan_to_num(0.0).round().add(2).clamp(0, 3).to(torch.uint8)
-    member = codes == torch.arange(4, device=values.device)[:, None]
-    return (member * values).sum(1) / member.sum(1).clamp(min=1), codes
+    in_bin = codes == torch.arange(4, device=values.device)[:, None]
+    return (in_bin * values).sum(1) / in_bin.sum(1).clamp(min=1), codes
 
 
 def _subtract(x: Tensor, indices: Tensor, values: Tensor) -> None:

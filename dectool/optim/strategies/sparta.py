@@ -55,12 +55,14 @@ class SPARTA(Strategy):
         check_real(f"{self.name}: share", self.share, above=0, most=1)
 
     def step(self, r: Replica, s: State) -> State:
-        """Descend, then average the entries drawn."""
+        """Take the optimizer's step, then all-reduce the entries that all ranks draw for it."""
         r.descend()
         chosen = [self._draw_indices(r.k, bucket) for bucket in r.x]
-        means = r.comm.allreduce([flat[at] for flat, at in zip(r.x.flats, chosen, strict=True)])
-        for flat, at, mean in zip(r.x.flats, chosen, means, strict=True):
-            flat[at] = mean
+        means = r.comm.allreduce(
+            [flat[indices] for flat, indices in zip(r.x.flats, chosen, strict=True)]
+        )
+        for flat, indices, mean in zip(r.x.flats, chosen, means, strict=True):
+            flat[indices] = mean
         r.changed()
         return s
 

@@ -107,16 +107,21 @@ class StreamingDiLoCo(OuterSteps[_StreamingState]):
     def step(self, r: Replica, s: _StreamingState) -> _StreamingState:
         """Descend; send a fragment, or take its outer step, if it is time."""
         r.descend()
-        p, place = divmod(r.k % self.every, self._turn)
-        if place + 1 == self._turn - self.delay:
+        # p is the fragment whose turn it is, and G below its part of the global model.
+        p, step_in_turn = divmod(r.k % self.every, self._turn)
+        if step_in_turn + 1 == self._turn - self.delay:
             x, G = (self._fragment(array, p) for array in (r.x, s.common))
             # The model holds G rounded to its dtype, and that rounding is no local progress.
             d = _flat.widen(_flat.round_like(G, x)) - _flat.widen(x)
             s = s.replace(flight=self._start_allreduce(r, d))
-        return self.outer(r, s) if place + 1 == self._turn else s
+        return self.outer(r, s) if step_in_turn + 1 == self._turn else s
 
     def outer(self, r: Replica, s: _StreamingState) -> _StreamingState:
-        """Take the outer step of the fragment whose turn ends."""
+        """Take the outer step of the fragment whose turn ends.
+
+        The mean pseudo-gradient in flight updates the fragment's global model G and momentum m, and
+        the local model x becomes α x + (1 - α) G.
+        """
         if s.flight is None:  # the state was reset, resized or resharded during this turn
             return s
         p = r.k % self.every // self._turn
@@ -124,6 +129,7 @@ class StreamingDiLoCo(OuterSteps[_StreamingState]):
         nesterov(G, s.flight.wait(), m, self.lr, self.momentum)
         x = _flat.widen(x)
         by_pieces(lambda x, G: x.mul_(self.mix).add_((1 - self.mix) * G), x, G)
+        # The fragments may be copies, so write them back.
         for whole, fragment in ((r.x, x), (s.common, G), (s.m, m)):
             for bucket, values in zip(whole, fragment.flats, strict=True):
                 _flat.write(bucket, values, self._edge(bucket, p))
@@ -131,12 +137,13 @@ class StreamingDiLoCo(OuterSteps[_StreamingState]):
         return s.replace(flight=None)
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> _StreamingState:
-        """Send again what was in flight."""
-        last = saved["flight"]
-        if last is not None:
-            last = _flat.as_buckets([_flat.read(bucket) for bucket in last])
+        """Return the saved state, and restart the all-reduce that was in flight; collective."""
+        sent = saved["flight"]
+        if sent is not None:
+            # A fragment is sent as plain flat buffers, without the padding that loading may add.
+            sent = _flat.as_buckets([_flat.read(bucket) for bucket in sent])
         return _StreamingState(
-            **{**saved, "flight": None if last is None else self._start_allreduce(r, last)}
+            **{**saved, "flight": None if sent is None else self._start_allreduce(r, sent)}
         )
 
     def _edge(self, bucket: Bucket, p: int) -> int:

@@ -52,9 +52,10 @@ class WindowAverage(Strategy):
         window.iput(r.x.flats)
         weights = dict(zip(*window.topology.row(r.comm.rank), strict=True))
         if gone := sorted(weights.keys() & r.comm.gone):
-            # The last model of a crashed neighbor would hold the others back forever.
-            own = sum(weights.pop(j, 0.0) for j in (r.comm.rank, *gone))
-            r.x = r.x.of(window._update_into(r.x.flats, own, weights))
+            # The last model of a crashed neighbor would hold the others back forever, so its weight
+            # goes to this rank's own model.
+            self_weight = sum(weights.pop(j, 0.0) for j in (r.comm.rank, *gone))
+            r.x = r.x.of(window._update_into(r.x.flats, self_weight, weights))
         else:
             r.x = r.x.of(window._update_into(r.x.flats))
         return s
