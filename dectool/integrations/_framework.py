@@ -70,10 +70,15 @@ def _list_diverging(model: object) -> list[StrategyStepper]:
 
 @contextmanager
 def averaged(model: object) -> Iterator[None]:
-    """Hold the mean model within the block, which may be nested; collective."""
+    """Replace each rank's model by the mean of all ranks within the block; collective.
+
+    The block may be nested. It does nothing unless ``model`` is dectool's DDP wrapper.
+    """
     with ExitStack() as stack:
+        # A buffer that is created in inference mode could not be updated in training.
         with torch.inference_mode(False):
             for stepper in _list_diverging(model):
+                # Overlap is paused while an enclosing block has already swapped in the mean.
                 if not stepper.lifecycle.overlap.paused:
                     stack.enter_context(stepper.averaged())
         yield
@@ -88,11 +93,14 @@ def keep_average(model: object) -> None:
 def average_copies(model: object, copies: Sequence[torch.nn.Module]) -> None:
     """Replace each rank's moving averages of the weights by their mean; collective.
 
+    ``copies`` are the modules that hold them, and ``model`` is the wrapped model that trains.
+
     They are linear in the weights, so the result is the moving average of the mean model.
     """
     if steppers := _list_diverging(model):
         tensors = [x for copy in copies for x in (*copy.parameters(), *copy.buffers())]
         with torch.inference_mode(False), torch.no_grad():
+            # The all-reduce works on copies on the training device; parts limit their memory.
             for part in in_parts([x for x in tensors if x.is_floating_point()]):
                 means = allreduce_survivors(
                     steppers[0].r.comm,
@@ -103,7 +111,7 @@ def average_copies(model: object, copies: Sequence[torch.nn.Module]) -> None:
 
 
 def consensus_distance(model: object) -> float:
-    """Return the consensus distance of all parameters; collective."""
+    """Return the root mean square distance of the ranks' models from their mean; collective."""
     with torch.inference_mode(False):
         squares = (
             allreduce_survivors(stepper.r.comm, stepper.sum_squared_deviation())
@@ -121,7 +129,11 @@ def can_save_ranks(path: str | Path, optimizers: Sequence[torch.optim.Optimizer]
 def _find_handles(
     model: optim.DistributedDataParallel, optimizers: Sequence[torch.optim.Optimizer]
 ) -> tuple[optim.DistributedOptimizer, dict[str, optim.DistributedOptimizer]]:
-    """Return the first handle, and the others by the keywords under which they are saved."""
+    """Return the ``DistributedOptimizer`` of each of a framework's optimizers; collective.
+
+    ``optim.save`` and ``optim.load`` take one optimizer by position and the others by keyword, so
+    the result is the first one and a dict of the others.
+    """
     first, *others = (
         handle for optimizer in optimizers for handle in model._register_optimizer(optimizer)
     )
@@ -135,7 +147,11 @@ def save_ranks(
     owner: str | None = None,
     **more: Any,
 ) -> None:
-    """Save each rank's state, without the frozen weights that the framework restores."""
+    """Save each rank's state, without the frozen weights that the framework restores.
+
+    ``owner`` identifies the framework's checkpoint that this state belongs to, and ``more`` has
+    other objects to save, such as a scheduler. All ranks must call it.
+    """
     with torch.inference_mode(False):
         first, others = _find_handles(model, optimizers)
         checkpoint._save(path, first, {**others, **more}, base_model=False, owner=owner)

@@ -117,6 +117,7 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
         super().teardown()
 
     def _log(self) -> None:
+        """Log the time, traffic and consensus distance, if a model is being trained; collective."""
         if self._is_training and self.model._steppers:
             metrics = {
                 "time": float(self.comm.now()),
@@ -128,10 +129,15 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
                 logger.log_metrics(metrics, step=trainer.global_step)
 
     def _average_weight_averages(self) -> None:
-        """Average the moving averages that the callbacks and the module keep; collective."""
+        """Average the EMA and SWA copies of the model over the ranks; collective.
+
+        They are found among the attributes of the callbacks and of the Lightning module.
+        """
         callbacks = self.lightning_module.trainer.callbacks
-        held = (x for owner in (*callbacks, self.lightning_module) for x in vars(owner).values())
-        copies = [x for x in held if isinstance(x, torch.optim.swa_utils.AveragedModel)]
+        attributes = (
+            x for owner in (*callbacks, self.lightning_module) for x in vars(owner).values()
+        )
+        copies = [x for x in attributes if isinstance(x, torch.optim.swa_utils.AveragedModel)]
         # StochasticWeightAveraging keeps a plain copy of the model.
         copies += [
             x for callback in callbacks if (x := vars(callback).get("_average_model")) is not None
@@ -159,18 +165,23 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
         self, checkpoint: _Checkpoint, filepath: str | Path, storage_options: object = None
     ) -> None:
         """Save Lightning's file with the mean model, then each rank's state."""
+        # During validation the module already holds the mean; closing self._mean undoes either
+        # swap.
         if not self._validating:
             self._average_weight_averages()
             self._mean.enter_context(_framework.averaged(self.model))
-        super().save_checkpoint(checkpoint, filepath, storage_options)  # it references the weights
+        # The checkpoint references the module's tensors, so it now has the mean too.
+        super().save_checkpoint(checkpoint, filepath, storage_options)
         resumable = self._is_training and "optimizer_states" in checkpoint
         resumable = resumable and _framework.can_save_ranks(filepath, self.optimizers)
+        # A hash of the mean model ties the ranks' files to this checkpoint; see _belongs.
         owner = _identify(checkpoint) if resumable and self.is_global_zero else None
         self._mean.close()
         if resumable:
             _framework.save_ranks(
                 _locate_ranks(filepath), self.model, self.optimizers, self.broadcast(owner)
             )
+        # Validation continues, and needs the mean again.
         if self._validating:
             self._mean.enter_context(_framework.averaged(self.model))
 
@@ -191,7 +202,11 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
             _framework.load_ranks(path, self.model, self.optimizers)
 
     def _belongs(self, path: Path, checkpoint: _Checkpoint) -> bool:
-        """Return whether the ranks' files were saved together with Lightning's."""
+        """Return whether the ranks' files were saved together with Lightning's.
+
+        Lightning's file may have been replaced since, and the ranks' states in ``path`` would then
+        overwrite its weights with stale ones.
+        """
         manifest = optim.checkpoint._read_manifest(path, self.comm)
         # Earlier formats record no owner, only the step.
         if manifest.format >= 3:

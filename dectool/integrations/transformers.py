@@ -101,13 +101,15 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def _wrap_model(
         self, model: Any, training: bool = True, *args: object, **kwargs: object
     ) -> Any:
+        """Wrap the model for training in dectool's ``DistributedDataParallel``."""
         model = super()._wrap_model(model, training, *args, **kwargs)
         if not training or isinstance(model, optim.DistributedDataParallel):
             return model
-        model = self.accelerator.prepare_model(model, evaluation_mode=True)  # all but DDP
-        shared = self.args.ddp_broadcast_buffers
+        # In evaluation mode, Accelerate prepares the model without wrapping it in PyTorch's DDP.
+        model = self.accelerator.prepare_model(model, evaluation_mode=True)
+        broadcast_buffers = self.args.ddp_broadcast_buffers
         return optim.DistributedDataParallel(
-            model, self.strategy, self.comm, broadcast_buffers=shared
+            model, self.strategy, self.comm, broadcast_buffers=broadcast_buffers
         )
 
     def _finalize_training(self, *args: object, **kwargs: object) -> Any:
@@ -140,6 +142,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         )
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        """Restore each rank's state, or Trainer's usual files if the checkpoint lacks it."""
         if checkpoint is None or not optim.has_checkpoint(Path(checkpoint, _RANKS), self.comm):
             super()._load_optimizer_and_scheduler(checkpoint)  # saved by a plain Trainer
             return

@@ -22,9 +22,10 @@ __all__: list[str] = []
 
 
 def install() -> None:
-    """Follow the loops of a script, if it imports one of the frameworks."""
+    """Patch Hugging Face's and Lightning's trainers, on import, to train within :func:`follow`."""
 
     def patch(module: ModuleType, name: str, kind: type[TrainerLoop | LightningLoop]) -> None:
+        """Make ``Trainer``'s method ``name`` run within :func:`follow`, if it exists."""
         if (original := getattr(module.Trainer, name, None)) is None:
             return
 
@@ -44,7 +45,11 @@ def install() -> None:
 def follow(
     kind: type[TrainerLoop | LightningLoop], trainer: object, comm: Communicator | None
 ) -> Iterator[None]:
-    """Follow Hugging Face's ``train`` or Lightning's ``fit`` in the block, which may be nested."""
+    """Hook into a framework's training loop, so that a restarted rank can skip to a peer's step.
+
+    The block encloses Hugging Face's ``train`` or Lightning's ``fit``. It does nothing if the
+    backend has no recovery, if the framework's version is unknown, or within another such block.
+    """
     with ExitStack() as stack:
         if comm and comm._operations.training is not None and kind.can_follow(trainer):
             kind(trainer, comm, stack).attach()

@@ -35,7 +35,11 @@ class _SkippingSampler:
 
 
 def _restart_fetcher(fetcher: Any, count: int) -> None:
-    """Begin a pass of Lightning's fetcher after some batches, without loading them if possible."""
+    """Restart Lightning's data fetcher at batch ``count`` of the epoch.
+
+    Plain map-style loaders skip indices in their samplers, so the skipped batches are never loaded.
+    With any other loader, they are loaded and discarded.
+    """
     combined = fetcher.combined_loader
     data = torch.utils.data
     is_indexed = all(
@@ -48,8 +52,11 @@ def _restart_fetcher(fetcher: Any, count: int) -> None:
         for loader in combined.flattened if is_indexed else ():
             name = "sampler" if loader.batch_sampler is None else "batch_sampler"
             attributes = vars(loader)
+            # In this mode, a loader that is shorter than the epoch starts over.
             cycles = combined._mode == "max_size_cycle" and fetcher.length
             skipping = _SkippingSampler(attributes[name], count % len(loader) if cycles else count)
+            # Afterwards, restore the sampler. An iterator that keeps ours must not skip in later
+            # passes.
             stack.callback(attributes.__setitem__, name, attributes[name])
             stack.callback(setattr, skipping, "count", 0)
             attributes[name] = skipping  # a DataLoader refuses the assignment of an attribute
@@ -77,7 +84,11 @@ class LightningLoop(FrameworkLoop):
 
     @staticmethod
     def can_follow(trainer: Any) -> bool:
-        """Return whether the trainer trains with the expected loops, and is not followed yet."""
+        """Return whether the trainer is fitting, and has the private members that this class uses.
+
+        It is false if the trainer is already hooked: :meth:`attach` puts ``on_advance_end`` into
+        the instance dict of the loop.
+        """
         fit = trainer.fit_loop
         return (
             trainer.training
@@ -93,41 +104,57 @@ class LightningLoop(FrameworkLoop):
         )
 
     def attach(self) -> None:
-        """Wrap the methods of the trainer's loops."""
+        """Hook into the trainer's loops, to record their position and to resume at a peer's."""
         fit = self._trainer.fit_loop
         self._wrap(fit, "run", self._run)
         self._wrap(fit, "on_advance_end", self._report)
         self._wrap(fit.epoch_loop.val_loop, "run", self._report)
         self._wrap(fit.epoch_loop, "on_run_start", self._start_epoch)
+        # The peer's counters, from when a restarted rank gets them until its first epoch starts.
         self._target: State | None = None
 
     def _run(self, method: Method) -> object:
-        """Run the ``fit`` loop, from the start of a peer's epoch if this rank rejoins."""
+        """Run the ``fit`` loop, from the start of a peer's epoch if this rank rejoins.
+
+        ``method`` is the loop's original ``run``. This sets the counters of epochs and steps;
+        :meth:`_start_epoch` later skips the batches within the epoch.
+        """
         fit = self._trainer.fit_loop
         fit.setup_data()
         self._can_skip = self._is_skippable()
         if (target := self._follow()) is not None:
             self._target = target
-            epochs = fit.epoch_loop
+            epoch_loop = fit.epoch_loop
             self._wrap(self._trainer.strategy, "broadcast", self._broadcast)
-            if hasattr(epochs, "_broadcast_sigterm_tensor"):
-                self._wrap(epochs, "_broadcast_sigterm_tensor", self._broadcast)
-            for loop in (fit, epochs, epochs.val_loop):  # forget a checkpoint of the script's
+            if hasattr(epoch_loop, "_broadcast_sigterm_tensor"):
+                self._wrap(epoch_loop, "_broadcast_sigterm_tensor", self._broadcast)
+            # Reset the restart flags, in case the script has loaded a checkpoint of its own.
+            for loop in (fit, epoch_loop, epoch_loop.val_loop):
                 loop.on_iteration_done()
             _set_progress(fit.epoch_progress, target["epoch"], target["epoch"])
             _set_progress(self._optimizer_progress, target["step"], 0)
-            epochs._batches_that_stepped = target["logged"]
+            epoch_loop._batches_that_stepped = target["logged"]
+            # This makes Lightning reload the loaders, if it does so periodically, for the new
+            # epoch.
             fit._last_train_dl_reload_epoch = float("-inf")
         return method()
 
     def _broadcast(self, method: Method, *args: object, **kwargs: object) -> object:
-        """Keep a dry rank's own value; the run's are recorded by a count that the skip shifts."""
+        """Call Lightning's broadcast, or return the local value until this rank has caught up.
+
+        A restarted rank normally replays recorded broadcasts, which are identified by their count.
+        Skipping steps has shifted that count, so it would get the value of another broadcast.
+        """
         if self._recovery.awaits_state:
             return args[0] if args else kwargs.get("obj")
         return method(*args, **kwargs)
 
     def _is_skippable(self) -> bool:
-        """Return whether the counters alone determine the next batch and step."""
+        """Return whether the counters alone determine the next batch and step.
+
+        Only then may a restarted rank jump to a peer's step; otherwise it replays the loop from the
+        start. Manual optimization and stateful loaders have state that the counters do not capture.
+        """
         trainer = self._trainer
         fetcher = self._trainer.fit_loop._data_fetcher
         return (
@@ -146,7 +173,12 @@ class LightningLoop(FrameworkLoop):
         return loop.optim_progress.optimizer.step
 
     def _start_epoch(self, method: Method, fetcher: Any) -> None:
-        """Start an epoch, and move on to the peer's batch if this rank rejoins in it."""
+        """Start an epoch, and move on to the peer's batch if this rank rejoins in it.
+
+        ``_unread`` is the number of batches that Lightning counts as done in this epoch but has not
+        taken from the loader. A rank that rejoins copies the peer's, so both get the same next
+        batch.
+        """
         fit = self._trainer.fit_loop
         batches = self._trainer.fit_loop.epoch_loop.batch_progress
         method(fetcher)
@@ -161,23 +193,34 @@ class LightningLoop(FrameworkLoop):
             fit._last_train_dl_reload_epoch = target["reloaded"]
 
     def _report(self, method: Method) -> object:
-        """Run validation or an epoch's end, after keeping the state of the last step."""
+        """Run validation or the end of an epoch (``method``), after taking a snapshot of the state.
+
+        A rank that resumes from the last step repeats this call, so it needs the state from before
+        it.
+        """
         if self._trainer.sanity_checking:
             return method()
         self._freeze_state()
         result = method()
         if self._has_skipped and self._recovery.awaits_state:
-            self._trainer.should_stop = False  # the metrics are not those of the run's model
+            # This rank lacks the peers' weights so far, so its metrics must not stop the training.
+            self._trainer.should_stop = False
         return result
 
     def _list_optimizers(self) -> list[torch.optim.Optimizer]:
         return [*self._trainer.optimizers]
 
     def _read_counters(self) -> State | None:
+        """Return Lightning's position at the start of this step; ``None`` forbids skipping.
+
+        "batch" counts within the epoch and "batches" over the run. "logged" is the loggers' step,
+        and "reloaded" the epoch in which the loaders were last created.
+        """
         fit = self._trainer.fit_loop
         if not self._can_skip:
             return None
-        # Of a step's batches only the last is repeated, as the gradients of a dry step are unused.
+        # With gradient accumulation, a rank that rejoins repeats only the last batch of the step
+        # (hence the - 1), since it discards the gradients of that step anyway.
         return {
             "epoch": fit.epoch_progress.current.processed,
             "step": self._optimizer_progress.total.completed,
@@ -199,6 +242,7 @@ class LightningLoop(FrameworkLoop):
         return stateful
 
     def _read_state(self) -> State:
+        """Return the state of the callbacks and the data module, and the logged metrics."""
         states = {name: holder.state_dict() for name, holder in self._list_stateful().items()}
         # Callbacks decide by these metrics whether to communicate. The trainer's property of that
         # name would compute them, which is collective.
@@ -206,6 +250,7 @@ class LightningLoop(FrameworkLoop):
         return {"callbacks": {k: pack(v) for k, v in states.items()}, "metrics": {**metrics}}
 
     def _write_state(self, state: State) -> None:
+        """Load a peer's result of :meth:`_read_state` into the callbacks and the data module."""
         for name, holder in self._list_stateful().items():
             if saved := unpack(state["callbacks"].get(name)):
                 holder.load_state_dict(saved)

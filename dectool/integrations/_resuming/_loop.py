@@ -60,6 +60,7 @@ class FrameworkLoop(ABC):
 
     def _wrap(self, owner: object, name: str, wrapper: Method) -> None:
         """Until the loop ends, call ``wrapper(method, ...)`` in place of an object's method."""
+        # Undo it exactly: restore an instance attribute, or uncover the method of the class.
         if name in vars(owner):
             self._stack.callback(setattr, owner, name, vars(owner)[name])
         else:
@@ -67,11 +68,17 @@ class FrameworkLoop(ABC):
         LOOP_METHODS.set(owner, name, functools.partial(wrapper, getattr(owner, name)))
 
     def _follow(self) -> State | None:
-        """Return the counters from which to continue, if any; the model must be wrapped."""
+        """Register this loop for recovery, and return the counters from which it must continue.
+
+        They are a peer's if this rank has restarted, or those of the run's checkpoint. ``None``
+        means that the loop starts as usual. Call it after the model has been wrapped, which sets up
+        recovery.
+        """
         if (recovery := find_recovery(self._comm)) is None:
             return None
         self._recovery = recovery
         self._groups = self._count_groups()
+        # From now on, state_dict() is part of the state that a restarted peer receives.
         recovery.progress.registry.add({"trainer": self})
         self._stack.callback(self._release)
         counters: State | None = recovery.follow_framework(self._describe_step)
@@ -82,11 +89,17 @@ class FrameworkLoop(ABC):
         return sum(len(optimizer.param_groups) for optimizer in self._list_optimizers())
 
     def _describe_step(self) -> State | None:
-        """Return the counters from which a peer can start at this step, or ``None``."""
+        """Return the counters from which a restarted peer can start at this step, or ``None``.
+
+        Recovery calls it within an optimizer step. Without counters, the peer replays the whole
+        loop.
+        """
+        # The loop has ended.
         if self._trainer is None:
             return None
+        # A new step has begun, so the snapshot of the previous one is out of date.
         self._frozen = None
-        # Only a replay reaches the code that has added a group of parameters.
+        # A peer that skipped ahead would miss the code that has added a parameter group.
         return self._read_counters() if self._count_groups() == self._groups else None
 
     def _freeze_state(self) -> None:
@@ -106,13 +119,18 @@ class FrameworkLoop(ABC):
     def load_state_dict(self, state: State) -> None:
         """Load a peer's state, at the end of the same step."""
         state = {**state, "log": json.loads(state["log"])}
+        # Once the loop has ended there is no trainer to update, so state_dict() returns this as it
+        # is.
         self._frozen = state if self._trainer is None else None
         if self._trainer is not None:
             self._write_state(state)
 
 
 def pack(value: Any) -> Any:
-    """Copy containers, with a dict as its items; loading would add a rank's own keys to a dict."""
+    """Copy nested containers, storing each dict as a list of its items.
+
+    Loading a peer's state adds the receiving rank's own keys to a dict. A list is taken as it is.
+    """
     if type(value) is dict:
         return {"items": [(key, pack(item)) for key, item in value.items()]}
     return type(value)(map(pack, value)) if type(value) in (list, tuple) else value

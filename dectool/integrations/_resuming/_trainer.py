@@ -33,7 +33,11 @@ _SUMS = "_globalstep_last_logged", "_initial_global_step", "_total_loss_scalar"
 
 
 def _read_numbers(owner: object) -> State:
-    """Return copies of the attributes that are numbers, or small lists and dicts of them."""
+    """Return copies of the attributes that are numbers, or small lists and dicts of them.
+
+    This finds the running statistics that a subclass of ``Trainer`` keeps, without knowing their
+    names. The inner function raises ``TypeError`` for any other value, which omits the attribute.
+    """
 
     def read(value: object) -> object:
         if type(value) in (int, float):
@@ -52,7 +56,10 @@ def _read_numbers(owner: object) -> State:
 
 
 def _refill(own: object, value: object) -> object:
-    """Return a value in the dicts that ``own`` has, which may be ``defaultdict``."""
+    """Return ``value``, written into the existing dict ``own`` if both are dicts, recursively.
+
+    Reusing the dicts keeps their type: a ``defaultdict`` must not become a plain ``dict``.
+    """
     if not (isinstance(own, dict) and isinstance(value, dict)):
         return value
     items = {key: _refill(own.get(key), item) for key, item in value.items()}
@@ -81,25 +88,36 @@ class TrainerLoop(FrameworkLoop):
 
     @staticmethod
     def can_follow(trainer: Any) -> bool:
-        """Return whether the trainer has the expected methods, and is not followed yet."""
+        """Return whether the trainer has the private methods that this class wraps.
+
+        It is false if the trainer is already hooked: :meth:`attach` puts ``_run_epoch`` into its
+        instance dict.
+        """
         methods = "_init_training_state", "_prepare_for_training", "_maybe_log_save_evaluate"
         if not has_attributes(trainer, "_run_epoch", "_load_rng_state", *methods):
             return False
-        names = {"epochs_trained", "steps_trained_in_current_epoch", "resume_from_checkpoint"}
+        needed_parameters = {
+            "epochs_trained",
+            "steps_trained_in_current_epoch",
+            "resume_from_checkpoint",
+        }
+        # Inspect the base class's definition, since an override may take only **kwargs.
         definitions = (vars(kind).get("_run_epoch") for kind in type(trainer).__mro__[::-1])
         base = next(filter(None, definitions), None)
-        is_known = base is not None and names <= {*inspect.signature(base).parameters}
+        is_known = base is not None and needed_parameters <= {*inspect.signature(base).parameters}
         return is_known and "_run_epoch" not in vars(trainer)
 
     def attach(self) -> None:
-        """Wrap the trainer's methods."""
+        """Hook into the trainer's methods, to record its position and to resume at a peer's."""
         self._wrap(self._trainer, "_init_training_state", self._init_state)
         self._wrap(self._trainer, "_prepare_for_training", self._prepare)
         self._wrap(self._trainer, "_run_epoch", self._run_epoch)
         self._wrap(self._trainer, "_maybe_log_save_evaluate", self._report)
+        # The peer's counters, from when a restarted rank gets them until its first epoch starts.
         self._target: State | None = None
 
     def _init_state(self, method: Method, *args: object, **kwargs: object) -> object:
+        """Return Trainer's first epoch as a mutable object, which :meth:`_prepare` may move."""
         epoch, batches = method(*args, **kwargs)
         self._first = _FirstEpoch(epoch)
         return self._first, batches
@@ -107,42 +125,54 @@ class TrainerLoop(FrameworkLoop):
     def _prepare(self, method: Method, *args: object, **kwargs: object) -> object:
         """Let the trainer wrap its model; a rank that rejoins then takes a peer's counters."""
         result = method(*args, **kwargs)
+        # The baseline from which _find_changes tells what training has changed.
         self._initial = _read_numbers(self._trainer)
         if (target := self._follow()) is not None:
             state = self._trainer.state
             self._target = target
             self._first.epoch = target["epoch"]
             state.global_step = target["step"]
+            # "epochs" is Trainer's fractional progress, and "epoch" the index of the loop.
             state.epoch = target["epochs"]
         return result
 
     def _run_epoch(self, method: Method, **kwargs: Any) -> object:
-        """Run an epoch; a rank that rejoins skips the batches before the peer's step."""
+        """Run an epoch; a rank that rejoins skips the batches before the peer's step.
+
+        ``_target`` has the peer's counters, until they are used here. The "origin" is the global
+        step at which the epoch began; every rank records it for peers that restart later.
+        """
         trainer = self._trainer
         args = self._trainer.args
         kwargs["epochs_trained"] = self._first.epoch
         if (target := self._target) is not None:
             self._target = None
-            done = target["step"] - target["origin"]
-            kwargs["steps_trained_in_current_epoch"] = done * args.gradient_accumulation_steps
+            steps_in_epoch = target["step"] - target["origin"]
+            kwargs["steps_trained_in_current_epoch"] = (
+                steps_in_epoch * args.gradient_accumulation_steps
+            )
             # Trainer skips batches only if it resumes from a checkpoint, and is told to skip.
             kwargs["resume_from_checkpoint"] = args.output_dir
-            ignores = args.ignore_data_skip
+            saved_ignore_data_skip = args.ignore_data_skip
             args.ignore_data_skip = False
 
             def end_skip(load: Method, checkpoint: str) -> None:  # there is no file to load
-                args.ignore_data_skip = ignores
+                args.ignore_data_skip = saved_ignore_data_skip
 
+            # Trainer calls this to load the checkpoint's RNG state, once it has decided to skip.
             self._wrap(trainer, "_load_rng_state", end_skip)
         skips = kwargs["epoch"] == self._first.epoch and not args.ignore_data_skip
         batches = kwargs["steps_trained_in_current_epoch"] if skips else 0
-        done = batches // args.gradient_accumulation_steps
+        steps_in_epoch = batches // args.gradient_accumulation_steps
         self._epoch = kwargs["epoch"]
-        self._origin = trainer.state.global_step - done
+        self._origin = trainer.state.global_step - steps_in_epoch
         return method(**kwargs)
 
     def _report(self, method: Method, *args: object, **kwargs: object) -> object:
-        """Log, evaluate and save as is due, except in the dry step of a rank that has skipped."""
+        """Call Trainer's ``_maybe_log_save_evaluate``, with nothing due while a rank catches up.
+
+        Such a rank has skipped to a peer's step, but has not received the peer's weights yet.
+        """
         control = self._trainer.control
         if self._has_skipped and self._recovery.awaits_state:
             # The model is not the run's, so its metrics might end the training early.
@@ -150,6 +180,8 @@ class TrainerLoop(FrameworkLoop):
             control.should_evaluate = False
             control.should_save = False
         if control.should_log or control.should_evaluate or control.should_save:
+            # A rank that resumes from this step repeats the call, so it needs the state from
+            # before.
             self._freeze_state()
         return method(*args, **kwargs)
 
@@ -157,6 +189,7 @@ class TrainerLoop(FrameworkLoop):
         return [self._trainer.optimizer]
 
     def _read_counters(self) -> State:
+        """Return the global step, the fractional and the whole epoch, and the epoch's start."""
         state = self._trainer.state
         step = state.global_step
         epochs = state.epoch
@@ -178,6 +211,11 @@ class TrainerLoop(FrameworkLoop):
         return {name: value for name, value in now if self._initial.get(name, value) != value}
 
     def _read_state(self) -> State:
+        """Return what a restarted peer needs besides the model and the optimizer.
+
+        That is the log, the best metrics so far, the running loss, the numeric attributes that
+        training has changed, and the state of the callbacks.
+        """
         trainer = self._trainer
         fields = vars(self._trainer.state)
         callbacks = self._list_callbacks().items()
@@ -193,10 +231,12 @@ class TrainerLoop(FrameworkLoop):
         }
 
     def _write_state(self, state: State) -> None:
+        """Load a peer's result of :meth:`_read_state` into the trainer and its callbacks."""
         trainer = self._trainer
         vars(trainer.state).update(state["history"], log_history=state["log"])
-        before = {name: self._initial[name] for name in self._find_changes()}
-        for name, value in (before | unpack(state["numbers"])).items():
+        # The peer sends only what it has changed, so reset what only this rank has changed.
+        initial_values = {name: self._initial[name] for name in self._find_changes()}
+        for name, value in (initial_values | unpack(state["numbers"])).items():
             vars(trainer)[name] = _refill(vars(trainer).get(name), copy.deepcopy(value))
         vars(trainer).update(state["sums"])
         if state["loss"] is not None:
