@@ -35,7 +35,10 @@ class CallOnLoad:
 
 
 def install(preparation: Callable[[], CallOnLoad]) -> None:
-    """Change how this process starts others.
+    """Patch :mod:`multiprocessing`, so that the script's children get dectool's patches too.
+
+    This sets the default start method. A forked child inherits the patches; a new interpreter
+    applies them while it unpickles its preparation data.
 
     Args:
         preparation: Returns the call with which a new interpreter begins.
@@ -46,20 +49,25 @@ def install(preparation: Callable[[], CallOnLoad]) -> None:
     describe = multiprocessing.spawn.get_preparation_data
 
     def get_preparation_data(name: str) -> dict[str, object]:
+        """Return what a new interpreter unpickles first, with the calls that patch it.
+
+        A script that is not safe to import is not imported by the child. Its classes and functions
+        are then pickled by value, as local functions and lambdas are.
+        """
         data = describe(name)
         file = getattr(sys.modules["__main__"], "__file__", None)
-        imports = file is not None and _source.is_safe_to_import(Path(file))
-        if not imports:  # these keys make the child import the main module
+        imports_script = file is not None and _source.is_safe_to_import(Path(file))
+        if not imports_script:  # these keys make the child import the main module
             data = {key: value for key, value in data.items() if not key.startswith("init_main_")}
 
         def goes_by_value(value: type | FunctionType) -> bool:
             is_local = "<" in value.__qualname__ and get_spawning_popen() is not None
-            return is_local or (not imports and value.__module__ == "__main__")
+            return is_local or (not imports_script and value.__module__ == "__main__")
 
         send_definitions_to_children(goes_by_value)
         # The child finds dectool only once it has the path.
-        find = CallOnLoad(multiprocessing.spawn.prepare, {"sys_path": data["sys_path"]})
-        return {**data, "dectool": (find, preparation())}
+        set_path = CallOnLoad(multiprocessing.spawn.prepare, {"sys_path": data["sys_path"]})
+        return {**data, "dectool": (set_path, preparation())}
 
     CHILD_PROCESSES.set(multiprocessing.spawn, "get_preparation_data", get_preparation_data)
     # By default the server would import the script, unpatched.

@@ -93,12 +93,20 @@ class ScriptClock:
         return max(self._shown, self.clock.estimate() + self._extra)
 
     def settle(self) -> None:
-        """Charge the backward passes that an optimizer has yet to let elapse."""
+        """Add the time of the pending backward passes to the simulated clock.
+
+        That time is normally set aside, so that the optimizer can overlap it with communication. It
+        must be charged before the script can observe the clock.
+        """
         with suppress(ArgumentError):  # the model needs the FLOP count, which the optimizer has
             self.stopwatch.settle(self.clock.modeled)
 
     def read(self) -> float:
-        """Return the time since the start [s]."""
+        """Return the simulated time since the start [s], for a script that reads a clock.
+
+        Each reading on the script's thread adds ``_TICK``, so that two readings always differ. The
+        ticks accumulate in ``_extra``, which only the script sees.
+        """
         if _readings.active is not None:
             _readings.active.note_reading()
         if not self.is_programs_thread():
@@ -108,25 +116,35 @@ class ScriptClock:
         self._ticks = self._ticks + 1 if now == self._ticked_at else 1
         self._ticked_at = now
         self._extra += _TICK
-        if self._ticks == _TICKS_PER_LOOP:  # other ranks must see a busy wait
+        # So many readings without other progress are a busy wait. Move their ticks to the
+        # simulator's clock, so that the other ranks see time pass.
+        if self._ticks == _TICKS_PER_LOOP:
             self._extra -= _TICKS_PER_LOOP * _TICK
             self.stopwatch.owed += _TICKS_PER_LOOP * _TICK
         self._shown = self.peek()
         return self._shown
 
     def sleep(self, seconds: float, caller: FrameType | None = None) -> None:
-        """Advance the clock, and let the other ranks run meanwhile."""
+        """Replace ``time.sleep``: advance the simulated clock, and let the other ranks run.
+
+        Other threads and child processes really sleep. ``caller`` is the frame that sleeps, or
+        ``None`` for dectool's own polling.
+        """
         if not self.is_programs_thread() or not 0 <= seconds < 1e10:
             _real["sleep"](seconds)  # which also refuses invalid values
             if threading.current_thread() is threading.main_thread():
+                # A DataLoader worker reports this as part of the time of its batch.
                 self.slept += seconds
             return
         self.settle()
         place = (caller.f_code, caller.f_lasti) if caller else (None, 0)
         if _readings.active is not None:
             _readings.active.note_sleep(*place)
+        # The same line sleeps again with no simulated event in between, so the script may be
+        # polling for a thread or a child process. Those need real time to finish.
         if caller and self._sleep == (*place, self.clock.latest) and _has_helpers():
-            with self.stopwatch.paused():  # it may be polling for their result
+            # That real time is not work of the rank.
+            with self.stopwatch.paused():
                 _real["sleep"](min(seconds, _MAX_REAL_SLEEP))
         self.stopwatch.owed += seconds
         self.clock.catch_up()
@@ -138,6 +156,7 @@ def _has_helpers() -> bool:
     if sum(not type(thread).__module__.startswith("tqdm") for thread in threading.enumerate()) > 1:
         return True
     try:
+        # This neither blocks nor reaps a child; it raises if there is none.
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
         return False
@@ -169,9 +188,12 @@ def wait_until(done: Callable[[], object], timeout: float) -> bool:
         _stop.check()
         if waited >= timeout:
             return False
+        # Each interval is 2% of the wait so far, which bounds both the delay and the number of
+        # polls.
         waited += (seconds := max(2e-5, waited / 50))
         if active is None:
             time.sleep(min(seconds, _LONGEST_POLL))
+            # Count only the time that was really slept.
             waited -= max(0.0, seconds - _LONGEST_POLL)
         else:
             active.sleep(seconds)
@@ -188,6 +210,7 @@ class _ClockFunction:
         self._virtual = virtual
 
     def __call__(self, *args: object) -> object:
+        """Call the simulated function, or the real one if the caller needs real timeouts."""
         if active is None:
             return self._real(*args)
         try:
@@ -203,7 +226,11 @@ class _ClockFunction:
 
 
 def _create_reader(name: str) -> Callable[..., object]:
-    """Return the simulated form of a function of ``time`` that reads a clock."""
+    """Return the simulated form of a function of ``time`` that reads a clock.
+
+    It returns the clock's real value at the start of the simulation, plus the simulated time.
+    ``_zeros`` has these values; for ``clock_gettime`` the key includes the clock's id.
+    """
     base = name.removesuffix("_ns")
 
     def read(clock: ScriptClock, caller: FrameType, *args: object) -> object:
@@ -216,7 +243,11 @@ def _create_reader(name: str) -> Callable[..., object]:
 
 
 def _create_converter(name: str, position: int) -> Callable[..., object]:
-    """Return the simulated form of a function of :data:`_CALENDAR`."""
+    """Return the simulated form of a function of ``time``, such as ``localtime`` or ``strftime``.
+
+    Their argument at ``position`` defaults to the current time, which must be the simulated one. A
+    call with an explicit time, or with too few arguments, goes to the real function.
+    """
 
     def convert(clock: ScriptClock, caller: FrameType, *args: object) -> object:
         if len(args) < position or args[position:] not in ((), (None,)):
@@ -233,7 +264,11 @@ def _timestamp() -> float:
 
 
 def _patch_datetime() -> None:
-    """Change the classes themselves: a subclass would break pickle and C extensions."""
+    """Make ``datetime.now``, ``utcnow`` and ``today`` show the simulated time.
+
+    The built-in classes themselves are changed, since a subclass would break pickle and C
+    extensions.
+    """
 
     def now(cls: type[datetime.datetime], tz: datetime.tzinfo | None = None) -> datetime.datetime:
         return cls.fromtimestamp(_timestamp(), tz)
@@ -278,6 +313,7 @@ def install(zeros: Mapping[str, float]) -> None:
         id(_real[name]): _ClockFunction(_real[name], replacement)
         for name, replacement in virtual.items()
     }
+    # Search all modules, to also replace the names bound by `from time import ...`.
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] not in _REAL_TIME and type(module) is type(time):
             names = vars(module)
@@ -297,7 +333,11 @@ def start(clock: RemoteClock, *, measured: bool) -> None:
 
 
 def start_in_child(now: float) -> None:
-    """Continue from a rank's time [s] as a fork of it would, in a new interpreter."""
+    """Start the clock of a child that is a new interpreter at the rank's time ``now`` [s].
+
+    As in a forked child, it then runs at the speed of real time. The child has no connection to the
+    simulator, so a stub stands in for the rank's clock.
+    """
     fixed = SimpleNamespace(stopwatch=Stopwatch(), estimate=lambda: now)
     start(cast("RemoteClock", fixed), measured=False)
     assert active is not None
@@ -308,6 +348,7 @@ def stop() -> None:
     """Charge the remaining work; exit handlers and the report then run in real time."""
     if active is not None:
         active.settle()
+        # Called for its side effect: it adds the work that is still owed to the clock.
         active.clock.now()
         active.stopwatch.measured = False
         active.detach()

@@ -38,6 +38,12 @@ class CurveRecorder:
     """
 
     def __init__(self, rank: _state.RankContext) -> None:
+        """Start recording; from now on, each strategy adds its timing to ``_timings``.
+
+        ``_marks`` gets the cumulative time, bytes and exposed communication, once before the first
+        step and then after each. ``_stepped`` has the ids of the optimizers that have stepped in
+        this iteration.
+        """
         self._rank = rank
         self._costs = costs_of(rank.comm)
         self._costs.timings = []
@@ -58,16 +64,21 @@ class CurveRecorder:
         return self._first + len(self._losses)
 
     def record_losses(self, losses: list[torch.Tensor]) -> None:
-        """Add the losses from which a backward pass starts."""
+        """Add the losses from which a backward pass starts to the loss of the current step."""
+        # Only now is the strategy certain to have finished the previous step.
         self._complete_mark()
         if not self._marks:
+            # The costs before the first step.
             self._marks.append(self._spent())
         with _clock.pause_timing():
             for loss in losses:
                 self._loss = loss if self._loss is None else self._loss + loss
 
     def restart(self, position: int) -> None:
-        """Begin the log anew after a dry step, also its output."""
+        """Discard the log and the output so far, and continue at the run's step ``position``.
+
+        It is called after a dry step, which a resumed rank runs without effect to catch up.
+        """
         # The position is behind if other optimizers have stepped before the model was wrapped.
         self._first = max(self._first + len(self._losses), position)
         self._marks = []
@@ -76,7 +87,11 @@ class CurveRecorder:
         self._offsets = [0 if self._file is None else _measure_output(self._file)]
 
     def end_step(self, optimizer: torch.optim.Optimizer | None) -> None:
-        """End a step; without an optimizer, one that a ``GradScaler`` may have skipped."""
+        """Log the loss and the cumulative costs of the step that has just ended.
+
+        ``optimizer`` is ``None`` for ``GradScaler.update``, which ends a step only if the optimizer
+        was skipped and so has left a loss pending. Optimizers that step in turn share one entry.
+        """
         if not self._marks or (optimizer is None and self._loss is None):
             return
         with _clock.pause_timing():
@@ -95,6 +110,7 @@ class CurveRecorder:
                 self._note_output()
             self._stepped |= set() if optimizer is None else {id(optimizer)}
             self._losses.append(loss)
+            # Reading a loss waits for the GPU, so they are converted in batches.
             if len(self._losses) % _losses.PENDING == 0:
                 self._losses[-_losses.PENDING :] = map(_to_float, self._losses[-_losses.PENDING :])
         self._marks.append(self._spent())
@@ -104,10 +120,14 @@ class CurveRecorder:
         return spent._replace(exposed=spent.exposed + sum(self._rank.waited.values()))
 
     def _complete_mark(self) -> None:
-        """Extend the last step by what the strategy has done after the optimizer's step."""
+        """Add to the last step's costs what the strategy has done after ``optimizer.step``.
+
+        The costs are cumulative, so the latest value of each is the maximum over this log and the
+        strategies' own records.
+        """
         if len(self._marks) > 1:
-            ends = [timing.marks[-1] for timing in self._timings if timing.steps]
-            columns = zip(self._marks[-1], *ends, strict=True)
+            strategy_marks = [timing.marks[-1] for timing in self._timings if timing.steps]
+            columns = zip(self._marks[-1], *strategy_marks, strict=True)
             self._marks[-1] = Spent(*(functools.reduce(maximum, column) for column in columns))
 
     def _note_output(self) -> None:
@@ -145,6 +165,8 @@ class CurveRecorder:
         losses = {k: float(loss) for k, loss in numbered if loss is not None}
         marks = np.array(self._marks, np.float64)
         timeline = self._rank.comm._clock.timeline
+        # The tape records how the marks were computed, so they can be recomputed for another
+        # network.
         tape = None
         if timeline is not None and timeline.keeps_tape:
             tape = timeline.export(number for mark in self._marks for number in mark)
@@ -179,7 +201,10 @@ active: CurveRecorder | None = None
 
 
 def install(*, shifts_seeds: bool) -> None:
-    """Report passes and steps to the recorder; shift the seeds that the script sets by a run's."""
+    """Report losses and steps to the recorder, and optionally patch the functions that set seeds.
+
+    With ``shifts_seeds``, the repetitions of a study differ even if the script hard-codes its seed.
+    """
     _losses.install()
     seeders = (torch, "manual_seed"), (torch.random, "manual_seed"), (np.random, "seed")
     for module, name in (*seeders, (random, "seed")) if shifts_seeds else ():
@@ -191,6 +216,10 @@ def _shift_seeds(set_seed: Callable[..., object]) -> Callable[..., object]:
 
     @functools.wraps(set_seed)
     def call(*args: object, **named: object) -> object:
+        """Set the seed plus this run's offset, modulo NumPy's limit of 2**32.
+
+        Only integers are shifted, and not the ``version`` argument of ``random.seed``.
+        """
         rank = _state.rank  # also in a loader's worker, which seeds itself
         isolation = None if active is None or rank is None else rank.options.isolation
         if isolation is None or not (shift := _SEED_STRIDE * isolation.seed):

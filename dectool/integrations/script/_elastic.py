@@ -23,14 +23,21 @@ from dectool.optim._params._collectives import run_among_survivors
 
 
 def conclude(rank: RankContext, observed: Observed) -> Observed:
-    """Add what needs the other ranks, or note that this one has left before them."""
+    """Complete a rank's result after its script has ended on the elastic backend.
+
+    It waits until the other members have finished, and then adds the consensus distance and all
+    ranks' model digests. If they go on training instead, the result is marked ``has_left``.
+    """
     worker = rank.elastic_worker
+    # A warning about a dropped step applies only if all ranks have it, so hold these back until
+    # _with_all_checks has compared them.
     dropped = observed.steps.dropped
     observed = observed._replace(steps=observed.steps._replace(dropped={}))
     if not (rank.optimizers and worker.mailbox.me.has_joined):
         return observed
     if not worker.await_members():
         return observed._replace(has_left=True)
+    # Scripts save their results on rank 0, so a run that has lost it may have saved nothing.
     if worker.departure.is_complete and 0 in rank.comm.gone:
         worker.lacks_output = True
         observed = observed._replace(lacks_rank_0=True)
@@ -39,22 +46,31 @@ def conclude(rank: RankContext, observed: Observed) -> Observed:
     with suppress(DectoolError), worker.departure.report_together():
         observed = observed._replace(report=_training.with_consensus(observed.report, rank))
         return _with_all_checks(rank, observed, dropped)
+    # Reached only if the collectives above have failed.
     return observed._replace(models={rank.comm.rank: _replicas.collect(rank)})
 
 
 def _with_all_checks(rank: RankContext, observed: Observed, dropped: dict[str, str]) -> Observed:
-    """Add all surviving ranks' digests, and the steps that all have dropped; collective."""
+    """Return ``observed`` with the model digests of all surviving ranks; collective.
+
+    ``dropped`` has this rank's warnings about backward passes without an optimizer step. Only those
+    that every rank has are kept, since a single worker may skip a step.
+    """
     rows = _allgather(rank, [int(rank.comm.rank), _replicas.collect(rank), [*dropped]])
-    models = {number: [*map(ModelDigests.from_json, own)] for number, own, _ in rows}
+    models = {member: [*map(ModelDigests.from_json, digests)] for member, digests, _ in rows}
     common = {key: text for key, text in dropped.items() if all(key in keys for *_, keys in rows)}
     return observed._replace(models=models, steps=observed.steps._replace(dropped=common))
 
 
 def _allgather(rank: RankContext, value: object) -> list[Any]:
-    """Return each surviving rank's value through JSON; a site sees only its own ranks' results."""
+    """Return each surviving rank's value, which must be JSON-serializable; collective.
+
+    A launcher sees only the results of the ranks that it has started, so they exchange them first.
+    """
     text = json.dumps(value).encode()
 
     def gather(group: Communicator) -> Any:
+        # allgather needs equal sizes; JSON ignores the spaces that pad the text.
         size = int(group.allreduce(float(len(text)), "max"))
         return group.allgather(np.frombuffer(text.ljust(size), np.uint8).copy())
 
@@ -66,6 +82,7 @@ def _save_without_rank_0(rank: RankContext) -> None:
     comm = rank.comm
     if comm.rejoining or not comm.rank:
         return
+    # All lower ranks are lost, and this one holds the whole model rather than an FSDP shard.
     if set(range(comm.rank)) <= set(comm.gone) and rank.workers is None:
         from dectool.optim._engine import _snapshot
 

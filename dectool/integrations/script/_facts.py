@@ -81,7 +81,11 @@ active: FactRecorder | None = None
 
 
 def start(curve: CurveRecorder) -> None:
-    """Note the facts of this process, which must end after the script."""
+    """Record the script's ``argparse`` options, trained parameters and logged scalars, for a study.
+
+    ``curve`` supplies the step numbers. The patches are never undone, so this process must end
+    after the script.
+    """
     global active
     recorder = FactRecorder(curve)
     active = recorder

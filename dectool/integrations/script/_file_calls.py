@@ -32,16 +32,25 @@ def _create_files(
 
 
 def divert_all(options: _state.Options) -> None:
-    """Send all changes of a process of a check to the run's overlay, until the process ends."""
+    """Redirect this process's file changes to a private overlay, until the process ends.
+
+    A run of ``dectool run --check`` must leave the user's files unchanged. Only changes within the
+    check's own directory are real.
+    """
     assert options.isolation is not None
     assert options.trial is not None
+    # Files are diverted while a rank is rejoining, so claim that it always is.
     files = _create_files(lambda: True, options.isolation.directory, options.trial.directory)
     _file_routes.route_until_exit(files)
 
 
 @contextmanager
 def protect_files(rank: _state.RankContext) -> Iterator[None]:
-    """Run a script within the block, whose dry steps then leave no trace in files."""
+    """Keep a script in the block from changing files while its rank replays steps to catch up.
+
+    Such dry steps would overwrite checkpoints and logs with meaningless values. In a run of
+    ``--check``, all changes are diverted. A rank that can never be dry is left unpatched.
+    """
     if rank.options.trial is not None:
         divert_all(rank.options)
         yield

@@ -155,7 +155,11 @@ def findings(ranks: Sequence[Observed | None], *, in_study: bool = False) -> Ite
 
 
 def _find_shifted_rounds(ranks: Sequence[Observed]) -> Iterator[str]:
-    """Yield warnings if the strategy's steps are not the script's."""
+    """Yield warnings if the strategy has counted other steps than the script, so its rounds shift.
+
+    The ranks run the same script, so those of one rank suffice. A backward pass without an
+    optimizer step is reported only if all ranks had it, since one worker may skip a step.
+    """
     texts = next(([*observed.steps.shifts] for observed in ranks if observed.steps.shifts), [])
     if ranks:
         dropped = ranks[0].steps.dropped.items()
@@ -169,7 +173,11 @@ _Peers = dict[int, ModelDigests]
 
 
 def _group_peers(models: Mapping[int, Sequence[ModelDigests]]) -> list[_Peers]:
-    """Return the replicas of each model; peers wrap their models in the same order."""
+    """Group the ranks' digests by model, so that each group has the replicas to compare.
+
+    Peers are the ranks that hold the same tensors. They wrap their models in the same order, so the
+    k-th model with the same peers is the same model on each of them.
+    """
     groups = defaultdict[tuple[tuple[int, ...], int], _Peers](dict)
     for rank in sorted(models):
         counts = Counter[tuple[int, ...]]()
@@ -181,10 +189,10 @@ def _group_peers(models: Mapping[int, Sequence[ModelDigests]]) -> list[_Peers]:
 
 def _find_differences(digests: Mapping[int, dict[str, Digest]]) -> Iterator[tuple[str, int, int]]:
     """Yield the name of each tensor that differs, with two ranks between which it does."""
-    holders: dict[str, int] = {}
-    for rank, own in digests.items():
-        for name, digest in own.items():
-            first = holders.setdefault(name, rank)
+    first_holders: dict[str, int] = {}
+    for rank, tensors in digests.items():
+        for name, digest in tensors.items():
+            first = first_holders.setdefault(name, rank)
             if digests[first][name].value != digest.value:
                 yield name, first, rank
 
@@ -202,7 +210,11 @@ def _find_different_starts(groups: Sequence[_Peers]) -> Iterator[str]:
 
 
 def _find_repeated_shards(models: Mapping[int, Sequence[ModelDigests]]) -> Iterator[str]:
-    """Yield a warning for each tensor of which two shards start with the same random values."""
+    """Yield a warning for each tensor of which two shards start with the same random values.
+
+    That happens if ranks with the same seed initialize their local shards. ``position`` tells which
+    shard a rank holds, and is ``None`` unless its values look random; replicas share a position.
+    """
     seen: dict[tuple[int, str, str], tuple[int, str]] = {}
     for rank in sorted(models):
         for index, model in enumerate(models[rank]):
@@ -218,7 +230,12 @@ def _find_repeated_shards(models: Mapping[int, Sequence[ModelDigests]]) -> Itera
 
 
 def _find_different_ends(groups: Sequence[_Peers], in_study: bool) -> Iterator[str]:
-    """Yield a warning if the replicas differ at the end."""
+    """Yield at most one warning if the replicas of a model differ at the end of the run.
+
+    Trained tensors may differ by the strategy's design, in which case ``fix`` says how to get the
+    mean; a study keeps no final model, and is not warned of that. Any other difference is
+    unexplained, unless it was already reported for the start.
+    """
     explained = []
     unexplained = []
     for peers in groups:
@@ -266,11 +283,14 @@ def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
     """Yield a warning if the script's own collectives make the ranks wait in most steps."""
     first = ranks[0].report
     steps = first.steps or 0
+    # If the strategy itself synchronizes the ranks in every step, these calls add no new wait.
     if ranks[0].waits or steps < 2:
         return
     costs = []
     for site in first.call_sites:
         if 2 * site.steps > steps and site.steps > 2 and site.operation not in ("send", "recv"):
+            # The mean wait over the ranks; the first two fields of a site are its operation and
+            # line.
             seconds = mean(
                 sum(other.seconds for other in observed.report.call_sites if other[:2] == site[:2])
                 for observed in ranks
@@ -293,10 +313,15 @@ def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
 
 
 def _find_saved_replicas(ranks: Sequence[Observed | None]) -> Iterator[str]:
-    """Yield a warning if a rank saved its own model while those of its peers differed."""
+    """Yield a warning if a rank saved its own model while those of its peers differed.
+
+    Peers are the ranks that hold the same shard, or all ranks without FSDP. The checksum at the
+    save is compared with theirs after the same step, latest save first; a missing one counts as
+    equal.
+    """
     saves = {
-        k: observed.replicas.saves
-        for k, observed in enumerate(ranks)
+        number: observed.replicas.saves
+        for number, observed in enumerate(ranks)
         if observed and observed.replicas.saves
     }
     for rank, own_saves in saves.items():
@@ -304,8 +329,8 @@ def _find_saved_replicas(ranks: Sequence[Observed | None]) -> Iterator[str]:
             shard = cast(Observed, ranks[rank]).shard
             peers = (
                 observed
-                for k, observed in enumerate(ranks)
-                if observed and k != rank and observed.shard == shard
+                for number, observed in enumerate(ranks)
+                if observed and number != rank and observed.shard == shard
             )
             others = [peer.replicas for peer in peers]
             if all(step in replica.saves for replica in others):  # a checkpoint of every rank

@@ -56,6 +56,7 @@ class _Flow:
     """The expressions of a file that depend on a value."""
 
     def __init__(self, tree: ast.Module, is_main: bool) -> None:
+        """Index the syntax tree; ``is_main`` says that no other file imports its globals."""
         self._tree = tree
         self._is_main = is_main
         nodes = list(ast.walk(tree))
@@ -63,10 +64,17 @@ class _Flow:
         self._bound = {name for node in nodes for name in _list_bound(node)}
         declarations = (node for node in nodes if isinstance(node, (ast.Global, ast.Nonlocal)))
         self._shared = {name for node in declarations for name in node.names}
+        # The nodes that depend on the value, and the calls that print it (an ordered set).
         self._reached: set[ast.AST] = set()
         self._printing: dict[ast.Call, None] = {}
 
     def follow(self, end: tuple[int, int]) -> list[str]:
+        """Return a regular expression for each call that prints the value of an expression.
+
+        The expression is the call or attribute that ends at ``end``, a line and a column. Its value
+        is traced through the file, and ``_EscapeError`` is raised if it may be used for anything
+        else.
+        """
         reads = [
             node
             for node in self._parents
@@ -83,7 +91,10 @@ class _Flow:
         return [_to_pattern(self._split_call(call)) for call in self._printing]
 
     def _find_next(self, node: ast.AST) -> Sequence[ast.AST]:
-        """Return the expressions that take their value from one."""
+        """Return the nodes to which the value of ``node`` flows next; none if it ends there.
+
+        Only the listed uses are known to be harmless. Any other raises ``_EscapeError``.
+        """
         parent = self._parents[node]
         match parent:
             case ast.Expr():
@@ -92,6 +103,7 @@ class _Flow:
                 return [parent]
             case ast.Attribute(attr=member) if member in _MEMBERS:
                 return [parent]
+            # The excluded keywords change how a call prints or compares; None is **kwargs.
             case ast.keyword() if parent.arg not in (None, "end", "sep", "file", "key"):
                 return [parent]
             case ast.Call():
@@ -107,9 +119,15 @@ class _Flow:
         raise _EscapeError
 
     def _enter_call(self, call: ast.Call, node: ast.AST) -> Sequence[ast.AST]:
+        """Return where a value flows from ``node``, which is an argument or the callee of ``call``.
+
+        A pure function passes it on to its result. The flow ends at a progress bar, at TensorBoard,
+        and at a call that prints, which is recorded. Any other call raises ``_EscapeError``.
+        """
         name = ast.unparse(call.func)
         if node is call.func:
             return [call]  # one of _MEMBERS, as a number cannot be called
+        # The file defines this name itself, so it may not be the built-in.
         if name in self._bound:
             raise _EscapeError
         if name in _PURE or _CALENDAR.fullmatch(name) or _find_template(call) is not None:
@@ -126,6 +144,11 @@ class _Flow:
         return []
 
     def _enter_tuple(self, values: ast.Tuple, node: ast.AST) -> Sequence[ast.AST]:
+        """Return where a value flows from ``node``, which is an element of the tuple ``values``.
+
+        Only ``"..." % (a, b)`` and ``x, y = a, b`` are understood; other uses raise
+        ``_EscapeError``.
+        """
         match self._parents[values]:
             case ast.BinOp(op=ast.Mod()):
                 return [values]
@@ -139,11 +162,17 @@ class _Flow:
         scope: ast.AST = self._tree if name.id in self._shared else name
         while not isinstance(scope, (ast.Module, ast.ClassDef, *_FUNCTIONS)):
             scope = self._parents[scope]
+        # Class attributes and the globals of an imported module can be read from other files.
         if isinstance(scope, ast.ClassDef) or (scope is self._tree and not self._is_main):
             raise _EscapeError
         return scope
 
     def _find_uses(self, target: ast.AST) -> list[ast.AST]:
+        """Return all reads of the variables that an assignment's target binds.
+
+        It raises ``_EscapeError`` if they cannot all be found: for an attribute or a subscript, and
+        in a scope that calls ``eval``, ``locals`` or the like.
+        """
         if isinstance(target, ast.Tuple):  # as of divmod
             return [use for item in target.elts for use in self._find_uses(item)]
         if not isinstance(target, ast.Name):
@@ -157,7 +186,11 @@ class _Flow:
         return [name for name in names if isinstance(name.ctx, ast.Load)]
 
     def _is_number(self, target: ast.Name) -> bool:
-        """Return whether a variable starts as a constant; ``+=`` changes a tensor in place."""
+        """Return whether a variable is bound only by constants and augmented assignments.
+
+        Otherwise it may be a tensor, which ``+=`` changes in place, so that the value would also
+        reach its aliases.
+        """
         for node in ast.walk(self._find_scope(target)):
             if target.id in _list_bound(node):
                 match self._parents[node]:
@@ -167,7 +200,10 @@ class _Flow:
         return True
 
     def _split_call(self, call: ast.Call) -> Iterator[Piece]:
-        """Yield the pieces of what a call prints."""
+        """Yield what a call prints: literal strings, and for each field whether it has the value.
+
+        If the layout is unknown, the whole output is one field that counts as having it.
+        """
         has_layout = any(keyword.arg == "sep" for keyword in call.keywords)
         if has_layout or any(keyword in self._reached for keyword in call.keywords):
             yield True
@@ -179,6 +215,7 @@ class _Flow:
                 yield from self._split(argument)
 
     def _split(self, node: ast.AST) -> Iterator[Piece]:
+        """Yield an expression's literal text, and for each field whether it has the value."""
         match node:
             case ast.Constant(value=str() as text):
                 yield text
@@ -194,7 +231,9 @@ class _Flow:
                 yield node in self._reached
 
     def _split_percent(self, template: ast.AST, values: Sequence[ast.AST]) -> Iterator[Piece]:
+        """Split ``template % values`` like :meth:`_split`; as one field if they do not match."""
         text = template.value if isinstance(template, ast.Constant) else None
+        # A NUL stands in for an escaped percent sign, so that it is not taken for a field.
         literals = _PERCENT.split(text.replace("%%", "\0")) if isinstance(text, str) else []
         if len(literals) != len(values) + 1:
             yield any(node in self._reached for node in (template, *values))
@@ -205,6 +244,7 @@ class _Flow:
                 yield value in self._reached
 
     def _split_format(self, template: str, call: ast.Call) -> Iterator[Piece]:
+        """Split ``template.format(...)`` like :meth:`_split`; only plain ``{}`` are paired."""
         parts = list(string.Formatter().parse(template))
         fields = [field for _, field, _, _ in parts if field is not None]
         if any(fields) or call.keywords or len(fields) != len(call.args):
@@ -226,6 +266,7 @@ def _list_bound(node: ast.AST) -> list[str]:
             return [node.arg]
         case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
             return [node.name]
+        # An imported timedelta is the standard one, which _CALENDAR must still recognize.
         case ast.alias() if (name := node.asname or node.name) != "timedelta":
             return [name]
     return []
@@ -240,15 +281,19 @@ def _find_template(call: ast.Call) -> str | None:
 
 
 def _to_pattern(pieces: Iterator[Piece]) -> str:
-    """Return a regular expression with a group for each field that depends on the value."""
+    """Return a regular expression with a group for each field that depends on the value.
+
+    A piece is a literal string, or a bool for a formatted field: whether it depends on the traced
+    value. Adjacent fields are merged into one, which depends on the value if either does.
+    """
     merged: list[Piece] = []
     for piece in pieces:
         if isinstance(piece, str):
             merged += [piece.replace("\r", "\n")] if piece else []
             continue
         # Fields with only spaces between them cannot be told apart.
-        is_next = len(merged) > 1 and str(merged[-1]).strip(" ") == ""
-        if is_next and isinstance(merged[-2], bool):
+        follows_spaces = len(merged) > 1 and str(merged[-1]).strip(" ") == ""
+        if follows_spaces and isinstance(merged[-2], bool):
             merged.pop()
         if merged and isinstance(merged[-1], bool):
             merged[-1] = merged[-1] or piece

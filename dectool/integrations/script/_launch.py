@@ -126,7 +126,10 @@ def launch(
     *,
     last: bool = False,
 ) -> ScriptReport:
-    """Run a script, with the arguments of :func:`_launch_here`.
+    """Run a script as :func:`_launch_here` does, in a new process if it is simulated.
+
+    That keeps the patches out of the caller's process. ``last`` says that the caller's process ends
+    after this run, so it can be patched itself.
 
     A simulation patches the process that forks its ranks. That is a new one, unless this is the
     ``last`` thing that the caller's does.
@@ -203,12 +206,14 @@ def _launch_here(
     program: Callable[..., object] = run_rank
     if simulated:
         if nodes.count == 1 and not getattr(network, "node_sizes", None):
+            # Without a placement, all simulated ranks share one node.
             settings["ranks_per_node"] = size
         elif nodes.count == size and ranks_per_node is None and options.compat is None:
             # A network with a link for each rank says nothing about the launcher, and many
             # scripts work only under one: they spawn their workers, or take LOCAL_RANK for RANK.
             options = options._replace(nodes=Nodes.requested(size))
         options = options._replace(zeros=read_zeros())
+        # Forked ranks inherit the patches and imports; new interpreters must prepare themselves.
         if start_method() == "fork":
             prepare_simulated(options, file)
         else:
@@ -216,6 +221,7 @@ def _launch_here(
     elif backend == "mpi" or isinstance(backend, Elastic):
         from dectool.backends.devices._choice import SHOW_ALL
 
+        # A script picks its GPU by LOCAL_RANK, so each rank must see all of them.
         settings["env"] = {**SHOW_ALL, **(settings.get("env") or {})}
         if backend != "mpi" and _source.imports(tree, "torch"):
             # Elastic workers are forked with the libraries that this process has.
@@ -226,6 +232,7 @@ def _launch_here(
         backend = "sim-processes" if simulated else backend
         result = run(program, size, backend=backend, args=arguments, **settings)
     ranks = result.values
+    # Ignore the ranks that have left an elastic run early, unless all have.
     if any(observed and not observed.has_left for observed in ranks):
         ranks = [None if observed and observed.has_left else observed for observed in ranks]
     report = ScriptReport(
@@ -263,7 +270,11 @@ def count_ranks(n: int | None, settings: dict[str, Any]) -> int:
 
 
 def _can_keep_ddp(strategy: object, tree: ast.Module) -> bool:
-    """Return whether "ddp" is asked of a script that needs nothing of dectool's wrapper."""
+    """Return whether the strategy is "ddp", and PyTorch's own DDP can run it.
+
+    A script that imports dectool may need the methods of dectool's wrapper. It gets that wrapper,
+    with a warning.
+    """
     if not isinstance(strategy, str):
         return False
     from dectool.optim._parsing import is_plain_ddp

@@ -54,7 +54,10 @@ def _is_schedule(option: str) -> bool:
 def find_length(
     template: Sequence[str], args: Sequence[str], parsed: Sequence[Sequence[Any]], steps: int
 ) -> dict[str, Any] | None:
-    """Return the "option" that has set the length of a run and its "value", if one is certain.
+    """Find the command-line option that sets how long a script trains, such as ``--epochs``.
+
+    The result has its "option" and "value", or is ``None`` if no option is certain. An option with
+    the placeholder ``{steps}`` comes first, then those whose name and value fit the steps taken.
 
     The entry "schedules" lists the other options that have this value and name the length of a
     schedule; it is absent if there are none.
@@ -84,19 +87,21 @@ def find_length(
         values[option] = _simplify(value)
         names[option] = spellings
     variables = {given.option: placeholders(given.text) for given in _list_given(template)}
-    options = [option for option in variables if variables[option] == ["steps"]]
-    options.sort(key=_is_schedule)
+    candidates = [option for option in variables if variables[option] == ["steps"]]
+    # {steps} may also set the length of a learning rate schedule, which is not that of the run.
+    candidates.sort(key=_is_schedule)
     # A limit on the steps overrides the epochs.
     for kind in (_STEPS, _EPOCHS):
-        options += [
+        candidates += [
             option
             for option, value in values.items()
             if any(_is_named(kind, name) for name in names[option])
             and _is_consistent(value or 0, steps, counts_epochs=kind is _EPOCHS)
         ]
-    if not options or variables.get(options[0]) not in (None, [], ["steps"]):  # it is swept
+    # An option with any other placeholder is swept by the study, so it has no single value.
+    if not candidates or variables.get(candidates[0]) not in (None, [], ["steps"]):
         return None
-    if not (value := values.get(option := options[0])):
+    if not (value := values.get(option := candidates[0])):
         return None
     schedules = [
         other
@@ -112,11 +117,12 @@ def _is_named(kind: re.Pattern[str], option: str) -> bool:
 
 
 def _is_consistent(value: float, steps: int, *, counts_epochs: bool) -> bool:
-    """Return whether a run of some steps can be the result of a length."""
+    """Return whether an option's ``value``, in steps or epochs, fits a run of ``steps`` steps."""
     if value <= 0:
         return False
     if not counts_epochs:
         return abs(steps - value) <= 1  # some loops count inclusively
+    # Every epoch has at least one step, and whole epochs have equally many.
     return steps >= value and (value != int(value) or steps % value == 0)
 
 
@@ -143,6 +149,7 @@ def lengthen(args: Sequence[str], length: Mapping[str, Any]) -> list[str]:
         if option in options or (is_same and _is_schedule(option)):
             changed[position] = args[position].removesuffix(text) + value
             missing.pop(option, None)
+    # Add the options that were left at their defaults, before a "--" that ends the options.
     end = changed.index("--") if "--" in changed else len(changed)
     for option in reversed(missing):
         changed[end:end] = [option, value] if option.startswith("-") else [f"{option}={value}"]

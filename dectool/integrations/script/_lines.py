@@ -57,7 +57,11 @@ def is_scripts(frame: FrameType) -> bool:
 def serve_by_caller(
     patch: Patch, module: ModuleType, choices: Mapping[str, Callable[[FrameType, Any], object]]
 ) -> None:
-    """Make attributes of a module ``choices[name](frame, value)`` for the frame that reads them."""
+    """Make some attributes of a module depend on which code reads them.
+
+    Reading ``name`` then returns ``choices[name](frame, original_value)``, where ``frame`` is the
+    reader's. So a script can see another value than a library does. ``patch`` must list the names.
+    """
     patch.check(*choices)
     # Python calls a module's __getattr__ only for names that its dict lacks.
     values = {name: vars(module).pop(name) for name in choices}
@@ -80,7 +84,11 @@ def is_in_source(pattern: str) -> bool:
 
 
 def _named(frame: FrameType, line: int) -> str:
-    """Return "file, line n", with the file relative to the working directory or the path."""
+    """Return "file, line n", with the file relative to the working directory or the path.
+
+    An installed file keeps its package in the name, since a root above ``site-packages`` is
+    skipped.
+    """
     file = frame.f_code.co_filename
     for root in (os.getcwd(), *sorted(sys.path, key=len, reverse=True)):
         if file.startswith(prefix := os.path.join(root, "")) and "site-packages" not in (
@@ -108,22 +116,30 @@ def innermost_line() -> str:
 
 
 def calling_line() -> str:
-    """Return the script's innermost line on the stack, and the framework's function behind it."""
+    """Return the script's innermost line on the stack, such as "train.py, line 40".
+
+    If a framework lies between that line and the caller, its function is appended, as in ", through
+    transformers's Trainer.log". The texts are cached, since this runs in every collective.
+    """
     frame = sys._getframe(1)
-    through = None
+    framework_frame = None
     while frame.f_back is not None and not is_scripts(frame):
         # Accelerate only passes calls on; its caller is what a user can override.
-        if package(frame) not in _MACHINERY and (not through or package(through) == "accelerate"):
-            through = frame
+        if package(frame) not in _MACHINERY and (
+            not framework_frame or package(framework_frame) == "accelerate"
+        ):
+            framework_frame = frame
         frame = frame.f_back
-    if through is not None and not is_scripts(frame):  # the script is an installed module
-        frame = through
-        through = None
-    key = frame.f_code, frame.f_lineno, through.f_code if through else None
+    if framework_frame is not None and not is_scripts(frame):  # the script is an installed module
+        frame = framework_frame
+        framework_frame = None
+    key = frame.f_code, frame.f_lineno, framework_frame.f_code if framework_frame else None
     if key not in _names:
         _names[key] = _named(frame, frame.f_lineno)
-        if through is not None:
-            _names[key] += f"{THROUGH}{package(through)}'s {through.f_code.co_qualname}"
+        if framework_frame is not None:
+            _names[key] += (
+                f"{THROUGH}{package(framework_frame)}'s {framework_frame.f_code.co_qualname}"
+            )
     return _names[key]
 
 
@@ -131,7 +147,11 @@ _markers: dict[tuple[CodeType, int], str | None] = {}
 
 
 def read_marker() -> str | None:
-    """Return "gradient" or "metric", from the innermost comment ``# dectool:`` on the stack."""
+    """Return "gradient" or "metric" if a calling line has a comment like ``# dectool: gradient``.
+
+    With it, users declare what a collective reduces. The innermost line of the script that has one
+    counts, and the result is cached for each instruction.
+    """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         key = frame.f_code, frame.f_lasti
@@ -144,6 +164,8 @@ def read_marker() -> str | None:
 
 
 def _parse_marker(frame: FrameType) -> str | None:
+    """Return the word after ``# dectool:`` on any line of the call that a frame is executing."""
+    # f_lasti counts bytes, and co_positions() has an entry for every two.
     first, last, *_ = [*frame.f_code.co_positions()][frame.f_lasti // 2]
     call = linecache.getlines(frame.f_code.co_filename)[(first or 1) - 1 : last or 0]
     match = re.search(r"#\s*dectool:\s*(gradient|metric)", "".join(call))
@@ -159,6 +181,7 @@ def locate_warnings() -> Iterator[None]:
     def locate(
         message: Warning | str, category: type[Warning], file: str, line: int, *a: Any, **k: Any
     ) -> None:
+        """Show a warning once; one that points into PyTorch or dectool gets the script's line."""
         stack = [*traceback.walk_stack(None)]
         if any(f.f_code.co_filename == file and package(f) in _MACHINERY for f, _ in stack):
             script_lines = ((f.f_code.co_filename, number) for f, number in stack if is_scripts(f))
@@ -182,8 +205,10 @@ def explain(error: Exception, options: Options) -> None:
         frame, line = script_places[-1]
         source = linecache.getline(frame.f_code.co_filename, line).strip()
         error.add_note(f"{_named(frame, line)}: {source}")
+    # dectool's own messages already name the fix.
     if isinstance(error, DectoolError):
         return
+    # If a library has raised it, name that line too.
     if places[-1] not in script_places and package(places[-1][0]) not in (
         "dectool",
         "importlib",

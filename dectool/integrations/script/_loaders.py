@@ -37,7 +37,11 @@ def _read_times() -> tuple[float, float]:
 def _run_worker(
     kind: int, dataset: object, requests: Any, batches: Any, *args: object, **named: object
 ) -> None:
-    """Run a worker, with the time from each request to its batch."""
+    """Run a ``DataLoader`` worker's loop, and measure the time from each request to its batch.
+
+    ``requests`` and ``batches`` are its queues. The durations travel with the batch: unpickling it
+    in the rank's process stores them in ``_durations``, and yields the plain batch.
+    """
     get = requests.get
     put = batches.put
     began = _read_times()
@@ -81,7 +85,12 @@ class _LoaderTimeline:
             self.requested.setdefault(number, (worker, now))
 
     def ready_at(self, outstanding: dict[int, int], *, measured: bool) -> Number:
-        """Return when the batches were ready that are not outstanding any more [s]."""
+        """Return the simulated time [s] by which the newly received batches were ready.
+
+        ``outstanding`` has the worker of each batch that is still pending. A worker starts a batch
+        once it is requested and the previous one is done. Unless ``measured``, only its sleeps take
+        time.
+        """
         ready: Number = 0.0
         for number in sorted(self.requested.keys() - outstanding.keys()):
             worker, requested = self.requested.pop(number)
@@ -94,27 +103,31 @@ class _LoaderTimeline:
 
 
 def _fetch(iterator: object, fetch: Callable[[], object], *, restart: bool) -> object:
-    """Fetch a batch, and charge the simulated time until its worker had it ready."""
+    """Fetch a batch, and charge the simulated time until its worker had it ready.
+
+    ``fetch`` is the iterator's original method, and ``restart`` says that it begins a new epoch.
+    The real wait is not charged, since the workers also run while other ranks are being simulated.
+    """
     clock = _clock.active
     if clock is None or not clock.is_programs_thread():
         return fetch()
     if restart:
         vars(iterator)["dectool_schedule"] = _LoaderTimeline()
-    schedule = vars(iterator).setdefault("dectool_schedule", _LoaderTimeline())
+    timeline = vars(iterator).setdefault("dectool_schedule", _LoaderTimeline())
     stopwatch = clock.stopwatch
     began = time.thread_time()
     clock.settle()
     with stopwatch.paused():
         data = fetch()
     outstanding = _torch_compat.outstanding_batches(iterator)
-    ready = schedule.ready_at(outstanding, measured=stopwatch.times_host)
-    if schedule.takes_time:
+    ready = timeline.ready_at(outstanding, measured=stopwatch.times_host)
+    if timeline.takes_time:
         if _readings.active is not None:
             _readings.active.note_loader()
         stopwatch.owed += max(0.0, float(ready) - clock.clock.peek())
     if stopwatch.times_host:
         stopwatch.owed += time.thread_time() - began  # to unpickle the batch
-    schedule.note_requests(outstanding, clock.clock.peek_deferred())
+    timeline.note_requests(outstanding, clock.clock.peek_deferred())
     return data
 
 

@@ -38,7 +38,10 @@ _last_dry_step: DryStep | None = None
 
 
 def forget_dry_steps() -> None:
-    """Restart the readers, if a dry step has ended since the last call."""
+    """Make the readers discard their losses, if a dry step has ended since the last call.
+
+    A resumed rank runs such steps without effect to catch up, so their losses are meaningless.
+    """
     global _last_dry_step
     dry = None if _state.rank is None else costs_of(_state.rank.comm).last_dry_step
     if dry is not None and dry is not _last_dry_step:
@@ -54,10 +57,14 @@ def _end_step(optimizer: torch.optim.Optimizer | None) -> None:
 
 @functools.cache
 def install() -> None:
-    """Report passes and steps to the readers."""
+    """Report the loss of each backward pass and the end of each step to :data:`readers`.
+
+    ``GradScaler`` is patched too, so that the losses are unscaled and skipped steps still end.
+    """
     factor: torch.Tensor | None = None  # which a GradScaler applies to the next pass
 
     def before_backward(backward: BackwardPass) -> None:
+        """Give the readers the unscaled losses of a backward pass that writes ``.grad``."""
         nonlocal factor
         if not (readers and backward.accumulates):
             return
@@ -80,6 +87,7 @@ def install() -> None:
 
     @LOSS_SCALE.replace(scaler, "scale")
     def scaled(self: torch.amp.GradScaler, outputs: torch.Tensor) -> torch.Tensor:
+        """Scale a loss, and note the factor; scaling a one gives it without waiting for the GPU."""
         nonlocal factor
         if readers and isinstance(outputs, torch.Tensor):
             with _clock.pause_timing():

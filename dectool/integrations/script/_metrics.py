@@ -40,7 +40,10 @@ def shorten(text: str) -> str:
 
 
 def count_steps(outcome: Outcome) -> int:
-    """Return the optimizer steps of a run's rank 0, including those before it has resumed."""
+    """Return the optimizer steps of a run's rank 0, including those before it has resumed.
+
+    The log has a mark of three numbers before its first step, and one after each step.
+    """
     log = outcome["logs"]["0"]
     return int(log.get("first", 0) + np.size(log["marks"]) // 3 - 1)
 
@@ -64,7 +67,12 @@ class _Series:
     is_timed: bool = False
 
     def add(self, step: int, rank: int, pair: Pair) -> None:
-        """Take the last value of a step, unless it is that of some batches and follows a total."""
+        """Record a value that a rank has printed or logged after a step; the last one counts.
+
+        A partial value, from a progress line, never replaces a total. If a total replaces a
+        different total, the earlier one is kept in ``rivals``, for a warning that the metric is
+        ambiguous.
+        """
         ranks = self.pairs.setdefault(step, {})
         if (earlier := ranks.get(rank)) is not None and not earlier.is_partial:
             if pair.is_partial:
@@ -85,10 +93,14 @@ class _Series:
         return next(iter(self.select(max(self.pairs)).values()))
 
     def can_rank(self, first: int, stop: int) -> bool:
-        """Return whether it is held out, changes, and has a value near the end of some steps."""
+        """Return whether this metric can rank runs, judging by one from step ``first`` to ``stop``.
+
+        It must be measured on validation or test data, change over time, and have a value near the
+        end.
+        """
         values = {repr(next(iter(self.select(step).values())).value) for step in self.pairs}
-        is_late = max(self.pairs) - first >= _NEAR_END * (stop - first)
-        return _pairs.is_held_out(self.label) and len(values) > 1 and is_late
+        reaches_end = max(self.pairs) - first >= _NEAR_END * (stop - first)
+        return _pairs.is_held_out(self.label) and len(values) > 1 and reaches_end
 
 
 @dataclass
@@ -139,6 +151,8 @@ class Metrics:
                 self._add_pattern(text)
                 continue
             key = to_key(text)
+            # "loss" is the loss recorded at backward(), and is not searched in the output. A
+            # printed metric whose name is reserved gets the prefix "printed_".
             column = key if key == "loss" else _to_column(key)
             if column in self.names:
                 raise ArgumentError(f"metric '{text}' is given twice; omit one of them")
@@ -147,12 +161,17 @@ class Metrics:
                 self._keys[column] = key.removeprefix("printed_") if key == column else key
 
     def _add_pattern(self, text: str) -> None:
+        """Add the metrics that a regular expression captures: one column for each named group.
+
+        A single unnamed group is named after the words that precede it.
+        """
         try:
             pattern = re.compile(text, re.MULTILINE)
         except re.error as error:
             raise ArgumentError(f"metric '{text}' is no regular expression: {error}") from None
         groups = dict(pattern.groupindex)
         if not groups and pattern.groups == 1:
+            # Escapes and character classes are no words.
             words = re.findall(r"[A-Za-z]\w*", re.sub(r"\\.|\[.*?\]", " ", text.split("(")[0]))
             name = "_".join(words) or "metric"
             groups = {f"printed_{name}" if name in ("loss", *COSTS) else name: 1}
@@ -167,8 +186,13 @@ class Metrics:
         self.names += groups
 
     def read(self, outcome: Outcome) -> dict[str, Any]:
-        """Return the records and the output of a run."""
+        """Return a run's metrics and costs by step ("records"), and its shortened "output".
+
+        Outcomes of the same run that were timed for other networks share the cached metrics, so the
+        columns of costs are computed again from this outcome.
+        """
         parsed = self._parse(outcome)
+        # Dummy values, only to get the costs at the same steps.
         steps = dict.fromkeys(parsed.records["step"].astype(int).tolist(), 0.0)
         costs = _collect_records(outcome, {0: {"loss": steps}})
         records = {
@@ -183,7 +207,11 @@ class Metrics:
         return next((column for column in series if series[column].is_timed), "")
 
     def describe(self, outcome: Outcome) -> dict[str, Any]:
-        """Return the "metric" to rank by, "lines" and "labels" by column, and "warnings"."""
+        """Return which metrics a run has, in a form for JSON.
+
+        "metric" is the column to rank runs by. "lines" and "labels" have each column's last line of
+        output and its printed name. "warnings" are about metrics with several values in one step.
+        """
         parsed = self._parse(outcome)
         warnings = []
         for column in self.names or [parsed.metric]:
@@ -204,6 +232,11 @@ class Metrics:
         }
 
     def _parse(self, outcome: Outcome) -> _Parsed:
+        """Return the metrics of a run, from its output, its logged scalars and its training loss.
+
+        The result is cached by the identity of rank 0's output, which all outcomes of one run share
+        when it is timed for several networks.
+        """
         source = outcome["logs"]["0"]["output"]
         if (parsed := self._parsed.get(id(source))) is not None and parsed.source is source:
             return parsed
@@ -212,9 +245,9 @@ class Metrics:
         for rank, log in enumerate(outcome["logs"].values()):
             losses = {int(step): loss for step, loss in log["loss"].reshape(-1, 2)}
             values[rank] = {"loss": losses} if losses else {}
-        for column, own in series.items():
-            for step in own.pairs:
-                for rank, pair in own.select(step).items():
+        for column, column_series in series.items():
+            for step in column_series.pairs:
+                for rank, pair in column_series.select(step).items():
                     values[rank].setdefault(column, {})[step] = pair.value
         records = _collect_records(outcome, values)
         parsed = _Parsed(source, series, metric, records, shorten("".join(source.values())))
@@ -222,9 +255,13 @@ class Metrics:
         return parsed
 
     def _scan(self, outcome: Outcome) -> tuple[dict[str, _Series], dict[str, _Series]]:
-        """Return the series of the patterns by column, and those of the pairs by key."""
+        """Collect all candidate metrics from the ranks' output and logged scalars.
+
+        It returns the matches of the user's regular expressions by column, and the name-value pairs
+        by normalized name. A series is marked ``is_timed`` if a value may depend on the clock.
+        """
         patterns = outcome.get("timing", {}).get("printed", ())
-        timed = [re.compile(pattern, re.MULTILINE) for pattern in patterns]
+        time_patterns = [re.compile(pattern, re.MULTILINE) for pattern in patterns]
         matched: dict[str, _Series] = {}
         printed: dict[str, _Series] = {}
         logged: dict[str, _Series] = {}
@@ -239,17 +276,17 @@ class Metrics:
         for rank, log in enumerate(outcome["logs"].values()):
             for step, text in log["output"].items():
                 plain = _pairs.to_plain(text)
-                times = _mark_times(plain, timed)
+                is_time_at = _mark_times(plain, time_patterns)
                 for column, (pattern, group) in self._groups.items():
                     for pair, end in _match_pairs(column, pattern, group, plain):
                         series = add(matched, column, int(step), rank, pair)
-                        series.is_timed |= any(times[pair.position : end])
+                        series.is_timed |= any(is_time_at[pair.position : end])
                 for pair in _pairs.find_pairs(plain):
                     key = to_key(pair.label)
                     is_metric = not pair.has_unit and _pairs.is_metric(pair.label, pair.name)
                     if is_metric or key.endswith(wanted):
                         series = add(printed, key, int(step), rank, pair)
-                        series.is_timed |= bool(times[pair.position])
+                        series.is_timed |= bool(is_time_at[pair.position])
             for tag, rows in json.loads(log.get("scalars", "{}")).items():
                 if _pairs.is_metric(tag, tag) or to_key(tag).endswith(wanted):
                     for step, value in rows:
@@ -262,7 +299,12 @@ class Metrics:
     def _select(
         self, outcome: Outcome, matched: dict[str, _Series], by_key: dict[str, _Series]
     ) -> tuple[dict[str, _Series], str]:
-        """Return the series that a run keeps, by column, and the column to rank by."""
+        """Return the series that a run keeps, by column, and the column to rank by.
+
+        The arguments are the results of :meth:`_scan`. The metrics that the user has named are
+        kept, and up to ``_MOST_COLUMNS`` others. Runs are ranked by the first named metric, else by
+        the best held-out one, else by the training loss.
+        """
         chosen = dict(matched)
         for column, key in self._keys.items():
             if (series := _look_up(key, by_key)) is not None:
@@ -280,6 +322,7 @@ class Metrics:
             and all(series is not named for named in chosen.values())
         }
         candidates = [column for column in others if others[column].can_rank(first, stop)]
+        # A loss recorded at backward() makes the printed one redundant; without it, that stands in.
         if len(log["loss"]):
             others.pop("printed_loss", None)
         else:
@@ -300,7 +343,11 @@ def _to_column(key: str) -> str:
 
 
 def _order(series: _Series) -> tuple[object, ...]:
-    """Return a key that sorts the best metric to rank by first."""
+    """Return a key that sorts the best metric to rank by first.
+
+    Held-out metrics come first; then totals, values that do not depend on the clock, and those with
+    one value per step. The name breaks ties.
+    """
     is_training = not _pairs.is_held_out(series.label)
     is_ambiguous = 2 * len(series.rivals) > len(series.pairs)
     doubts = series.last.is_partial, series.is_timed, is_ambiguous
@@ -308,16 +355,20 @@ def _order(series: _Series) -> tuple[object, ...]:
 
 
 def _look_up(key: str, by_key: Mapping[str, _Series]) -> _Series | None:
-    """Return the series with a name; the held-out one, if lines of several kinds have that name."""
+    """Return the series that a user means by the normalized name ``key``, or ``None``.
+
+    Of several exact matches, the best by :func:`_order` wins, so a held-out one if there is any.
+    Without an exact match, a label that ends with the name counts if it is the only one.
+    """
     keys = {key, f"{key}_epoch"}  # Lightning's name for the mean of a value that it logs by step
-    exact = [own for label, own in by_key.items() if keys & {label, to_key(own.name)}]
-    exact = [own for own in exact if not _pairs.is_excluded(own.label)] or exact
-    longer = [
-        own
-        for label, own in by_key.items()
-        if label.endswith(f"_{key}") and not _pairs.is_excluded(own.label)
+    exact = [series for label, series in by_key.items() if keys & {label, to_key(series.name)}]
+    exact = [series for series in exact if not _pairs.is_excluded(series.label)] or exact
+    by_suffix = [
+        series
+        for label, series in by_key.items()
+        if label.endswith(f"_{key}") and not _pairs.is_excluded(series.label)
     ]
-    return min(exact or (longer if len(longer) == 1 else []), key=_order, default=None)
+    return min(exact or (by_suffix if len(by_suffix) == 1 else []), key=_order, default=None)
 
 
 def _mark_times(text: str, patterns: Sequence[re.Pattern[str]]) -> bytearray:
@@ -333,7 +384,10 @@ def _mark_times(text: str, patterns: Sequence[re.Pattern[str]]) -> bytearray:
 def _match_pairs(
     column: str, pattern: re.Pattern[str], group: int, text: str
 ) -> Iterator[tuple[Pair, int]]:
-    """Yield the first number in each match of a group, uncut, and where that group ends."""
+    """Yield the first number that a group captures in each match, and where the group ends.
+
+    If the group ends within a number, such as before its exponent, the rest is read from the text.
+    """
     for match in pattern.finditer(text):
         if number := _pairs.NUMBER.search(match[group] or ""):
             start, end = match.span(group)

@@ -39,7 +39,11 @@ class _World:
 
 
 def guard_world(module: ModuleType) -> None:
-    """Change ``mpi4py.MPI.COMM_WORLD`` for the script's own code."""
+    """Give the script an ``MPI.COMM_WORLD`` with its job's rank and size, if the real one differs.
+
+    Unless MPI has started the ranks, each would see itself as rank 0 of 1. Libraries still get the
+    real communicator.
+    """
 
     def choose(frame: FrameType, real: Intracomm) -> Intracomm | _World:
         rank = _state.rank

@@ -36,14 +36,16 @@ class _CompiledCode:
         self._bounds: list[int] = []  # alternately the first autograd node of a call, and the next
 
     def install(self) -> None:
-        """Follow the modules and functions that are compiled from now on."""
+        """Patch ``torch.compile`` to track compiled calls, whose operators count as fused."""
         compile_ = torch.compile
 
         @COMPILED_CODE.replace(torch, "compile")
         def follow(model: Callable[..., object] | None = None, **options: Any) -> object:
+            # It is used as a decorator with arguments.
             if model is None:
                 return functools.partial(follow, **options)
             compiled = compile_(model, **options)
+            # These settings would fuse nothing on a GPU either.
             if options.get("disable") or options.get("backend") in ("eager", "aot_eager"):
                 return compiled
             if not isinstance(compiled, torch.nn.Module):
@@ -52,6 +54,12 @@ class _CompiledCode:
             return compiled
 
     def _wrap(self, function: Callable[..., object]) -> Callable[..., object]:
+        """Wrap a compiled function to record the range of autograd nodes that each call creates.
+
+        Nodes are numbered in sequence, so :meth:`is_running` can recognize the call's backward
+        pass.
+        """
+
         @functools.wraps(function)
         def run(*args: object, **named: object) -> object:
             first = _torch_compat.next_node_number()
@@ -71,6 +79,7 @@ class _CompiledCode:
         if self._depth or not self._bounds:
             return bool(self._depth)
         node = _torch_compat.get_running_node_number()
+        # The bounds alternate between starts and ends, so an odd index lies within a compiled call.
         return node is not None and bisect.bisect_right(self._bounds, node) % 2 == 1
 
 
@@ -88,14 +97,21 @@ class _OperatorTimer:
         self._peer = comm._clock.peer  # type: ignore[attr-defined]
         self._gpu = model.gpu(comm.rank)
         self._steps = 0
+        # Number of optimizer steps in progress, which may be nested.
         self._depth = 0
+        # Drawn anew for each step: a factor on the GPU's times, or without a GPU, seconds per FLOP.
         self._factor = self._times.drawn(0)[comm.rank]
         self.seconds = 0.0
         self._ahead = 0.0  # how far the host is ahead of the device [s]
         self.compiled = _CompiledCode()
 
     def add(self, operator: Operator) -> None:
-        """Add the modeled time of an operator."""
+        """Add the modeled time of an operator to :attr:`seconds`.
+
+        On a GPU, the host launches kernels ahead of the device, so launch overhead counts only once
+        that lead (``_ahead``) is used up.
+        """
+        # An operator of a background operation may interleave differently on another network.
         if _readings.active is not None and self._peer.conversation() != self._peer.main:
             _readings.active.note_background_operator()
         if self._gpu is None:
@@ -105,6 +121,7 @@ class _OperatorTimer:
             operator = operator._replace(kernels=0)
         if self.compiled.is_running():
             operator = operator.fuse()
+        # Both times are relative to the end of the device's previous operator.
         host, device = self._gpu._issue(operator, -self._ahead, 0.0)
         self.seconds += self._factor * device
         self._ahead = device - host
@@ -115,6 +132,11 @@ class _OperatorTimer:
     def begin_step(
         self, optimizer: torch.optim.Optimizer, arguments: StepArguments
     ) -> StepArguments:
+        """Note that an optimizer step begins; return its arguments with the closure wrapped.
+
+        Operators within a step are timed as a fused update, but the passes of a closure must not
+        be.
+        """
         self._depth += 1
         args, named = arguments
         if callable(named.get("closure")):
@@ -146,7 +168,10 @@ class _OperatorTimer:
 
 
 def start(model: ComputeModel, comm: Communicator) -> Meter:
-    """Count the operators of this process from now on; return what sees them."""
+    """Time this rank by the modeled cost of its operators, instead of by the processor's clock.
+
+    The returned dispatch mode, which sees the operators, stays active for the rest of the process.
+    """
     counter = _OperatorTimer(model, comm)
     stopwatch = comm._clock.stopwatch  # type: ignore[attr-defined]
     with stopwatch.paused():
@@ -165,7 +190,7 @@ def start(model: ComputeModel, comm: Communicator) -> Meter:
 
 
 def _exclude_loaders(meter: Meter) -> None:
-    """Leave out what a loader without workers computes, which stays on the host."""
+    """Pause the meter while a ``DataLoader`` without workers loads a batch, which uses no GPU."""
     # PyTorch's class of that iterator is private. A generator keeps the global RNG unchanged.
     empty: Any = []
     kind: Any = type(iter(torch.utils.data.DataLoader(empty, generator=torch.Generator())))

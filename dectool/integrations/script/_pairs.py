@@ -97,7 +97,10 @@ def to_float(number: str) -> float:
 
 
 def find_pairs(text: str) -> Iterator[Pair]:
-    """Yield the pairs of a plain text.
+    """Yield each number in a script's output that follows a name, with that name.
+
+    ``text`` is a result of :func:`to_plain`. A heading such as "Test" applies to the later numbers
+    of its line, and becomes part of their labels.
 
     Example:
         >>> text = "Test: [9/9]  Acc@1 93.1 (92.8)"
@@ -117,6 +120,8 @@ def find_pairs(text: str) -> Iterator[Pair]:
                 start = token.start()
                 gap = _read_gap(line[max(end, start - _LONGEST_GAP) : start])
                 heading = gap.implied or gap.heading or heading
+                # A fraction such as 9/90 shows a loop's progress, unless it counts epochs or is an
+                # accuracy, as in "9/10 (90%)".
                 if token["whole"] and not (token["share"] and _ACCURACY.search(_spell(gap.name))):
                     is_partial |= not line[end:start].rstrip(" :[(").lower().endswith("epoch")
                 elif gap.name and (value := _evaluate(token, is_partial)) is not None:
@@ -135,7 +140,11 @@ def find_pairs(text: str) -> Iterator[Pair]:
 
 
 def _evaluate(token: re.Match[str], is_partial: bool) -> float | None:
-    """Return the value of a token, or ``None`` for a date or a time."""
+    """Return the value of a match of ``_TOKEN``, or ``None`` for a date or a time.
+
+    A fraction gives a percentage, and "93.1 (92.8)" gives the running average in parentheses.
+    ``is_partial`` says that the line shows the progress of a loop over batches.
+    """
     if token["whole"]:
         return 100 * int(token["part"]) / max(1, int(token["whole"]))
     if not token["value"]:
@@ -150,7 +159,12 @@ def _evaluate(token: re.Match[str], is_partial: bool) -> float | None:
 
 @functools.lru_cache(maxsize=4096)
 def _read_gap(text: str) -> _Gap:
-    """Return what the text between two numbers says about the second."""
+    """Parse the text before a number into the number's name and a heading, such as "Test".
+
+    The name is the last few words before a separator such as ":" or "=". A name that starts like
+    "val loss" implies a heading for the rest of the line. ``has_split`` says that the name itself
+    tells training from evaluation.
+    """
     rest = _SEPARATOR.sub("", text, count=1)
     rest = rest.removesuffix(" is").removesuffix(" of").removesuffix(" was")
     name = ""
@@ -164,8 +178,8 @@ def _read_gap(text: str) -> _Gap:
         rest += filler[0]
         name = name[filler.end() :]
     headings = [" ".join(filter(None, match.groups())) for match in _HEADING.finditer(rest)]
-    own = _HEADING.match(name)
-    implied = " ".join(filter(None, own.groups()[:2])) if own else ""
+    heading_in_name = _HEADING.match(name)
+    implied = " ".join(filter(None, heading_in_name.groups()[:2])) if heading_in_name else ""
     has_split = is_held_out(name) or bool(_TRAINING.search(_spell(name)))
     return _Gap(headings[-1] if headings else "", name.strip(), implied, has_split)
 
@@ -211,6 +225,7 @@ def is_metric(label: str, name: str) -> bool:
 def order_by_name(label: str) -> tuple[bool, bool, int]:
     """Return a key that sorts the main accuracy first, then losses, and validation before test."""
     words = _spell(label)
+    # The main accuracy is top-1: a larger number in the name, as in Acc@5, marks another.
     is_main = _ACCURACY.search(words) and not re.search(r"\b([2-9]|\d\d+)\b", words)
     kind = 0 if is_main else 1 if "loss" in words else 2 if is_loss(label) else 3
     return "ema" in words.split(), "test" in words, kind

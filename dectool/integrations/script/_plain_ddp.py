@@ -45,7 +45,11 @@ wrappers = weakref.WeakKeyDictionary[torch.nn.Module, ReducedParameters]()
 
 
 def install() -> None:
-    """Follow the script's wrappers, and give them the methods that those of strategies have."""
+    """Patch PyTorch's DDP to record what each instance averages, for the report's byte count.
+
+    It also gets the methods of dectool's wrapper, as no-ops. Communication hooks are ignored with a
+    warning, as under every strategy.
+    """
     kind: Any = torch.nn.parallel.DistributedDataParallel
     construct = kind.__init__
 
@@ -56,6 +60,7 @@ def install() -> None:
         ignored = _torch_compat.ignored_by_ddp(wrapper.module)
         trained = [p for name, p in named_parameters if p.requires_grad and name not in ignored]
         n = wrapper.process_group.size()
+        # In a ring all-reduce, each rank sends 2 (n - 1) / n times the size of the gradients.
         wrappers[wrapper] = ReducedParameters(
             trained, n, 2 * (n - 1) * sum(p.nbytes for p in trained) // n
         )
@@ -68,35 +73,41 @@ def install() -> None:
 
 
 def _follow_pass(backward: BackwardPass) -> AbstractContextManager[None] | None:
-    """Return the block that counts a backward pass's averages, if the script has a wrapper."""
+    """Return a context that counts DDP's traffic in a backward pass, if there is a DDP model."""
     rank = _state.rank
     root = backward.roots[0] if backward.roots else None
+    # A root is a tensor or a GradientEdge.
     node = root.grad_fn if isinstance(root, torch.Tensor) else root and root.node
     return _count_reduction(rank, node) if rank and node and wrappers else None
 
 
 @contextmanager
 def _count_reduction(rank: _state.RankContext, root: Any) -> Iterator[None]:
-    """Count the bytes of the averages in a backward pass, and the time that its end waits."""
-    computed: list[float] = []
+    """Count the bytes that PyTorch's DDP all-reduces in the enclosed backward pass, and its wait.
+
+    ``root`` is the pass's first autograd node. The wait lasts from the end of the computation to
+    the end of the pass.
+    """
+    compute_ends: list[float] = []
 
     def queue_first_callback(gradients: object) -> None:
         # The reducer waits in a callback that it queues later.
-        _torch_compat.at_end_of_backward(lambda: computed.append(time.perf_counter()))
+        _torch_compat.at_end_of_backward(lambda: compute_ends.append(time.perf_counter()))
 
     before = {module: _torch_compat.read_reducer_times(module) for module in wrappers}
     with root.register_prehook(queue_first_callback):
         yield
     end = time.perf_counter()
+    # A reducer's timestamps change only if it has run, which it does not under no_sync().
     reduced = [
         module for module in before if _torch_compat.read_reducer_times(module) != before[module]
     ]
     for wrapper in reduced:
         rank.plain_ddp = wrappers[wrapper]
         cast("MPIOperations", rank.comm._operations).engine.bytes += rank.plain_ddp.nbytes
-    if reduced and computed:
+    if reduced and compute_ends:
         site = _state.GRADIENTS, ""
-        rank.waited[site] = rank.waited.get(site, 0.0) + end - computed[0]
+        rank.waited[site] = rank.waited.get(site, 0.0) + end - compute_ends[0]
 
 
 def measure_consensus(comm: Communicator, reduced: ReducedParameters) -> float | None:
@@ -107,6 +118,7 @@ def measure_consensus(comm: Communicator, reduced: ReducedParameters) -> float |
     for parameter in reduced.parameters:
         # The script may have cast or moved the model on some ranks.
         x = parameter.detach().to("cpu", torch.promote_types(parameter.dtype, torch.float64))
+        # allreduce returns the mean by default.
         square += float((x - comm.allreduce(x)).abs().square().sum())
     return float(comm.allreduce(square) ** 0.5)
 

@@ -54,7 +54,10 @@ _is_preloaded = False
 
 
 def prepare(options: Options, *, own_group: bool = False) -> None:
-    """Apply the patches that a script needs; this process must end after the script."""
+    """Apply the patches that a script needs; this process must end after the script.
+
+    ``own_group`` says that the script keeps PyTorch's own process group, as it does on real GPUs.
+    """
     if options.compat is not None:
         install(options.compat)
     if options.simulated:
@@ -64,7 +67,10 @@ def prepare(options: Options, *, own_group: bool = False) -> None:
 
 
 def prepare_simulated(options: Options, file: Path) -> Callable[..., Observed]:
-    """Patch and preload a simulated rank, or the process that forks all; return their program."""
+    """Patch this process for a simulated script, import its frameworks; return :func:`run_rank`.
+
+    It runs in the process that forks the ranks, or in each rank if they are not forked.
+    """
     global _is_preloaded
     if not _is_preloaded:
         prepare(options)
@@ -73,6 +79,7 @@ def prepare_simulated(options: Options, file: Path) -> Callable[..., Observed]:
     if _patched and options.cuda_is_cpu:
         from dectool.integrations.script.gpu._runtime import memory
 
+        # The memory of the imports must not count as that of the virtual GPU.
         memory.rebase()
     return run_rank
 
@@ -102,8 +109,14 @@ def _describe_child(options: Options, own_group: bool) -> _children.CallOnLoad:
 
 
 def _prepare_child(options: Options, own_group: bool, with_torch: bool, now: float | None) -> None:
-    """Give a new interpreter that the script has started what a fork would inherit."""
-    if with_torch:  # or a module of the patches may be the one that imports it, half initialized
+    """Give a new interpreter that the script has started what a fork would inherit.
+
+    That is the patches, the simulated time ``now`` [s] if any, and the protection of the user's
+    files. ``with_torch`` says that the parent has imported PyTorch.
+    """
+    # Import it first. Otherwise one of the patch modules may trigger the import, and would be used
+    # by the import hook while it is only half initialized.
+    if with_torch:
         importlib.import_module("torch")
     prepare(options, own_group=own_group)
     if now is not None:
@@ -114,11 +127,16 @@ def _prepare_child(options: Options, own_group: bool, with_torch: bool, now: flo
         _workspace.active = _workspace.FileWatch(isolation.directory, isolation.roots)
     if options.trial is not None:
         _file_calls.divert_all(options)
+    # Its own children get the same.
     _children.install(functools.partial(_describe_child, options, own_group))
 
 
 def _patch_torch(options: Options, own_group: bool) -> None:
-    """Apply the patches of PyTorch that the options call for."""
+    """Apply the patches of PyTorch that the options call for.
+
+    It runs once, when PyTorch is imported. With ``own_group``, ``torch.distributed`` keeps its real
+    backend.
+    """
     global _patched
     from dectool.integrations import _resuming
     from dectool.integrations.script import (
@@ -155,6 +173,7 @@ def _patch_torch(options: Options, own_group: bool) -> None:
     elif _state.rank is not None and _state.rank.comm._operations.training is not None:
         from dectool._replay import _dry_batches
 
+        # A real rank that can restart replays steps to catch up, and need not load their batches.
         _dry_batches.install(_state.rank.comm, is_in_source)
     for module in (_training, _writers, _spawn, _resuming):
         module.install()
@@ -195,6 +214,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     """
     rank = RankContext(comm, options, options.nodes or Nodes.of(comm), directory)
     _state.rank = rank
+    # This is how dectool.init() and dectool.optim find the rank, if the script uses them.
     _ambient.script = _ambient.ScriptRank(
         comm, rank.optimizers, options.strategy, steps=RankSteps(rank)
     )
@@ -224,6 +244,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
 
             meter = _operators.start(options.counted, comm)
     else:
+        # A simulated rank was patched by prepare_simulated; a real one is patched here.
         prepare(options, own_group=rank.own_group)
     _children.install(functools.partial(_describe_child, options, rank.own_group))
     if options.strategy is not None:  # which has imported PyTorch
@@ -241,13 +262,15 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
 
                 with recording(rank) as record:
                     _run(options)
-                _finish_script()  # one that was stopped has not come to it
+                # A check stops the script by an exception, which skips this call in _run.
+                _finish_script()
             else:
                 _run(options)
     except _stop.StopRequested as stop:
         _close_native_groups(stop, rank)
         raise
     except Exception as error:
+        # A peer that has already stopped has closed its connections, so this is no failure.
         if _stop.is_requested() and _has_native_groups(rank) and _is_from_group(error):
             _close_native_groups(error, rank)
             raise _stop.begin_unwinding() from None
@@ -273,10 +296,14 @@ def _is_from_group(error: Exception) -> bool:
 
 
 def _close_native_groups(error: BaseException, rank: RankContext) -> None:
-    """Close the connections of Gloo or NCCL, so that the ranks that wait in them stop too."""
+    """Close the connections of Gloo or NCCL, so that the ranks that wait in them stop too.
+
+    ``error`` is the exception that has ended the script; its traceback is cleared.
+    """
     if _has_native_groups(rank):
         from dectool.integrations.script import _stopping
 
+        # Drop this reference to the script's model, so that it can be collected.
         rank.plain_ddp = None
         _stopping.close_groups(error)
 
@@ -285,6 +312,7 @@ def _explain_difference(error: Exception, rank: RankContext) -> None:
     """Add a note to an error that may come from a check that all ranks have the same model."""
     is_check = isinstance(error, AssertionError) or re.search(_REPLICAS_DIFFER, str(error))
     if is_check and not isinstance(error, DectoolError):
+        # Only the last optimizer, if any; r.k is the number of steps that its strategy has taken.
         for stepper in (optimizer._stepper for optimizer in rank.optimizers[-1:]):
             if stepper.differs_between_ranks and stepper.r.k:
                 error.add_note(
@@ -314,6 +342,7 @@ def _start_recording(rank: RankContext, stack: ExitStack) -> None:
 
 
 def _with_log(observed: Observed) -> Observed:
+    """Add the loss curve to a rank's result; in a study, also its output, files and clock use."""
     from dectool.integrations.script import _curve, _facts, _workspace
 
     assert _curve.active is not None
@@ -367,7 +396,11 @@ def _has_gpus(comm: Communicator) -> bool:
 
 
 def _observe(rank: RankContext) -> Observed:
-    """Return this rank's report after the script has ended; collective if it has trained."""
+    """Return this rank's report after the script has ended; collective if it has trained.
+
+    Besides times and traffic, the result has the step counts and model digests from which the
+    launcher derives its warnings.
+    """
     calls: Counter[str] = Counter()
     for (operation, _), count in rank.calls.items():
         calls[operation] += count
@@ -387,6 +420,7 @@ def _observe(rank: RankContext) -> Observed:
     waited = sum(map(float, rank.waited.values()), 0.0)
     report = RankReport(comm.now(), comm.bytes_sent, dict(calls), waited, call_sites=tuple(sites))
     report = report._replace(kept_lines=tuple(rank.kept_lines))
+    # The script has never imported PyTorch, so there is no training to report.
     if not _patched:
         if rank.options.strategy is not None:
             raise ContractError("--strategy had no effect: the script never imported PyTorch")
@@ -414,6 +448,8 @@ def _observe(rank: RankContext) -> Observed:
             observed = observed._replace(step_count=counter.count())
         if comm.backend == "elastic":
             return _elastic.conclude(rank, observed)
+        # Meet first, or the collectives below could be matched with a round of a rank that trains
+        # on.
         counter.compare_at_end()
         report = _training.with_consensus(observed.report, rank)
     # After the consensus distance, which completes an average that is in flight.

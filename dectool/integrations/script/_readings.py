@@ -70,9 +70,14 @@ class ClockWatch:
         self._doubt = ""
 
     def note_reading(self, what: str = "the clock") -> None:
-        """Note the caller's caller; it is judged later, when that takes no simulated time."""
+        """Record which code is reading ``what``: the innermost caller outside of dectool's clocks.
+
+        Only the instruction is stored. :meth:`judge` analyzes it after the script, when that takes
+        no simulated time.
+        """
         frame = sys._getframe(1)
         while frame.f_back and (module := str(frame.f_globals.get("__name__"))):
+            # The virtual GPU's Event.elapsed_time also only passes a reading on.
             is_event = frame.f_code.co_name == "elapsed_time" and module.startswith("dectool.")
             if not (is_event or module.startswith(_PASSING)):
                 break
@@ -80,7 +85,11 @@ class ClockWatch:
         self._places[frame.f_code, frame.f_lasti] = str(frame.f_globals.get("__name__")), what
 
     def note_sleep(self, code: CodeType | None, position: int) -> None:
-        """Note a sleep at an instruction; one without code is dectool's, which polls."""
+        """Note a sleep, since a script that polls may behave differently on another network.
+
+        ``code`` and ``position`` locate the instruction. Without ``code``, dectool itself is
+        polling on behalf of the script, so the run is certain to depend on the timing.
+        """
         if code is None:
             self._obstacle = "the script uses a store, spawns its ranks or receives from any rank"
         elif not self._doubt:
@@ -95,7 +104,12 @@ class ClockWatch:
         self._doubt = self._doubt or "a background operation runs PyTorch's operators on the GPU"
 
     def judge(self, files: Iterable[str]) -> Readings:
-        """Return what follows from everything that was noted, given the script's own modules."""
+        """Decide whether the script's behavior may depend on the times that it has read.
+
+        If not, the run can be timed for other networks without running it again. A reading is
+        harmless if a known library only displays it, or if the source proves that it is only
+        printed. ``files`` are the script's own source files.
+        """
         sources = {file: "".join(linecache.getlines(file)) for file in sorted(files)}
         obstacle = self._obstacle
         doubts = []
@@ -142,9 +156,10 @@ active: ClockWatch | None = None
 
 
 def start(clock: Clock) -> None:
-    """Watch the readers of a rank's clock, and record dectool's own arithmetic on its stamps."""
+    """Record which code reads a rank's clock, to decide whether the run can be timed again."""
     global active
     active = ClockWatch()
     clock.on_read = active.note_reading
     if clock.timeline is not None:
+        # Record dectool's own arithmetic on times, so that it can be repeated for another network.
         clock.timeline.keeps_tape = True

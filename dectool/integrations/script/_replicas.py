@@ -82,6 +82,7 @@ def _list_ranks(comm: Communicator) -> tuple[int, ...]:
 
 
 def _watch(module: torch.nn.Module, peers: Communicator) -> _Model:
+    """Return the record of a module, creating it if needed; ``peers`` hold its replicas."""
     if module not in _by_module:
         _models.append(_Model(weakref.ref(module), calling_line(), ()))
         _by_module[module] = _models[-1]
@@ -91,8 +92,11 @@ def _watch(module: torch.nn.Module, peers: Communicator) -> _Model:
 
 
 def _watch_wrapped(wrapped: _module.WrappedModule) -> None:
+    """Register a module that dectool's DDP has wrapped, so that its replicas are compared later."""
     if _state.rank is not None:
         model = _watch(wrapped.module, wrapped.comm)
+        # Without the initial broadcast, the script has asked for different replicas, except under
+        # FSDP.
         model.starts_equal = wrapped._broadcast or wrapped.workers is not None
         model.shares_buffers = wrapped._shares_buffers
         if wrapped.workers is None and len(model.peers) > 1:
@@ -117,13 +121,20 @@ def watch_sharded(module: torch.nn.Module, peers: Communicator) -> None:
 
 
 def _before_sharded_forward(module: torch.nn.Module, inputs: object) -> None:
+    """Hash an FSDP module's initial tensors before its first forward pass; a forward pre-hook."""
     model = _by_module.get(module)
     if _state.rank is not None and model is not None and model.start is None:
         model.start = _start(model, module)
+        # A module that is first used after a step may be derived from a replica, as an EMA is.
         model.is_late = any(optimizer._replica.timing.steps for optimizer in _state.rank.optimizers)
 
 
 def _before_training(wrapped: _module.WrappedModule) -> None:
+    """Hash a wrapped module's initial tensors before its first forward pass in training.
+
+    They are compared between the ranks after the run, so those that may rightly differ are left
+    out.
+    """
     if (model := _by_module.get(wrapped.module)) is None:
         return
     start = _start(model, wrapped.module)
@@ -137,7 +148,11 @@ def _before_training(wrapped: _module.WrappedModule) -> None:
 
 
 def _start(model: _Model, module: torch.nn.Module) -> dict[str, Digest]:
-    """Return a module's first digests, which include those of the sharded modules inside it."""
+    """Return a module's first digests, which include those of the sharded modules inside it.
+
+    Their hooks are removed and they are marked as nested, so that no tensor is reported twice. A
+    model without other replicas needs no digests.
+    """
     with _clock.pause_timing():
         for inner in module.modules():
             if (part := _by_module.get(inner)) is not None and part.hook is not None:
@@ -152,15 +167,16 @@ def _digest_module(module: torch.nn.Module, *, buffers: bool) -> dict[str, Diges
     named: list[tuple[str, torch.Tensor]] = [*module.named_parameters(remove_duplicate=False)]
     named += module.named_buffers(remove_duplicate=False) if buffers else ()
     # A tied parameter is ignored if any of its names is.
-    seen = {id(tensor) for name, tensor in named if name in ignored}
+    skipped_ids = {id(tensor) for name, tensor in named if name in ignored}
+    # Only FSDP modules have a hook. The parameters that FSDP ignores are local too.
     if module in _by_module and _by_module[module].hook is not None:
-        seen |= {*map(id, module.parameters())} - {
+        skipped_ids |= {*map(id, module.parameters())} - {
             *map(id, _torch_compat.list_fsdp_parameters(module))
         }
     digests = {}
     for name, tensor in named:
-        if id(tensor) not in seen and not torch.nn.parameter.is_lazy(tensor):
-            seen.add(id(tensor))
+        if id(tensor) not in skipped_ids and not torch.nn.parameter.is_lazy(tensor):
+            skipped_ids.add(id(tensor))
             digests[_torch_compat.describe_fsdp1_name(name, tensor)] = _digest(tensor)
     return digests
 
@@ -186,10 +202,16 @@ def _find_plain_parts(tensor: Any) -> Iterator[torch.Tensor]:
 
 
 def _locate_random_shard(tensor: Any) -> str | None:
-    """Return the position of a ``DTensor``'s shard, if its values are too varied to repeat."""
+    """Return which shard of a ``DTensor`` this rank holds, or ``None`` unless it looks random.
+
+    Equal random values in different shards reveal a wrong initialization, whereas constants such as
+    zeros rightly repeat. The result is the mesh coordinates along the dimensions that are not
+    replicated.
+    """
     if not is_sharded(tensor) or tensor.is_meta or type(shard := local(tensor)) is not torch.Tensor:
         return None
     sample = shard.detach().flatten()[:_SAMPLE].tolist()
+    # Fewer than three quarters of the sample are distinct.
     if 4 * len(set(sample)) < 3 * _SAMPLE:
         return None
     places = zip(tensor.device_mesh.get_coordinate() or (), tensor.placements, strict=False)
@@ -224,12 +246,17 @@ def _digest_parameters(parameters: Iterable[torch.Tensor]) -> dict[str, Digest]:
 
 
 def collect(rank: _state.RankContext) -> list[ModelDigests]:
-    """Return the digests of all models, after the script has ended."""
+    """Return the digests of all models, after the script has ended.
+
+    They cover the wrapped and sharded modules, the optimizers that the script has wrapped itself,
+    and PyTorch's own DDP. The launcher compares them between the ranks.
+    """
     fix = _suggest_fix(rank)
     results = []
     with _clock.pause_timing(), torch.no_grad():
         for model in _models:
             start = model.start or {}
+            # The fallback, for a module that the script has deleted.
             end = start if model.is_late else model.last
             module = model.module()
             # A sharded module without a forward pass is part of another, or was never used.
@@ -239,6 +266,8 @@ def collect(rank: _state.RankContext) -> list[ModelDigests]:
                     if hasattr(inner, "unshard"):
                         cast(Any, inner).reshard()
                 end = _digest_module(module, buffers=model.shares_buffers)
+            # In these cases the replicas may rightly start differently, so their starts are not
+            # compared.
             if model.is_late or not model.starts_equal or rank.comm.restarts:
                 start = {}
             if not model.is_nested:

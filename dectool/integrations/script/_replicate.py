@@ -71,11 +71,14 @@ class _Replicated:
         get_recovery(select_communicator(None, group), self._strategy, None)
 
     def _wrap(self) -> DistributedDataParallel:
-        """Return a wrapper of the parameters that ``replicate`` manages; collective."""
+        """Return dectool's DDP wrapper for the parameters that ``replicate`` manages; collective.
+
+        It ignores buffers, ``ignored_modules``, and the submodules that FSDP2 has sharded.
+        """
         module = self._module
         sharded = [part for part in module.modules() if hasattr(part, "unshard")]
-        is_periodic = not averages_gradients(self._strategy)
-        if sharded and is_periodic:
+        replicas_differ = not averages_gradients(self._strategy)
+        if sharded and replicas_differ:
             raise UnsupportedOperation(
                 f"replicate() got a module whose {type(sharded[0]).__name__} is sharded, so "
                 f"{self._strategy.name} would run between ranks for some layers and between "
@@ -88,13 +91,15 @@ class _Replicated:
                 "with --strategy, replicate() does not support tensor parallelism; pass the "
                 "data-parallel mesh to fully_shard instead, or omit --strategy"
             )
-        names = [n for n, p in module.named_parameters(remove_duplicate=False) if p in ignored]
-        names += [name for name, _ in module.named_buffers(remove_duplicate=False)]
+        ignored_names = [
+            n for n, p in module.named_parameters(remove_duplicate=False) if p in ignored
+        ]
+        ignored_names += [name for name, _ in module.named_buffers(remove_duplicate=False)]
         options = dict(self._options)
         # Ranks that have loaded their own state differ, as they should.
-        if is_periodic and any(not managed.isdisjoint(parameters_of(o)) for o in plain.loaded):
+        if replicas_differ and any(not managed.isdisjoint(parameters_of(o)) for o in plain.loaded):
             options["init_sync"] = False
-        with _torch_compat.ignoring_in_ddp(module, names):
+        with _torch_compat.ignoring_in_ddp(module, ignored_names):
             return DistributedDataParallel(module, self._strategy, **options)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -105,8 +110,10 @@ class _Replicated:
         wrapper = self._wrapper
         wrapper.require_backward_grad_sync = synchronized
         moved: tuple[Any, Any] = wrapper._before_forward(inputs, keywords)
+        # A restarted rank that replays steps to catch up can reuse outputs instead of computing.
         if not self._is_dry and wrapper._skips_computing():
             self._cache_outputs(wrapper)
+        # torch.compile splits the graph at the buckets of the active DDP wrapper.
         if wrapper._splits_graph():
             _torch_compat.set_active_ddp(wrapper)
         return moved
@@ -121,19 +128,20 @@ class _Replicated:
     def _cache_outputs(self, wrapper: DistributedDataParallel) -> None:
         """Make the next forward passes cheap, until this rank has caught up after a restart."""
         attributes = vars(self._module)
-        own = attributes.get("forward")  # as Accelerate sets one
+        instance_forward = attributes.get("forward")  # as Accelerate sets one
         compute = self._module.forward
         cached = CachedForward(self._module, compute)
 
         # A hook cannot keep a module from computing, so this shadows its method.
         @functools.wraps(compute)
         def forward(*inputs: object, **keywords: object) -> object:
+            """Return a cached output while the rank catches up; then restore ``forward``."""
             if wrapper._skips_computing():
                 return cached(inputs, keywords)
             self._is_dry = False
             del attributes["forward"]
-            if own is not None:
-                attributes["forward"] = own
+            if instance_forward is not None:
+                attributes["forward"] = instance_forward
             return compute(*inputs, **keywords)
 
         self._is_dry = True
@@ -151,7 +159,9 @@ def install() -> None:
 
 
 def divide_into_workers(source: ModuleType, apply: Callable[..., object]) -> None:
-    """Give the ``replicate`` of ``replicate_with_fsdp`` the ranks of one worker.
+    """Make the ``replicate`` of ``replicate_with_fsdp`` reduce gradients only within a worker.
+
+    A worker is the group of ranks that trains one replica; the strategy runs between workers.
 
     Args:
         source: That module.

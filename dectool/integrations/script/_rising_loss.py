@@ -68,7 +68,11 @@ class LossTrend:
         return self._high_windows >= self._needed
 
     def extend(self, losses: ArrayLike) -> None:
-        """Add the losses of some steps; one that is not finite counts as high."""
+        """Add the losses of some steps; one that is not finite counts as high.
+
+        Each full window of ``_WINDOW`` losses is reduced to its quartiles, and compared with the
+        best.
+        """
         self._pending += np.nan_to_num(np.asarray(losses, np.float32), nan=3e38).tolist()
         while len(self._pending) >= _WINDOW:
             window = sorted(self._pending[:_WINDOW])
@@ -79,13 +83,22 @@ class LossTrend:
             self._add(_Level(step, window[quarter - 1], median, window[-quarter]))
 
     def _add(self, level: _Level) -> None:
+        """Compare the quartiles of a new loss window with the best so far, and update the best.
+
+        The window counts as high if its median has risen by more than each of three thresholds, and
+        its lower quartile lies above the best window's upper one.
+        """
         self._first = self._first or level
         best = self.best or level
-        least = max(_RISE * abs(best.median), _PROGRESS * (self._first.median - best.median))
+        # A share of the best loss, and a share of the progress that training had made until then.
+        min_rise = max(_RISE * abs(best.median), _PROGRESS * (self._first.median - best.median))
         # The spread within the best window is the noise of the batches.
-        least = max(least, 2 * (best.high - best.low) if best.step > self._first.step else 0.0)
-        is_high = level.median - best.median > least and level.low > best.high
+        min_rise = max(
+            min_rise, 2 * (best.high - best.low) if best.step > self._first.step else 0.0
+        )
+        is_high = level.median - best.median > min_rise and level.low > best.high
         self._high_windows = self._high_windows + 1 if is_high else 0
+        # One window can be low by chance, so the higher of two consecutive ones is the candidate.
         upper = max(level, self.last or level, key=lambda window: window.median)
         self.best = min(best, upper, key=lambda window: window.median)
         self.last = level
@@ -116,6 +129,7 @@ class _LossWatch:
         self._series.clear()
 
     def end_step(self, optimizer: torch.optim.Optimizer | None) -> None:
+        """Add a step's loss to its optimizer's trend, and warn once if all have risen."""
         passes = self._passes
         self._passes = []
         if optimizer is None or not passes:
@@ -125,6 +139,7 @@ class _LossWatch:
         trend, pending = self._series[optimizer]
         with _clock.pause_timing():
             pending.append(sum(passes[1:], passes[0]))
+            # Reading a loss waits for the GPU, so it is done rarely there.
             if len(pending) < (_WINDOW if passes[0].is_cpu else _losses.PENDING):
                 return
             # The loss under tensor parallelism may be a DTensor, whose tolist() raises.
@@ -132,6 +147,7 @@ class _LossWatch:
         pending.clear()
         trends = [other for other, _ in self._series.values() if other.last is not None]
         if all(other.has_risen for other in trends):
+            # Unsubscribe, so that the warning is given only once.
             _losses.readers[:] = [reader for reader in _losses.readers if reader is not self]
             warnings.warn(_describe(trend, self._strategy), RuntimeWarning, stacklevel=1)
 
@@ -140,6 +156,7 @@ def _describe(trend: LossTrend, strategy: Any) -> str:
     """Return the warning."""
     assert trend.best is not None
     assert trend.last is not None
+    # LossTrend stores a loss that is not finite as a number near the largest float32.
     now = f"{trend.last.median:.4g}" if trend.last.median < 1e38 else "infinity or NaN"
     momentum = getattr(strategy, "momentum", 0)
     given = f"lr={strategy.lr:g}" + (f" with momentum={momentum:g}" if momentum else "")
@@ -154,6 +171,7 @@ def _describe(trend: LossTrend, strategy: Any) -> str:
 
 def start(rank: _state.RankContext) -> None:
     """Watch the loss of a rank, if it is rank 0 and its strategy takes outer steps."""
+    # A strategy that acts between nodes keeps the inner one in `between`.
     strategy = getattr(rank.options.strategy, "between", rank.options.strategy)
     kinds = OuterSteps, SlowMo, SparseLoCo, DecoupledDiLoCo, AsynchronousLocalSGD
     if rank.comm.rank == 0 and isinstance(strategy, kinds):

@@ -29,7 +29,10 @@ _read_at: int | None = None
 
 
 def _find_watched(rank: _state.RankContext) -> DistributedOptimizer | None:
-    """Return the optimizer under which the ranks' models may differ, if there is one."""
+    """Return the script's last optimizer, if the ranks' models may differ under it right now.
+
+    They cannot with one rank, with averaged gradients, or within ``averaged()``.
+    """
     optimizer = rank.optimizers[-1] if rank.optimizers and rank.comm.size > 1 else None
     if optimizer is None or averages_gradients(optimizer._strategy):
         return None
@@ -60,7 +63,11 @@ def _checksum(optimizer: DistributedOptimizer) -> int | None:
 
 
 def note_replica(rank: _state.RankContext) -> None:
-    """Record this rank's weights after its latest step."""
+    """Record a checksum of this rank's weights after its latest step.
+
+    After the run, it shows whether a model that another rank saved at this step differed from this
+    one.
+    """
     # On a real GPU, reading the weights would wait for the device in every step.
     if (optimizer := _find_watched(rank)) is not None and not optimizer._replica.on_device:
         with _clock.pause_timing():
@@ -68,7 +75,10 @@ def note_replica(rank: _state.RankContext) -> None:
 
 
 def note_state_dict(module: torch.nn.Module) -> None:
-    """Record the step if the script reads the ``state_dict`` of a model, as it does to save it."""
+    """Record the step if the script reads the ``state_dict`` of a model, as it does to save it.
+
+    :func:`note_save` then recognizes copies of the weights that are saved before the next step.
+    """
     global _read_at
     if _replicas.is_model(module) and _state.rank and (optimizer := _find_watched(_state.rank)):
         _read_at = optimizer._replica.timing.steps
@@ -81,7 +91,7 @@ def note_full_checkpoint() -> None:
 
 
 def note_save(value: object) -> None:
-    """Record this rank's weights if a value that is being saved has the model's.
+    """Record the line and a checksum if a value that is being saved contains the model's weights.
 
     It has them if it shares their memory, or if it has floating-point tensors and the script has
     read the model's ``state_dict`` since the last step: FSDP and ``.cpu()`` return copies.

@@ -56,7 +56,11 @@ class _Sharding:
         return self._training
 
     def _count_workers(self, ranks: list[int]) -> int:
-        """Return the number of workers among some data-parallel ranks without replicas."""
+        """Return into how many workers the ranks of an FSDP mesh are divided.
+
+        A worker shards one replica: over ``ranks_per_worker`` ranks, or by default over a node. Its
+        ranks must be consecutive in ``ranks``, and all workers must have the same size.
+        """
         rank = _state.current()
         ranks_per_worker = rank.options.ranks_per_worker
         owners = [
@@ -79,7 +83,10 @@ class _Sharding:
         return count
 
     def _set_peers(self, peers: list[int]) -> None:
-        """Start training with the ranks that hold this rank's shard; later meshes must agree."""
+        """Set up the strategy between ``peers``, the ranks that hold the same shard in each worker.
+
+        The first call does so; later ones only check that their mesh gives the same peers.
+        """
         if self._training is None:
             rank = _state.current()
             self._peers = peers
@@ -93,10 +100,16 @@ class _Sharding:
             )
 
     def select_mesh(self, mesh: DeviceMesh) -> DeviceMesh:
-        """Return this worker's part of a data-parallel mesh; collective for a new one."""
+        """Return this worker's part of a data-parallel mesh; collective for a new one.
+
+        A worker is the group of ranks that shards one replica. The mesh is arranged as a grid with
+        a row for each worker; FSDP gets this rank's row, and the strategy runs along its column.
+        """
         if mesh not in self._meshes:
             grid = mesh
             ranks_per_worker = _state.current().options.ranks_per_worker
+            # The rows of a 2-D mesh are the workers, unless there is only one or the user has set
+            # their size.
             if mesh.ndim == 1 or mesh.size(0) == 1 or ranks_per_worker:
                 count = self._count_workers(mesh.mesh.flatten().tolist())
                 if mesh.ndim == 1 or mesh.size(0) != count:
@@ -104,6 +117,7 @@ class _Sharding:
             across, within = grid.mesh_dim_names or ()
             self._set_peers(grid[across].mesh.tolist())
             worker_mesh = grid[within]
+            # Checkpoints still need the larger group over which the script has asked to shard.
             if worker_mesh.size() < mesh.size(mesh.ndim - 1):
                 self._undivided[worker_mesh.get_group()] = mesh.get_group(mesh.ndim - 1)
             self._meshes[mesh] = worker_mesh
@@ -113,7 +127,11 @@ class _Sharding:
     def select_group(
         self, group: ProcessGroup | tuple[ProcessGroup, ProcessGroup] | None, *, is_hybrid: bool
     ) -> ProcessGroup:
-        """Return this worker's part of FSDP1's ``process_group``; collective for the first."""
+        """Return this worker's part of FSDP1's ``process_group``; collective for the first.
+
+        A worker is the group of ranks that shards one replica. ``is_hybrid`` says that the script
+        has asked for a hybrid sharding strategy, such as ``HYBRID_SHARD``.
+        """
         if group is not None and group in self._groups:  # FSDP1 wraps the inner modules
             return group
         if isinstance(group, tuple):  # those that shard and that replicate
@@ -125,14 +143,15 @@ class _Sharding:
             raise UnsupportedOperation(
                 "with --strategy, FullyShardedDataParallel needs all ranks; omit process_group"
             )
-        # A script takes the group of a hybrid strategy for a node, and any other for the world.
+        # The two cases get separate groups, since only one is mapped back for checkpoints: under a
+        # hybrid strategy the script expects the group of a node, and otherwise the whole world.
         if is_hybrid not in self._created_groups:
             ranks_per_worker = size // self._count_workers([*range(size)])
-            own = dist.new_subgroups(ranks_per_worker)[0]  # type: ignore[no-untyped-call]
-            self._created_groups[is_hybrid] = own
-            self._groups.append(own)
+            worker_group = dist.new_subgroups(ranks_per_worker)[0]  # type: ignore[no-untyped-call]
+            self._created_groups[is_hybrid] = worker_group
+            self._groups.append(worker_group)
             if not is_hybrid and ranks_per_worker < size:
-                self._undivided[own] = group
+                self._undivided[worker_group] = group
             self._set_peers([*range(dist.get_rank() % ranks_per_worker, size, ranks_per_worker)])
         return self._created_groups[is_hybrid]
 
@@ -141,7 +160,11 @@ class _Sharding:
         return self._undivided.get(group, group)
 
     def patch_fsdp2(self, fsdp: ModuleType) -> None:
-        """Replace ``fully_shard`` wherever PyTorch has it."""
+        """Patch FSDP2 to shard within each worker, so that the strategy runs between the workers.
+
+        This replaces ``fully_shard`` in every module that exports it, and rescales the script's
+        gradient divide factor.
+        """
         shard = fsdp.fully_shard
         kind = fsdp.FSDPModule
         # The second is its name before PyTorch 2.8.
@@ -156,6 +179,11 @@ class _Sharding:
             mesh: DeviceMesh | None = None,
             **named: object,
         ) -> object:
+            """Call ``shard``, such as ``fully_shard``, on this worker's part of the mesh.
+
+            The sharded modules are then registered with the strategy and with the check of the
+            replicas.
+            """
             if named.get("dp_mesh_dims") is not None:
                 raise UnsupportedOperation(
                     "--strategy cannot divide a mesh with dp_mesh_dims into workers; give "
@@ -164,9 +192,11 @@ class _Sharding:
             worker_mesh = self.select_mesh(
                 _torch_compat.create_default_mesh() if mesh is None else mesh
             )
-            kept = named.get("reshard_after_forward")
+            reshard_size = named.get("reshard_after_forward")
             # FSDP2 needs a number of ranks that divides the mesh, which is smaller now.
-            if type(kept) is int and (kept >= worker_mesh.size() or worker_mesh.size() % kept):
+            if type(reshard_size) is int and (
+                reshard_size >= worker_mesh.size() or worker_mesh.size() % reshard_size
+            ):
                 named["reshard_after_forward"] = True
             result = shard(module, mesh=worker_mesh, **named)
             for sharded in module if isinstance(module, list) else [module]:
@@ -200,32 +230,37 @@ class _Sharding:
                 FSDP.set(module, "fully_shard", fully_shard)
 
     def patch_fsdp1(self, fsdp: ModuleType) -> None:
-        """Replace the constructor of ``FullyShardedDataParallel``."""
+        """Patch FSDP1's constructor to shard within each worker; the strategy runs between them."""
         construct = fsdp.FullyShardedDataParallel.__init__
         signature = inspect.signature(inspect.unwrap(construct))
         _torch_compat.map_optimizer_state_groups(fsdp.FullyShardedDataParallel, self.find_undivided)
 
         @FSDP.replace(fsdp.FullyShardedDataParallel, "__init__")
         def create(wrapper: Any, /, *args: object, **named: object) -> None:
+            """Construct FSDP1 on this worker's ranks, and register it with the strategy."""
             arguments = signature.bind(wrapper, *args, **named).arguments
-            name = getattr(arguments.get("sharding_strategy"), "name", "")
+            sharding_name = getattr(arguments.get("sharding_strategy"), "name", "")
             if arguments.get("device_mesh") is not None:
                 arguments["device_mesh"] = self.select_mesh(arguments["device_mesh"])
             else:
                 group = arguments.get("process_group")
-                arguments["process_group"] = self.select_group(group, is_hybrid=name in _WITHIN)
-            if name in _WITHIN:
-                arguments["sharding_strategy"] = fsdp.ShardingStrategy[_WITHIN[name]]
+                arguments["process_group"] = self.select_group(
+                    group, is_hybrid=sharding_name in _WITHIN
+                )
+            if sharding_name in _WITHIN:
+                # The strategy takes over the replication of a hybrid mode, so only its sharding is
+                # left.
+                arguments["sharding_strategy"] = fsdp.ShardingStrategy[_WITHIN[sharding_name]]
             is_inner = self._is_wrapping  # by the auto_wrap_policy of another
             self._is_wrapping = True
             try:
                 construct(arguments.pop("self"), **arguments)
             finally:
                 self._is_wrapping = is_inner
-            if name in _WITHIN:
+            if sharding_name in _WITHIN:
                 self.hybrid_groups.add(wrapper.process_group)
             # Without shards, a forward pass is not collective.
-            divided = wrapper.process_group in self._undivided and name != "NO_SHARD"
+            divided = wrapper.process_group in self._undivided and sharding_name != "NO_SHARD"
             _replicas.watch_sharded(wrapper, self.training.workers.peers)
             self.training.watch(wrapper, divided=divided)
             if arguments.get("sync_module_states") and not is_inner:
@@ -237,6 +272,7 @@ def find_worker_topology(rank: _state.RankContext, count: int) -> Topology | Sch
     topology = rank.options.worker_topology
     if topology is not None and not isinstance(topology, (Topology, Schedule)):
         return topology(count)
+    # Each rank is a worker, so the run's own topology applies.
     if topology is None and count == rank.comm.size:
         return rank.comm._schedule or rank.comm.topology
     return topology

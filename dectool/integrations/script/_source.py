@@ -42,6 +42,7 @@ def locate(target: str | Path, *, module: bool) -> Path:
     if not module:
         return Path(target)
     roots = [os.getcwd(), *sys.path]
+    # As with python -m, a package runs its __main__.
     for name in (f"{target}.__main__", str(target)):
         if (files := _files(name, roots)) and files[-1][0] == name:
             return files[-1][1]
@@ -52,7 +53,11 @@ def locate(target: str | Path, *, module: bool) -> Path:
 
 
 def _files(name: str, roots: Sequence[str]) -> list[tuple[str, Path]]:
-    """Return the names and source files of the modules that an import of a dotted name runs."""
+    """Return the names and source files of the modules that an import of a dotted name runs.
+
+    They are the parent packages and the module itself, searched in ``roots`` without importing
+    them. With a single root, which is the script's directory, installed packages are not searched.
+    """
     files = []
     path = list(roots)
     parts = name.split(".")
@@ -81,7 +86,12 @@ def parse(file: Path) -> ast.Module:
 
 
 def is_script(tree: ast.Module) -> bool:
-    """Return whether a file is to be run as ``__main__``, rather than to provide ``program``."""
+    """Return whether a file is to be run as ``__main__``, rather than to provide ``program``.
+
+    ``dectool run`` accepts both. A file that defines ``program``, or that has a function of
+    ``comm`` and does not join a job itself, provides a program. Otherwise it is a script if it
+    joins a job, or has top-level statements besides definitions.
+    """
     if _joins_job(list(ast.walk(tree))):
         return "program" not in _find_bindings(tree)
     if "*" in _find_bindings(tree) and not _imports_torch(tree):  # it may import its program
@@ -96,7 +106,11 @@ def is_script(tree: ast.Module) -> bool:
 
 
 def is_safe_to_import(file: Path) -> bool:
-    """Return whether a script keeps its work, and joining the job, under a main guard."""
+    """Return whether a child process can import a script without running it again.
+
+    It must have a main guard, and must not call ``init_process_group`` or ``dectool.init`` at the
+    top level outside of it.
+    """
     if file.name == "__main__.py":  # multiprocessing never imports a package's script
         return False
     try:
@@ -159,6 +173,7 @@ def library(tree: ast.Module, requested: str | None) -> str | None:
     if requested not in (None, *LIBRARIES):
         raise ArgumentError(f"--compat {requested} is unknown; choose {' or '.join(LIBRARIES)}")
     imports = [f"{name}." for name in _imports(tree)]
+    # Detect it only without --compat, and not for a file that provides program(comm).
     for name in () if requested or "program" in _find_bindings(tree) else LIBRARIES:
         if any(imported.startswith(f"dectool.compat.{name}.") for imported in imports):
             return name
@@ -177,7 +192,12 @@ def _sets_environment(node: ast.AST) -> bool:
 
 
 def _find_imports(file: Path, root: str, seen: set[Path]) -> Iterator[str | None]:
-    """Yield the dotted names that a file and its modules import; ``None`` if it sets a variable."""
+    """Yield the external names that a file imports, in order, also through the user's own modules.
+
+    ``None`` marks a statement that sets an environment variable, which later imports may read.
+    ``root`` is the directory of the user's modules, and ``seen`` collects the files already
+    visited.
+    """
     seen.add(file)
     try:
         body = parse(file).body

@@ -51,7 +51,12 @@ def _spawn(
     *_: object,
     **__: object,
 ) -> types.SimpleNamespace | None:
-    """Run ``fn`` on the existing ranks; only the first of them returns, as the parent."""
+    """Replace ``torch.multiprocessing.spawn``: run ``fn`` on the ranks that already exist.
+
+    Every rank reaches this call. The first acts as the parent: it sends ``fn`` and ``args`` through
+    the store, runs index 0 itself, and returns when all are done. The others serve this and later
+    calls, and never return; they raise ``Dismissed`` once the parent's script has ended.
+    """
     global _workers
     rank = _state.current()
     comm = rank.comm
@@ -71,6 +76,7 @@ def _spawn(
         received: _SpawnJob = unpickle(job, "script store")
         # As in a child process: it opens the parent's shared tensors and managers.
         multiprocessing.current_process().authkey = received.authkey
+        # If the parent could not pickle its arguments, this rank uses its own.
         _run_worker(index, *(unpickle(received.call, "script store") or (fn, args)))
         store.set(f"{key}/done", "")
     _workers = members[1:]
@@ -82,12 +88,14 @@ def _spawn(
     _run_worker(0, fn, args)
     done = [f"spawn/{number}/{worker}/done" for worker in _workers]
     _clock.wait_until(functools.partial(store.check, done), math.inf)
+    # With join=False, the script expects a ProcessContext.
     finished = types.SimpleNamespace(join=lambda *a, **k: True, pids=list, processes=[])
     return None if join else finished
 
 
 class _SpawnPickler(ForkingPickler):
     def reducer_override(self, value: Any) -> Any:
+        """Refuse a lock that only a fork can share, and pickle everything else as usual."""
         # Before Python 3.11.5, unpickling such a lock crashes the process.
         if isinstance(value, SemLock) and vars(value)["_semlock"].name is None:
             raise RuntimeError("a lock of the 'fork' context is shared only by forking")
@@ -95,8 +103,14 @@ class _SpawnPickler(ForkingPickler):
 
 
 def _pickle(fn: Callable[..., object], args: Sequence[object], warn: bool) -> bytes:
-    """Return the parent's arguments, such as a random port or a temporary directory."""
-    # Queues and locks are pickled only for a process that starts. This one fetches their files.
+    """Pickle the function and arguments of ``spawn`` for another rank; ``None`` if that fails.
+
+    Workers need the parent's arguments, which may hold a random port or a temporary directory. On a
+    pickled ``None`` they use their own. ``warn`` says whether to warn of an unsharable queue or
+    lock.
+    """
+    # multiprocessing pickles queues and locks only while it starts a process, so pretend to start
+    # one. DupFd lets the receiver fetch their file descriptors from this process.
     starting: Any = types.SimpleNamespace(DupFd=DupFd, duplicate_for_child=lambda fd: fd)
     set_spawning_popen(starting)
     try:

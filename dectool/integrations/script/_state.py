@@ -113,7 +113,11 @@ class Options(NamedTuple):
     trial: Trial | None = None
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
-        """Omit unused later fields, since the keys of version 0.4's stored runs rest on this."""
+        """Pickle without the trailing fields that are unset, from ``zeros`` on.
+
+        The key of a stored run is derived from this pickle. Version 0.4 lacked these fields, and
+        its stored runs must keep their keys.
+        """
         values = [*self]
         first = self._fields.index("zeros")
         while len(values) > first and values[-1] in (None, {}, (), False):
@@ -164,7 +168,12 @@ class RankContext:
     def count_call(
         self, site: tuple[str, str], group: Communicator, args: Sequence[Any] = ()
     ) -> None:
-        """Count a call of ``torch.distributed``; one within a worker makes no other wait."""
+        """Count a call of ``torch.distributed`` for the report, unless the rank is replaying steps.
+
+        ``site`` is the operation and the script's line. ``steps`` also counts the training steps in
+        which the site has involved other workers; a call within one worker makes no other worker
+        wait.
+        """
         if self.is_dry:
             return
         ranks = group._list_world_ranks()
@@ -172,12 +181,12 @@ class RankContext:
             on_call(self, site, ranks, args)
         self.calls[site] += 1
         step = self.optimizers[-1]._replica.timing.steps if self.optimizers else -1
-        count, last = self.steps.get(site, (0, -1))
-        worker = self.workers.own._list_world_ranks() if self.workers else [self.comm.rank]
-        if site[1] not in self.kept_lines and not {*ranks} <= {*worker}:
-            count += step != last
-            last = step
-        self.steps[site] = count, last
+        step_count, last_step = self.steps.get(site, (0, -1))
+        worker_ranks = self.workers.own._list_world_ranks() if self.workers else [self.comm.rank]
+        if site[1] not in self.kept_lines and not {*ranks} <= {*worker_ranks}:
+            step_count += step != last_step
+            last_step = step
+        self.steps[site] = step_count, last_step
 
     @property
     def is_dry(self) -> bool:

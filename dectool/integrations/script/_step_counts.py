@@ -96,10 +96,17 @@ class _EngineCheck:
         self._is_over = False
 
     def compare(self, calls: list[_Calls], pass_line: str) -> None:
-        """Account for the steps since the last call, which followed the pass at a line."""
+        """Compare the strategy's steps since the last call with the script's, and warn.
+
+        ``calls`` are the script's calls of ``optimizer.step`` in that time, and ``pass_line`` is
+        the line of the preceding backward pass, known only under FSDP. It detects steps that the
+        strategy has missed, steps that only it has counted, and a resumed optimizer whose strategy
+        starts anew.
+        """
         stepper = self.engine.stepper
         # A rank that catches up takes steps that do nothing; its peers check the same script.
         self._is_over |= stepper.is_dry
+        # Leave out the steps in which this rank was idle, having run out of data.
         steps = stepper.r.timing.steps - stepper.join.missed
         taken = steps - self._seen
         self._seen = steps
@@ -119,14 +126,20 @@ class _EngineCheck:
                 self._missed,
                 "compute each loss by calling the wrapped model, and call step() after backward()",
             )
+        # With a GradScaler, a pass without a step is normal after an overflow.
         elif extra > 0 and pass_line and stepper.loss_scale.scaler is None:
             self._note_pass_without_step(extra, pass_line)
+        # At the first step: if the two counts are equal, the strategy has loaded no checkpoint.
         elif taken and calls and not self._has_stepped and stepper.r.k == stepper.r.timing.steps:
             self._check_resume(max(calls, key=lambda call: call.resumed_at))
         self._has_stepped |= bool(calls)
 
     def _note_pass_without_step(self, extra: int, line: str) -> None:
-        """Handle steps that the strategy took when the script dropped its gradients."""
+        """Prepare a warning that the strategy has counted ``extra`` backward passes as steps.
+
+        The script dropped their gradients without calling ``step``. The warning is shown only if
+        all ranks have it under the same key: the strategy's index and its step.
+        """
         problem = f"has counted a backward pass without an optimizer step ({line}) as a step"
         fix = "if it was a trial pass, compute its gradients with torch.autograd.grad"
         # One worker may skip a step, so only all ranks together can tell.
@@ -151,6 +164,7 @@ class _EngineCheck:
         period = stepper.strategy.round_length
         effect = "their counts differ"
         if period is not None and lead % period:
+            # The end of the strategy's current round (rounded up), in the script's count of steps.
             first = max(1, -(-stepper.r.k // period)) * period + lead
             first += period if first < 1 else 0
             effect = (
@@ -160,6 +174,7 @@ class _EngineCheck:
         return f"{stepper.strategy.name} {problem}, so {effect}; {fix}"
 
     def _report(self, problem: str, lead: int, fix: str) -> None:
+        """Record a warning and end this check; in a real run, rank 0 logs the first at once."""
         self._is_over = True
         text = self._describe(problem, lead, fix)
         rank = _state.current()
@@ -190,7 +205,10 @@ class StepCounter:
         self._owners: dict[int, list[_EngineCheck]] = {}
 
     def before_step(self, optimizer: torch.optim.Optimizer, arguments: StepArguments) -> None:
-        """Read the count that an optimizer has loaded, before its first step."""
+        """Record an optimizer before its first step, with the step count of its loaded state.
+
+        A count above zero shows that the script has resumed from a checkpoint.
+        """
         if id(optimizer) in self._optimizers:
             return
         if _torch_compat.is_initializing_state():
@@ -207,27 +225,32 @@ class StepCounter:
         weakref.finalize(optimizer, self._optimizers.pop, id(optimizer))
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Count a step, unless it is part of another or the strategy has called it."""
+        """Count a call of ``optimizer.step`` by the script, for the next :meth:`compare`.
+
+        Steps of wrapping optimizers, nested calls, calls by the strategy, and those that only
+        create the state for a checkpoint do not count.
+        """
         rank = _state.rank
-        known = self._optimizers.get(id(optimizer))
-        if rank is None or known is None or not known.is_innermost or id(optimizer) in stepping:
+        info = self._optimizers.get(id(optimizer))
+        if rank is None or info is None or not info.is_innermost or id(optimizer) in stepping:
             return
-        if known.may_nest and _torch_compat.is_nested_step(optimizer):
+        if info.may_nest and _torch_compat.is_nested_step(optimizer):
             return
         if _torch_compat.is_initializing_state():
             return
-        # For an engine that is created later, this is a local step before the wrapper.
+        # The key includes the number of strategy instances so far. One that is created later could
+        # not have seen this step, which was a local one before the model was wrapped.
         key = id(optimizer), len(rank.optimizers)
         if key not in self._calls:
             self._calls[key] = _Calls(
-                known,
+                info,
                 optimizer.param_groups,
                 calling_line(),
-                known.resumed_at,
+                info.resumed_at,
                 is_optional="found_inf" in vars(optimizer) or _torch_compat.graph_task_id() != -1,
             )
         self._calls[key].count += 1
-        known.resumed_at = 0
+        info.resumed_at = 0
 
     def on_backward(self, backward: BackwardPass) -> None:
         """Compare the counts before a backward pass."""
@@ -238,11 +261,12 @@ class StepCounter:
                 self._pass_line = calling_line()
 
     def compare(self, rank: _state.RankContext) -> None:
-        """Compare each engine's steps since the last call with the script's."""
+        """Compare the steps of each strategy instance with the script's, since the last call."""
         self._follow_engines(rank)
         calls = defaultdict(list)
         for (_, known_engines), call in self._calls.items():
             for check in self._find_checks(call):
+                # Only an instance that existed at the time of the step can have missed it.
                 if check.index < known_engines:
                     calls[check].append(call)
         self._calls.clear()
@@ -250,6 +274,11 @@ class StepCounter:
             check.compare(calls[check], self._pass_line)
 
     def _find_checks(self, call: _Calls) -> Collection[_EngineCheck]:
+        """Return the checks of the strategy instances that train any of an optimizer's parameters.
+
+        The result is cached until the instances' parameters or the optimizer's number of them
+        change.
+        """
         known = call.optimizer
         layout = self._version, sum(len(group["params"]) for group in call.groups)
         if layout != known.layout:
@@ -259,7 +288,10 @@ class StepCounter:
         return known.checks
 
     def _follow_engines(self, rank: _state.RankContext) -> None:
-        """Add checks for new engines, and find the engines of each parameter."""
+        """Add a check for each new engine, and update the map from parameters to their checks.
+
+        An engine is an instance of the strategy that infers its steps from the script's optimizers.
+        """
         for index in range(self._known_engines, len(rank.optimizers)):
             handle = rank.optimizers[index]
             # Nothing is inferred if the script calls a DistributedOptimizer, or if the strategy
@@ -273,6 +305,8 @@ class StepCounter:
                 self._checks.append(_EngineCheck(handle.engine, index, self.findings))
         self._known_engines = len(rank.optimizers)
         selections = [check.engine.local.parameters for check in self._checks]
+        # An engine has a new list if its parameters have changed. The version invalidates the
+        # caches.
         if [*map(id, selections)] != [*map(id, self._selections)]:
             self._selections = selections
             self._version += 1

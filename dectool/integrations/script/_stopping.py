@@ -37,6 +37,7 @@ class _StepWatch:
         self._announced_at: float | None = None
 
     def before_backward(self, backward: _training_events.BackwardPass) -> None:
+        """Stop here if a stop is due; otherwise defer any stop until this step has ended."""
         _stop.check()
         self._has_gradients |= backward.accumulates
         # A script that updates its parameters itself would never end the step.
@@ -47,9 +48,14 @@ class _StepWatch:
         _stop.expect_step()
 
     def after_step(self, optimizer: Optimizer) -> None:
+        """Let a requested stop take effect after an optimizer step.
+
+        With Gloo or NCCL, the ranks must first agree on the last step, or one would wait forever.
+        """
         if len([*_torch_compat.optimizer_step_frames()]) > 1:  # another optimizer has called it
             return
         self._has_stepped = True
+        # Several optimizers that step after one backward pass make one iteration.
         self._iterations += self._has_gradients
         self._has_gradients = False
         is_native = self._has_native_groups and dist.is_initialized()
@@ -57,7 +63,12 @@ class _StepWatch:
             _stop.end_step()
 
     def _is_last_step(self) -> bool:
-        """Agree on the last step through the store: the one after the last rank has noticed.
+        """Return whether this rank, which was asked to stop, may do so after the current step.
+
+        Each rank publishes in the store the iteration in which it noticed the request, and all stop
+        one iteration after the latest. That iteration's gradients need every rank, so whoever has
+        ended it sees all keys. If some rank was never asked, this one stops after ``_ALONE``
+        seconds.
 
         That step's gradients need every rank, so whoever has ended it sees the keys of all.
         """

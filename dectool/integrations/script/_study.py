@@ -82,7 +82,11 @@ class ScriptRunner(Trainable):
         return WorkerPool("compare", partial(_prepare, options), is_single_use=True)
 
     def _select_patches(self, settings: Mapping[str, Any]) -> Options | None:
-        """Return the options that decide a run's patches, unless its ranks apply their own."""
+        """Return the options that decide which patches a run needs, with dummies for all others.
+
+        Runs with equal results can be forked from one patched server. The result is ``None`` if the
+        ranks are not forked simulated ones, and so patch themselves.
+        """
         if settings["backend"] not in SIMULATED or start_method() != "fork":
             return None
         has_gpus = bool(list_gpus(settings.get("compute"), settings["n"]))
@@ -108,7 +112,11 @@ class ScriptRunner(Trainable):
         settings: Mapping[str, Any],
         directory: Path | None,
     ) -> Outcome:
-        """Train once; an exception gets the attribute ``output``.
+        """Run the script once in a private mirror of the working directory; return its outcome.
+
+        ``values`` fill the placeholders in its arguments. ``directory`` keeps the run's files;
+        without it they are temporary. An exception gets rank 0's output as its attribute
+        ``output``.
 
         Among the values, a "length" as for :func:`lengthen` changes the script's arguments.
         """
@@ -117,6 +125,7 @@ class ScriptRunner(Trainable):
             try:
                 with mirror_directory(self.origin, run / "files") as work:
                     options = self._options(strategy, values, settings["seed"], run, work)
+                    # A single-use fork of a server with the right patches needs no new process.
                     if _prepared is not None and _prepared == self._select_patches(settings):
                         return _run(options, work, dict(settings))
                     return call_in_new_process(_run, options, work, dict(settings))
@@ -151,7 +160,10 @@ class ScriptRunner(Trainable):
     def retime(
         outcome: Outcome, settings: Mapping[str, Any], known: Stamps | None = None
     ) -> Outcome:
-        """Return an outcome with the marks of other settings; its output stays as it was."""
+        """Return an outcome with its times and costs recomputed for other ``settings``.
+
+        The script does not run again, so its losses and its output stay as they were.
+        """
         pairs = zip(outcome["logs"].items(), evaluate_tapes(outcome, settings, known), strict=True)
         return {**outcome, "logs": {rank: {**log, "marks": marks} for (rank, log), marks in pairs}}
 
@@ -160,6 +172,7 @@ class ScriptRunner(Trainable):
     ) -> Options:
         """Return the options of one run, with the placeholders in its arguments filled in."""
         args = []
+        # The places of the user's code and data, in which reads and writes are recorded.
         roots = [str(self.origin), os.path.dirname(self.options.target)]
         for text in self.options.args:
             option, path = re.fullmatch(r"(-[^=]*=)?(.*)", text, re.DOTALL).groups("")  # type: ignore[union-attr]
@@ -170,6 +183,7 @@ class ScriptRunner(Trainable):
                 roots.append(filled(path, {**values, "dir": work}))
         if isinstance(length := values.get("length"), Mapping):  # and not a swept value
             args = lengthen(args, length)
+        # If the script gets the seed as an argument, the seeds that it sets need no offset.
         shift = 0 if self.uses("seed") else seed
         isolation = RunIsolation(str(run), tuple(filter(None, roots)), shift)
         return self.options._replace(
@@ -191,7 +205,11 @@ def _prepare(options: Options) -> None:
 
 
 def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
-    """Run a script as the last thing that this process does."""
+    """Run a script in the directory ``work``, and return its outcome in the form that is stored.
+
+    The outcome has each rank's log, digests of the files that were read, the warnings, and what is
+    needed to time the run for another network. This process is patched, so it must end afterwards.
+    """
     os.chdir(work)
     os.environ["PWD"] = str(work)
     start = time.time()
@@ -239,20 +257,26 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
 def _store_timing(
     log: RunLog, ranks: Sequence[Observed | None], settings: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the entry "timing" of an outcome, with the patterns of the "printed" times."""
+    """Return what is needed to time a run for another network without running it again.
+
+    ``log.refuse`` records a reason why that is impossible; an empty one is ignored. "printed" has
+    the regular expressions that locate times in the script's output.
+    """
     tapes = {}
     readings = [observed.readings for observed in ranks if observed and observed.readings]
-    for own in readings:
-        log.refuse(own.obstacle)
+    for reading in readings:
+        log.refuse(reading.obstacle)
     for rank, observed in enumerate(ranks):
         if observed and observed.log is not None:
             tapes[rank] = observed.log.tape
             if observed.log.tape is None:
                 log.refuse("its ranks have kept no record of their costs")
-    doubt = next((own.doubt for own in readings if own.doubt), "")
-    if log.takes_turns and not doubt:  # a sleep has its doubt
+    doubt = next((reading.doubt for reading in readings if reading.doubt), "")
+    # A rank lets the others catch up before it uses a store, and in a sleep. A sleep has already
+    # raised a doubt, so without one it was a store.
+    if log.takes_turns and not doubt:
         log.refuse("the script uses a store")
-    printed = dict.fromkeys((pattern for own in readings for pattern in own.printed), True)
+    printed = dict.fromkeys((pattern for reading in readings for pattern in reading.printed), True)
     return {**store_timing(log, tapes, settings, doubt), "printed": printed}
 
 

@@ -47,7 +47,10 @@ _FRAMEWORKS = {
 
 
 def replace_ddp() -> None:
-    """Make ``DistributedDataParallel`` train with the rank's strategy."""
+    """Make ``DistributedDataParallel`` train with the rank's strategy.
+
+    PyTorch's class is replaced by a subclass of dectool's wrapper that takes PyTorch's arguments.
+    """
 
     class AcceptsWrapper(abc.ABCMeta):
         def __instancecheck__(cls, instance: object) -> bool:
@@ -122,7 +125,12 @@ class _StepTracker:
         self._bucket_bytes = 0
 
     def on_backward(self, backward: BackwardPass) -> AbstractContextManager[None] | None:
-        """Return the block that puts a backward pass on the simulated clock, if it needs one."""
+        """Return a context that charges a backward pass to the simulated clock, if it needs one.
+
+        The first pass after an optimizer step also closes that step, since the strategy has
+        finished it by then: it records the weights' checksum, and charges the compute time that is
+        left.
+        """
         rank = _state.rank
         clock = _clock.active
         if rank is None:
@@ -135,7 +143,9 @@ class _StepTracker:
         if clock is None or not clock.is_programs_thread():
             return None
         if stepped:
-            with suppress(ArgumentError):  # see ScriptClock.settle
+            # A compute model that needs a FLOP count raises here, since only the optimizer has
+            # that.
+            with suppress(ArgumentError):
                 clock.stopwatch.end_step(clock.clock.modeled)
         if rank.optimizers:
             return self._measure_pass(clock)
@@ -150,15 +160,20 @@ class _StepTracker:
 
     @contextmanager
     def _model_pass(self, rank: _state.RankContext, clock: _clock.ScriptClock) -> Iterator[None]:
-        """Let a pass elapse in proportion to the gradients that PyTorch's DDP has sent."""
+        """Spread the modeled time of a forward and backward pass over the buckets of PyTorch's DDP.
+
+        Before each bucket is sent, the clock advances to the forward pass's share plus the part of
+        the backward pass that the bytes so far represent, so communication overlaps as it would on
+        a GPU. The total of the bytes is taken from the previous pass.
+        """
         seconds = clock.clock.modeled()
-        share = 0.0
+        elapsed_share = 0.0
         sent = 0
 
         def advance(until: float) -> None:
-            nonlocal share
-            clock.stopwatch.owed += seconds * (until - share)
-            share = until
+            nonlocal elapsed_share
+            clock.stopwatch.owed += seconds * (until - elapsed_share)
+            elapsed_share = until
 
         def send(nbytes: int) -> None:
             nonlocal sent
@@ -185,13 +200,16 @@ class _StepTracker:
         if clock is not None and clock.is_programs_thread():
             clock.clock.report_progress()
         self.longest = max(self.longest, times, key=len)
+        # Without a distributed optimizer, nothing else tells injected faults the step count.
         if not rank.optimizers and isinstance(ops := rank.comm._operations, Membership):
             ops.reach_step(len(self.longest))
         if len(times) == _TRIAL_STEPS:
             _check_framework(rank)
             # Local steps may be a warm-up or a search for the learning rate, before the wrapper.
-            local = dist.is_initialized() and sum(rank.calls.values()) < _TRIAL_STEPS
-            if not (local and is_in_source(r"\b(DistributedDataParallel|DDP|replicate)\(")):
+            is_local_so_far = dist.is_initialized() and sum(rank.calls.values()) < _TRIAL_STEPS
+            if not (
+                is_local_so_far and is_in_source(r"\b(DistributedDataParallel|DDP|replicate)\(")
+            ):
                 check_strategy(rank, f"took {_TRIAL_STEPS} optimizer steps without")
 
 
@@ -230,6 +248,7 @@ def _check_framework(rank: _state.RankContext) -> None:
     communicates = bool(rank.calls) if rank.counts_calls else dist.is_initialized()
     if rank.comm.size == 1 or rank.optimizers or (communicates and not alone):
         return
+    # The ranks do not train together. That is an error if a framework is taking this step.
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if name := _FRAMEWORKS.get(package(frame)):
             fix = "set its number of devices to that of the ranks, and its strategy to 'ddp'"
@@ -244,7 +263,10 @@ def _check_framework(rank: _state.RankContext) -> None:
 
 
 def check_strategy(rank: _state.RankContext, what: str) -> None:
-    """Raise a ``ContractError`` if a strategy was given, and no optimizer follows it."""
+    """Raise a ``ContractError`` if ``--strategy`` was given, but no optimizer trains with it.
+
+    ``what`` is part of the message: "the script {what} training a ... model".
+    """
     chosen = rank.options.strategy
     if chosen is None or rank.plain_ddp is not None:
         return
@@ -285,7 +307,11 @@ def with_consensus(report: RankReport, rank: _state.RankContext) -> RankReport:
 
 
 def with_steps(report: RankReport, rank: _state.RankContext) -> RankReport:
-    """Return a report with this rank's figures of the training."""
+    """Return a report with this rank's step count, step times and exposed communication.
+
+    They come from the strategy if there is one, and otherwise from the script's optimizer with the
+    most steps. Without any step, the report is unchanged.
+    """
     if rank.optimizers:
         optimizer = rank.optimizers[-1]
         timing = optimizer._replica.timing
@@ -299,7 +325,8 @@ def with_steps(report: RankReport, rank: _state.RankContext) -> RankReport:
         exposed = sum(float(s) for (name, _), s in rank.waited.items() if name == _state.GRADIENTS)
     else:
         return report
-    # Without either, the script communicates by its own calls, which have their own line.
+    # With neither a strategy nor DDP's all-reduces, the exposed time is unknown: the script
+    # communicates by its own calls, which the report lists separately.
     is_known = rank.optimizers or any(name == _state.GRADIENTS for name, _ in rank.waited)
     return report._replace(
         steps=steps,

@@ -51,6 +51,10 @@ class RankSteps:
     def explain_missed_round(self, final_counts: Mapping[int, int]) -> str | None:
         """Return an error's text if a rank has ended before a round that another has begun.
 
+        A round is one exchange with the local steps before it. Such a round can never complete. The
+        result is ``None`` if all counts lie within the same round, or if the strategy has no fixed
+        rounds.
+
         Args:
             final_counts: The :attr:`final_count` of the ranks that have ended the script.
         """
@@ -65,11 +69,11 @@ class RankSteps:
         if length is None and stepper.r.on_device and strategy.traits.changes == GOSSIP:
             length = 1
         counts = {**final_counts, self._rank.comm.rank: stepper.steps_begun}
-        first = min(final_counts, key=final_counts.__getitem__)
-        if length is None or counts[first] // length >= max(counts.values()) // length:
+        laggard = min(final_counts, key=final_counts.__getitem__)
+        if length is None or counts[laggard] // length >= max(counts.values()) // length:
             return None
         return (
-            f"rank {first} has ended the script before a round of {strategy.name} that another "
+            f"rank {laggard} has ended the script before a round of {strategy.name} that another "
             f"rank has begun: {describe_counts(counts)}. {FIX}"
         )
 
@@ -99,5 +103,6 @@ def _keeps_in_step(strategy: Strategy) -> bool:
     from dectool.optim._traits import ASYNCHRONY, RARE
 
     traits = strategy.traits
+    # A strategy that communicates rarely but has no common round length has a period per rank.
     has_own_periods = traits.changes == RARE and strategy.round_length is None
     return not (traits.changes == ASYNCHRONY or traits.own_pace or has_own_periods)

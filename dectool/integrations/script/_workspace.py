@@ -32,7 +32,10 @@ _WRITES = os.O_WRONLY | os.O_RDWR
 
 @contextmanager
 def mirror_directory(origin: Path, tree: Path, copied: int = 0) -> Iterator[Path]:
-    """Yield a mirror of a directory in ``tree``; afterwards, no links to the original are left.
+    """Yield a private working directory in ``tree`` that has links to the files of ``origin``.
+
+    A script finds its relative paths there, and its new files stay there. The links are removed at
+    the end of the block.
 
     Small files are copied instead of linked, up to ``copied`` bytes in all.
     """
@@ -72,7 +75,11 @@ def _list_entries(folder: Path, most: float = _ENTRIES) -> list[os.DirEntry[str]
 
 
 def _mirror(origin: Path, work: Path, copied: int) -> None:
-    """Recreate the directories of ``origin`` in ``work``, breadth first, and link the rest."""
+    """Recreate the directories of ``origin`` in ``work``, breadth first, and link the rest.
+
+    Up to ``copied`` bytes of small files are copied instead. Large directories, hidden trees and
+    virtual environments are linked as a whole, as is everything after ``_BUDGET`` entries.
+    """
     pending = deque([(work, _list_entries(origin, float("inf")) or [])])
     budget = _BUDGET
     while pending:
@@ -80,6 +87,7 @@ def _mirror(origin: Path, work: Path, copied: int) -> None:
         for entry in entries:
             inner = _list_entries(Path(entry.path)) if entry.is_dir() and budget > 0 else None
             names = {child.name for child in inner or ()}
+            # MARKER identifies a directory of stored runs, which may contain this very mirror.
             if entry.name == "__pycache__" or MARKER in names:
                 continue
             # Hidden trees are repositories and caches; a flat one, such as .hydra, is output.
@@ -87,7 +95,8 @@ def _mirror(origin: Path, work: Path, copied: int) -> None:
             if copied > 0 and (size := _copy_if_small(entry, target)) is not None:
                 copied -= size
             elif inner is None or is_hidden or "pyvenv.cfg" in names:
-                os.symlink(entry.path, f"{target}/{entry.name}")  # a Path takes as long as this
+                # A string, since building a Path would take as long as creating the link.
+                os.symlink(entry.path, f"{target}/{entry.name}")
             else:
                 (target / entry.name).mkdir()
                 pending.append((target / entry.name, inner))
@@ -100,6 +109,7 @@ def _copy_if_small(entry: os.DirEntry[str], target: Path) -> int | None:
         if entry.is_file(follow_symlinks=False) and (size := entry.stat().st_size) <= _SMALL:
             shutil.copy2(entry.path, target / entry.name)
             return size
+    # A failed copy may have left a partial file.
     (target / entry.name).unlink(missing_ok=True)
     return None
 
@@ -139,7 +149,10 @@ class FileWatch:
             self._written.update(new + path.removeprefix(old) for path in moved)
 
     def _find_original(self, path: str) -> list[str]:
-        """Return the user's file that a path stands for, if it is not one of the run's."""
+        """Return the real path of the user's file behind ``path``, as a list of one or none.
+
+        It is empty for libraries, for paths outside the watched roots, and for the run's own files.
+        """
         if "__pycache__" in path or "site-packages" in path:
             return []
         if not path.startswith((self._run, *self._roots)):
@@ -148,7 +161,12 @@ class FileWatch:
         return [] if real.startswith(self._run + os.sep) else [real]
 
     def before_write(self, file: object, *, keep: bool) -> None:
-        """Replace a link by a copy of its file, or remove it, so that the original stays."""
+        """Keep a write to ``file`` from going through a link to the user's original.
+
+        A link in the run's directory is replaced by a copy if ``keep`` says that the contents are
+        needed, and is removed otherwise. A write to a user's file outside that directory is only
+        recorded.
+        """
         if (path := _to_absolute(file)) is None:
             return
         folder = os.path.realpath(os.path.dirname(path))
@@ -181,7 +199,8 @@ class FileWatch:
 def _is_users(name: str, module: object) -> bool:
     """Return whether a module was loaded from a file of the user's own code."""
     file = type(module) is type(sys) and vars(module).get("__file__")
-    # Quickly, for thousands. Packages may also be those of another environment, or of the user's.
+    # A fast test first, as there are thousands of modules. site-packages may also belong to another
+    # environment, or to the user's home directory.
     if not isinstance(file, str) or file.startswith(LIBRARIES) or "/site-packages/" in file:
         return False
     return os.path.isabs(file) and is_user_module(name)

@@ -21,7 +21,11 @@ if TYPE_CHECKING:
 
 
 def _watch_planner(planners: ModuleType) -> None:
-    """Watch the sharded checkpoints that have only worker 0's model."""
+    """Patch the planner of ``torch.distributed.checkpoint``, to notice saves of one worker's model.
+
+    A checkpoint with "dectool." entries holds all workers' models. Without them it has only worker
+    0's, which is noted for a warning in case the workers' models differ.
+    """
     create = planners.DefaultSavePlanner.create_local_plan
 
     @MODEL_WRITERS.replace(planners.DefaultSavePlanner, "create_local_plan")
@@ -36,7 +40,11 @@ def _watch_planner(planners: ModuleType) -> None:
 
 
 def _watch(module: ModuleType, name: str) -> None:
-    """Wrap a function that takes a value to save and then its file."""
+    """Wrap a function like ``torch.save``, whose arguments are a value and then a file.
+
+    The wrapper keeps a study's run from overwriting the user's file, and notes whose weights are
+    saved.
+    """
     save = getattr(module, name)
 
     @MODEL_WRITERS.replace(module, name)
