@@ -40,12 +40,16 @@ class RunDifference(NamedTuple):
 def _assemble(
     ranks: Sequence[TrialRecord], rank: int, optimizer: int, step: int, kind: str
 ) -> NDArray[np.float64]:
-    """Return the sketches of the whole tensors that a rank has shards of: (tensors, ``BINS``)."""
+    """Return the sketches of the whole tensors that a rank has shards of: (tensors, ``BINS``).
+
+    A sketch is a linear summary of a tensor, so those of its shards add up. ``ranks`` has every
+    rank's record, and ``kind`` is "weights", "gradients" or "updates".
+    """
     shares = [getattr(record.optimizers[optimizer].steps[step], kind) for record in ranks]
     whole = np.zeros((len(shares[rank]), BINS))
-    for k, sketch in enumerate(shares[rank]):
-        for bins in (shares[holder][k].bins for holder in sketch.ranks):
-            whole[k, : len(bins)] += bins
+    for tensor, sketch in enumerate(shares[rank]):
+        for bins in (shares[holder][tensor].bins for holder in sketch.ranks):
+            whole[tensor, : len(bins)] += bins
     return np.nan_to_num(whole, nan=0.0, posinf=0.0, neginf=0.0)  # overflows of a GradScaler
 
 
@@ -60,6 +64,7 @@ def _describe_steps(ranks: Sequence[TrialRecord]) -> list[list[tuple[int, int]]]
 def has_moved(ranks: Sequence[TrialRecord]) -> bool:
     """Return whether a recorded step had a gradient, and has changed a parameter."""
     steps = (step for rank in ranks for record in rank.optimizers for step in record.steps)
+    # step[2:] are the sketches of the gradients and of the updates.
     return any(
         all(any(np.nan_to_num(sketch.bins).any() for sketch in kind) for kind in step[2:])
         for step in steps
@@ -83,7 +88,10 @@ def compare(first: Sequence[TrialRecord], second: Sequence[TrialRecord]) -> RunD
 def _find_differences(
     first: Sequence[TrialRecord], second: Sequence[TrialRecord]
 ) -> Iterator[RunDifference]:
-    """Yield the differences of each step, optimizer and rank."""
+    """Yield the relative distance between two runs for each step, optimizer and rank.
+
+    Weights and gradients are judged by their worst tensor, and updates by all tensors together.
+    """
     is_half = any(record.has_half_precision for record in (*first, *second))
     places = sorted(
         (step, optimizer, rank)
@@ -97,12 +105,18 @@ def _find_differences(
         for kind, tolerances in _TOLERANCES.items():
             if kind == "weights" and step:  # later ones follow from the updates
                 continue
-            a, b = (_assemble(run, rank, optimizer, step, kind) for run in (first, second))
-            errors, norms_a, norms_b = (np.linalg.norm(x, axis=1) for x in (a - b, a, b))
+            sketches_a, sketches_b = (
+                _assemble(run, rank, optimizer, step, kind) for run in (first, second)
+            )
+            errors, norms_a, norms_b = (
+                np.linalg.norm(x, axis=1) for x in (sketches_a - sketches_b, sketches_a, sketches_b)
+            )
             norms = np.maximum(norms_a, norms_b)
             if not (total := np.linalg.norm(norms)):
                 continue
             if kind == "updates":
+                # Adam turns a gradient that is only rounding noise into a full step, so leave those
+                # tensors out. is_signal comes from the gradients, which precede the updates.
                 distances = errors * is_signal
                 distance = np.linalg.norm(distances) / total
             else:

@@ -81,7 +81,11 @@ class ShardLayout:
         return [p for p in root.parameters() if is_sharded(p) or p in self._wrappers]
 
     def _locate(self, parameter: torch.Tensor, x: Any) -> _ShardIndices:
-        """Return the layout of ``x``, which is a parameter or its gradient."""
+        """Return where this rank's part of ``x`` lies in the whole, and which ranks hold that.
+
+        ``x`` is ``parameter`` or its gradient. It may be a ``DTensor``, a plain tensor, or a shard
+        of FSDP1.
+        """
         if is_sharded(x):
             mesh = x.device_mesh
             copies = math.prod(
@@ -104,18 +108,28 @@ class ShardLayout:
         return _ShardIndices(indices, len(ranks) * flat.numel(), tuple(ranks))
 
     def sketch(self, parameter: torch.Tensor, x: torch.Tensor | None) -> Sketch:
-        """Return the sketch of a parameter or of its gradient, for which ``None`` is zero."""
+        """Return this rank's share of the sketch of ``x``: a parameter, or its gradient.
+
+        A gradient of ``None`` is zero. The sketch adds element i of the whole tensor to bin i mod
+        ``BINS``. Replicated elements are divided by their number of copies, so that the ranks'
+        shares add up to it.
+        """
         shard = self._locate(parameter, parameter if x is None else x)
         if x is None or x.is_meta:
             return Sketch(np.zeros(0), shard.ranks)
         values = local(x).detach().to_dense().flatten()
         if values.is_complex():
+            # An irrational weight keeps changes of the two parts from canceling.
             values = values.real + math.pi * values.imag
         bins = torch.bincount(shard.indices % BINS, values.double() / shard.copies)
         return Sketch(bins.numpy(), shard.ranks)
 
     def share(self, parameters: list[torch.Tensor], folder: Path, *, writes: bool) -> bool:
-        """Write sharded parameters and the random generator to files, or read those of another run.
+        """Pass initial weights and the RNG state to another run, through files in ``folder``.
+
+        Random initialization depends on the sharding, so the reference run ``writes`` its sharded
+        parameters, and the compared run reads its own shards of them. Both number them in the same
+        order.
 
         Returns:
             Whether reading has changed a parameter.
@@ -127,6 +141,8 @@ class ShardLayout:
             values = local(parameter).detach()
             path = folder / f"{self._shared}-{self._rank}"
             if writes:
+                # The ranks that shard a tensor fill one float64 file, to which each leaves a link
+                # for the reader of the same rank.
                 common = folder / f"{self._shared}-whole-{min(shard.ranks)}"
                 with common.open("ab") as file:
                     os.ftruncate(file.fileno(), 8 * max(1, shard.size))

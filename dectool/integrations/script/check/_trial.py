@@ -123,7 +123,11 @@ class _Recorder:
             raise _Stop
 
     def _has_taken_rounds(self) -> bool:
-        """Return whether the strategy is at the end of the last round that is needed."""
+        """Return whether the script may stop: after enough steps, and at the end of a round.
+
+        A run that only compares steps needs no whole rounds. The wait also ends if one optimizer is
+        far ahead, since another may step rarely or never.
+        """
         trial = self._trial
         if trial.compares:
             return True
@@ -136,20 +140,28 @@ class _Recorder:
 
     def before_forward(self, module: torch.nn.Module, inputs: tuple[Any, ...]) -> None:
         """Note a model, or stop the script at a training pass; a global hook of all modules."""
+        # Ignore the modules that other threads and a loader's workers call.
         if (os.getpid(), threading.get_ident()) != self._program:
             return
+        # A new iteration begins, unless activation checkpointing repeats this within a backward
+        # pass.
         if module.training and torch.is_grad_enabled() and _torch_compat.graph_task_id() == -1:
             self._stop_if_done()
         if module not in self._modules:
             with _clock.pause_timing(), torch.no_grad():
                 self._add_model(module)
+        # Half precision needs wider tolerances in the comparison.
         if self._trial.compares and not self.record.has_half_precision:
             tensors = (x for x in (*inputs, *module.parameters(False)) if torch.is_tensor(x))
             is_half = any(x.dtype in _HALVES for x in tensors)
             self.record.has_half_precision = is_half or torch.is_autocast_enabled("cpu")
 
     def _add_model(self, root: torch.nn.Module) -> None:
-        """Note a module and those inside of it."""
+        """Record a model's wrappers and parameter names, before its first forward pass.
+
+        The run without a strategy also saves its initial sharded weights here, and the run with one
+        loads them, so that both start alike.
+        """
         self._modules.update(root.modules())
         wrappers = [*self.record.wrappers, *filter(None, map(_name_wrapper, root.modules()))]
         self.record.wrappers = [*dict.fromkeys(wrappers)]
@@ -179,7 +191,12 @@ class _Recorder:
     def before_step(
         self, optimizer: torch.optim.Optimizer, arguments: StepArguments
     ) -> StepArguments | None:
-        """Begin to record a step; stop a script whose iteration begins here, or calls no module."""
+        """Record the weights and gradients before an optimizer step, or stop a script that is done.
+
+        Scripts are normally stopped at a forward pass; this covers those that use a closure or call
+        no module. With a closure, the gradients exist only after it has run, so the returned
+        arguments have a closure that records them. ``None`` leaves the arguments unchanged.
+        """
         if not self._is_scripts_step(optimizer):
             return None
         args, named = arguments
@@ -190,6 +207,7 @@ class _Recorder:
             self._records[optimizer] = OptimizerRecord(type(optimizer).__name__)
             self.record.optimizers.append(self._records[optimizer])
         record = self._records[optimizer]
+        # A step with a learning rate of zero, as in a warm-up, has no update to compare.
         is_idle = all(group.get("lr") == 0 for group in optimizer.param_groups)
         record.idle += is_idle
         self._before = None
@@ -218,7 +236,11 @@ class _Recorder:
         self._before = weights, self._sketch(optimizer, gradients=True)
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Record a step, and decide whether it was the last."""
+        """Record the update of a step, and decide whether enough steps have been recorded.
+
+        That is so when every optimizer has its steps, or one has taken ``_MOST_RATIO`` times as
+        many. In a run that compares nothing, :meth:`_has_taken_rounds` alone decides when to stop.
+        """
         if not self._is_scripts_step(optimizer) or optimizer not in self._records:
             return
         record = self._records[optimizer]
@@ -230,12 +252,12 @@ class _Recorder:
             updates = [new._replace(bins=new.bins - old.bins) for new, old in pairs]
             record.steps.append(StepSketches(record.count, weights, gradients, updates))
         records = self.record.optimizers
-        taken = [len(other.steps) for other in records]
-        most = max(other.count - min(other.idle, MOST_IDLE_STEPS) for other in records)
+        recorded_counts = [len(other.steps) for other in records]
+        most_steps = max(other.count - min(other.idle, MOST_IDLE_STEPS) for other in records)
         self._is_done = (
             not self._trial.compares
-            or min(taken) >= self._trial.steps
-            or most >= _MOST_RATIO * self._trial.steps
+            or min(recorded_counts) >= self._trial.steps
+            or most_steps >= _MOST_RATIO * self._trial.steps
         )
 
 

@@ -148,7 +148,11 @@ class _Checker:
     result: ScriptCheck
 
     def compare_with_allreduce(self) -> int | None:
-        """Return the steps before the learning rate leaves zero; ``None`` ends the check."""
+        """Check that the first steps with ``allreduce`` equal those without a strategy.
+
+        Findings go into ``result``. It returns the number of steps with a learning rate of zero,
+        which :meth:`run_rounds` must get past, or ``None`` if the check cannot continue.
+        """
         result = self.result
         (weights := self.directory / "weights").mkdir()
         trial = Trial(_COMPARED_STEPS, compares=True, weights=str(weights))
@@ -175,6 +179,7 @@ class _Checker:
         difference = compare(plain.records, averaged.records)
         if difference.excess <= 1:
             result.distance = difference.distance
+        # The runs differ. Repeat the first, to tell a fault from a script that is not reproducible.
         elif again := self._run(None, trial._replace(weights=None), result.doubts, "a second time"):
             self._explain(difference.text, plain, again)
         return None if result.faults else max(record.idle for record in optimizers if record.steps)
@@ -196,7 +201,11 @@ class _Checker:
             )
 
     def run_rounds(self, strategy: Any, idle: int) -> None:
-        """Run two rounds of the strategy, after those in which the learning rate is zero."""
+        """Run two rounds of the strategy, and sort its warnings into faults, doubts and notes.
+
+        The script first takes ``idle`` steps with a learning rate of zero; rounds that end within
+        them do not count.
+        """
         result = self.result
         period = result.period
         needed = (idle // period + 2) * period
@@ -229,7 +238,11 @@ class _Checker:
     def _run(
         self, strategy: Any, trial: Trial, reasons: list[str], how: str
     ) -> _FinishedRun | None:
-        """Run the script in a directory of its own; an error is added to ``reasons``."""
+        """Run the script briefly in a new process, in a private mirror of the working directory.
+
+        If it fails, the result is ``None``, and the error is appended to ``reasons``: the result's
+        faults or doubts. ``how`` names the run in that message, as in "with allreduce".
+        """
         origin = Path.cwd()
         with (
             tempfile.TemporaryDirectory(prefix="", dir=self.directory) as run,
@@ -257,7 +270,11 @@ class _Checker:
 
 
 def _move(options: Options, origin: Path, work: Path) -> Options:
-    """Return options whose absolute paths in the working directory lead to its mirror."""
+    """Return options whose absolute paths into ``origin`` point to its private mirror ``work``.
+
+    This covers the script and its arguments, also as ``--option=path``, so that a check does not
+    write to the user's files.
+    """
 
     def move(text: str) -> str:
         option, path = re.fullmatch(r"([^=/]*=)?(.*)", text, re.DOTALL).groups("")  # type: ignore[union-attr]
@@ -274,10 +291,14 @@ def _move(options: Options, origin: Path, work: Path) -> Options:
 
 
 def _run_here(options: Options, work: Path, n: int, settings: dict[str, Any]) -> _FinishedRun:
-    """Run a script as the last thing that this process does."""
+    """Simulate a script in the directory ``work``, and return its report, records and warnings.
+
+    This process is patched and its environment is changed, so it must end afterwards.
+    """
     assert options.isolation is not None
     os.chdir(work)
-    # What the ranks put there is real, so that all of them and their children see it.
+    # Writes elsewhere are diverted to an overlay. Temporary files go to the run's directory, where
+    # they are real, so that all ranks and their children see them.
     tempfile.tempdir = options.isolation.directory
     os.environ.update(PWD=str(work), TMPDIR=tempfile.tempdir, PYTHONDONTWRITEBYTECODE="1")
     sys.dont_write_bytecode = True

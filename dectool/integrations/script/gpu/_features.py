@@ -41,6 +41,8 @@ def install() -> None:
 
 
 def _refuse_graph(original: object) -> Callable[..., object]:
+    """Return a replacement for a function or class of CUDA graphs, which raises when called."""
+
     def refuse(*args: object, **named: object) -> NoReturn:
         raise unavailable("a CUDA graph")
 
@@ -102,6 +104,7 @@ def _patch_mixed_precision() -> None:
 
 
 def _patch_optimizers_and_loaders() -> None:
+    """Turn off ``capturable`` in optimizers and ``pin_memory`` in loaders; both need a GPU."""
     add = torch.optim.Optimizer.add_param_group
 
     def add_param_group(self: torch.optim.Optimizer, param_group: dict[str, object]) -> None:
@@ -145,6 +148,7 @@ def _patch_parallelism() -> None:
 
 
 def _patch_fsdp1(fsdp: ModuleType) -> None:
+    """Make ``FullyShardedDataParallel`` compute on the CPU, whatever device the script passes."""
     kind = fsdp.FullyShardedDataParallel
     construct = kind.__init__
     signature = inspect.signature(kind.__init__)

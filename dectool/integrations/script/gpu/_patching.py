@@ -42,7 +42,7 @@ def on_host(device: Any) -> Any:
 
 
 def place(device: Any) -> Any:
-    """Return :func:`on_host` of the device of a tensor, and note if that is a GPU."""
+    """Return :func:`on_host` of a device, and record in ``has_used_gpu`` if it was a GPU."""
     host = on_host(device)
     if host is not device:
         _state.has_used_gpu = True
@@ -59,9 +59,14 @@ def replace(patch: Patch, owner: object, name: str, replacement: Callable[..., o
 def redirect(
     patch: Patch, owner: object, name: str, keyword: str = "device", position: int | None = None
 ) -> None:
-    """Make a function take the CPU where it is given a GPU, by keyword or at a position."""
+    """Patch ``owner.name`` so that it gets the CPU where the caller passes a GPU.
+
+    The device is the argument ``keyword``, or the one at ``position``. ``pin_memory`` is turned off
+    too, since it needs a real GPU.
+    """
     original: Any = getattr(owner, name, None)
-    convert = place if patch is GPU_DEVICES else on_host  # autocast names CUDA even if it is off
+    # Only the placement of a tensor counts as using the GPU; autocast names CUDA even if it is off.
+    convert = place if patch is GPU_DEVICES else on_host
 
     def call(*args: object, **named: object) -> object:
         if position is not None and position < len(args):
@@ -77,7 +82,11 @@ def redirect(
 
 
 def answer(owner: object, name: str, outside: Callable[[], object], inside: object) -> None:
-    """Make a query return ``outside()`` to the script and its frameworks, and else ``inside``."""
+    """Patch a query such as ``torch.cuda.is_available`` to depend on its caller.
+
+    The script and its frameworks get ``outside()``, and so see the virtual GPU. PyTorch and dectool
+    get ``inside``, so that they choose their CPU code.
+    """
 
     def query(*args: object, **named: object) -> object:
         return outside() if is_outside(sys._getframe(1)) else inside

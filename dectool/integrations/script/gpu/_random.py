@@ -40,19 +40,26 @@ class _ShardSeeds:
     distribute_region_enabled = True
 
     def __init__(self, device_mesh: object, run_state_sync: bool = True) -> None:
+        """Check whether the ranks' generators agree; if not, create a common one from rank 0's."""
         self._common: torch.Generator | None = None
         self._seed = torch.initial_seed()
         self._substitutes: dict[int, int] = {}
         if run_state_sync:
+            # Draw from a copy, so that the script's random numbers are unchanged.
             generator = torch.Generator().set_state(torch.get_rng_state())
-            own = torch.tensor([_draw(generator)], device="cpu")
-            numbers = [torch.empty_like(own) for _ in range(dist.get_world_size())]
-            dist.all_gather(numbers, own)
-            if len({*map(int, numbers)}) > 1:
-                self._common = generator.manual_seed(int(numbers[0]))
+            sample = torch.tensor([_draw(generator)], device="cpu")
+            samples = [torch.empty_like(sample) for _ in range(dist.get_world_size())]
+            dist.all_gather(samples, sample)
+            if len({*map(int, samples)}) > 1:
+                self._common = generator.manual_seed(int(samples[0]))
 
     def _draw_common(self, generator: torch.Generator | None) -> int:
-        """Return the number of the next operator, which all ranks have if a GPU's would agree."""
+        """Return the base seed of the next random operator, on which the ranks must agree.
+
+        It is drawn from ``generator`` or the default one. If the ranks' default generators differed
+        at the start and have not been seeded since, a number from their common generator replaces
+        it.
+        """
         number = _draw(generator or torch.default_generator)
         if generator is not None or self._common is None or self._seed != torch.initial_seed():
             return number
@@ -67,7 +74,11 @@ class _ShardSeeds:
     def _distribute_region(
         self, spec: Any, generator: torch.Generator | None = None
     ) -> Iterator[None]:
-        """Seed the CPU's generator for the local shard within the block."""
+        """Seed the CPU's generator for the local shard within the block.
+
+        PyTorch enters it around each random operator on a ``DTensor`` with the layout ``spec``. The
+        seed depends on the shard's mesh coordinates, so shards differ and replicas agree.
+        """
         position = [
             int(index)
             for index, placement in zip(spec.mesh.get_coordinate(), spec.placements, strict=True)

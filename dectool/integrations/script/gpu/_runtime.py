@@ -201,6 +201,7 @@ class _Memory:
         self._peak = 0
 
     def current(self, device: object = None) -> int:
+        """Return the growth of the resident memory, at least 1 MiB, and update the peak."""
         # Without /proc a reading takes milliseconds, which a GPU's does not.
         with _clock.pause_timing():
             now = max(1 << 20, resident_bytes(os.getpid()) - self._inherited)
@@ -218,6 +219,7 @@ class _Memory:
         return max(0, properties.total_memory - self.current()), properties.total_memory
 
     def statistics(self, device: object = None) -> dict[str, int]:
+        """Stand in for ``torch.cuda.memory_stats``; any other counter reads as zero."""
         values = {"current": self.current(), "peak": self.peak()}
         kinds = ("allocated", "reserved", "active", "requested")
         named = {f"{kind}_bytes.all.{k}": v for kind in kinds for k, v in values.items()}
@@ -283,18 +285,22 @@ def _forward_to(function: Callable[..., object]) -> Callable[..., object]:
 
 
 def install() -> None:
-    """Replace the functions and classes of both modules."""
+    """Replace the runtime API of ``torch.cuda`` and ``torch.accelerator`` by the virtual GPU's.
+
+    Queries such as ``is_available`` report a GPU only to the script and its frameworks. PyTorch and
+    dectool see none, and so use their CPU code.
+    """
     cuda = torch.cuda
     accelerator = torch.accelerator
     memory.rebase()
     os.register_at_fork(after_in_child=memory.rebase)
     functions = _functions()
-    parts = [
+    submodules = [
         getattr(package, name, None)
         for package in (cuda, accelerator)
         for name in ("memory", "random")
     ]
-    for module in (cuda, accelerator, *parts):
+    for module in (cuda, accelerator, *submodules):
         for name, function in functions.items():
             replace(GPU_RUNTIME, module, name, _forward_to(function))
     for module in (cuda, accelerator):

@@ -28,8 +28,9 @@ _TYPES = ("BFloat16", "Bool", "Byte", "Char", "Double", "Float", "Half", "Int", 
 
 
 def install() -> None:
-    """Change the functions that take a device."""
+    """Patch PyTorch's functions that take a device, so that they use the CPU in place of a GPU."""
     map_default_devices(place)
+    # Tensor.to and Generator need their own patches, which follow below.
     for name in {*operators_with_device(), *_WITHOUT_SCHEMA} - {"to", "Generator"}:
         redirect(GPU_DEVICES, torch, name)
         redirect(GPU_DEVICES, torch.Tensor, name)
@@ -50,6 +51,11 @@ def _patch_moves() -> None:
 
     # Leaving a GPU makes a copy, on which snapshots such as a best model rely.
     def move(x: Tensor, *args: Any, **named: Any) -> Tensor:
+        """Replace ``Tensor.to``: stay on the CPU, and copy if the script moves a tensor to "cpu".
+
+        Only the string counts as leaving the GPU; a ``torch.device`` may be another tensor's
+        ``device``, which reports the CPU even on the virtual GPU.
+        """
         device = args[0] if args else named.get("device")
         if args:
             args = (place(device), *args[1:])
@@ -138,7 +144,11 @@ def _create_proxy_class(kind: type, construct: Callable[..., object]) -> type:
 
 
 def _patch_constructors() -> None:
-    """Change two classes of C++ only on the lines that call them, so they keep their identity."""
+    """Make ``torch.device(0)`` and ``torch.Generator("cuda")`` work without a GPU.
+
+    Both are C++ classes that cannot be changed. A proxy stands in only on the lines outside PyTorch
+    and dectool that call them, so type checks and annotations elsewhere see the real class.
+    """
     device = torch.device
     generator = torch.Generator
 
