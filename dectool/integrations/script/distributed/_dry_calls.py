@@ -35,7 +35,11 @@ _COMBINING = ("allreduce", "reduce", "allgather", "all_gather", "gather", "allto
 
 
 def open_record(comm: Communicator, group: str, root: int) -> CollectiveRecord:
-    """Return the record of this call of a collective with a root, in the group of that name."""
+    """Return the replay record of this call of a broadcast or scatter from ``root``.
+
+    A restarted rank runs the script again from the top, when the other ranks are long past this
+    call, so it reads the root's values from the record. ``group`` is the process group's name.
+    """
 
     def locate() -> ScriptCall:
         rank = _state.current()
@@ -51,7 +55,11 @@ def is_alone(comm: Communicator) -> bool:
 
 
 def can_rejoin(comm: Communicator) -> bool:
-    """Return whether a rank may rejoin a group; the same on all its members."""
+    """Return whether a restarted or new rank may enter a group; all its members agree on this.
+
+    That takes a run that continues after the loss of a rank, and whose possible faults
+    (``hazards``) include a restart or a join.
+    """
     ops = comm._operations
     if not (isinstance(ops, Fallible) and ops.survives):
         return False
@@ -59,22 +67,27 @@ def can_rejoin(comm: Communicator) -> bool:
 
 
 def with_givers(comm: Communicator, work: Work[_T]) -> Callable[[Communicator, Sequence[int]], _T]:
-    """Return a collective among the survivors that calls ``work(members, ranks, givers)``.
+    """Wrap a collective so that it is told which ranks' inputs count (the *givers*).
 
-    The *givers* are those of ``ranks`` whose values count: all that hold no dry values at the time
-    of this call, or all if there is no such rank.
+    The result takes ``members``, a communicator of the surviving ranks, and ``ranks``, their ranks
+    in ``comm``, and calls ``work(members, ranks, givers)``. A rank that has just rejoined holds
+    *dry values*: results of steps that it replayed without training. The givers are those of
+    ``ranks`` that hold none at the time of this call, or all if there is no such rank.
     """
     if not can_rejoin(comm):
         return lambda members, ranks: work(members, ranks, ranks)
-    flag = np.array([cast(Fallible, comm._operations).training.holds_dry_values], np.uint8)
+    is_dry = np.array([cast(Fallible, comm._operations).training.holds_dry_values], np.uint8)
 
     def run(members: Communicator, ranks: Sequence[int]) -> _T:
-        # All members have the same view, so they agree on whether to spend a round of messages.
+        # No rank can have rejoined while the group has its first membership. All members see the
+        # same membership, so they agree on whether to exchange the flags.
         if not cast(Reliable, members._operations.context[0]).is_renewed:
             return work(members, ranks, ranks)
         others = [place for place in range(members.size) if place != members.rank]
-        flags = members.exchange(dict.fromkeys(others, flag), others) | {members.rank: flag}
-        givers = [rank for place, rank in enumerate(ranks) if not flags[place][0]]
+        is_dry_by_place = members.exchange(dict.fromkeys(others, is_dry), others) | {
+            members.rank: is_dry
+        }
+        givers = [rank for place, rank in enumerate(ranks) if not is_dry_by_place[place][0]]
         return work(members, ranks, givers or ranks)
 
     return run
@@ -83,10 +96,16 @@ def with_givers(comm: Communicator, work: Work[_T]) -> Callable[[Communicator, S
 def start_among_survivors(
     comm: Communicator, work: Callable[..., _T], inputs: Sequence[Tensor]
 ) -> Request[_T]:
-    """Start ``work(members, ranks, givers, *inputs)``; its givers become ``comm.members``."""
-    kept = [x.detach().clone() for x in inputs]  # an attempt may be repeated
+    """Start the collective ``work(members, ranks, givers, *inputs)`` on the ranks that are alive.
+
+    ``members`` is their communicator, ``ranks`` their ranks in ``comm``, and ``givers`` those whose
+    inputs count (see :func:`with_givers`). If a rank is lost meanwhile, ``work`` is repeated
+    without it. On completion ``comm.members`` is set to the givers, so that the caller knows how
+    many ranks have contributed. With CUDA inputs the call blocks.
+    """
+    copies = [x.detach().clone() for x in inputs]  # an attempt may be repeated
     run = with_givers(
-        comm, lambda members, ranks, givers: (work(members, ranks, givers, *kept), givers)
+        comm, lambda members, ranks, givers: (work(members, ranks, givers, *copies), givers)
     )
 
     def finish(outcome: tuple[_T, Sequence[int]]) -> _T:
@@ -99,7 +118,7 @@ def start_among_survivors(
         lambda ops, _, ranks: run(comm._group(ops), ranks),
         (),
         finish,
-        blocking=any(x.is_cuda for x in kept),
+        blocking=any(x.is_cuda for x in copies),
     )
 
 
@@ -109,16 +128,23 @@ def find_sender(root: int, givers: Sequence[int]) -> int:
 
 
 def check_not_alone(comm: Communicator, operation: str, line: str) -> None:
-    """Warn if the rank is dry, and the script's own call needs the values of other workers."""
+    """Warn if a collective that combines the values of all ranks is called during replay.
+
+    A restarted rank replays the script up to the step of the others without communicating, so such
+    a call lacks the values of the other workers (model replicas). ``line`` describes the call site.
+    A ``# dectool:`` comment on the script's line silences the warning.
+    """
     if not (operation.startswith(_COMBINING) and is_alone(comm)):
         return
     rank = _state.current()
-    # FSDP's calls and those of a divided update stay in the worker, and only serve the dry step.
-    worker = rank.sharded.own._list_world_ranks() if rank.sharded else [rank.comm.rank]
-    if {*comm._list_world_ranks()} <= {*worker} or line in rank.kept_lines:
+    # Calls within this worker, such as FSDP's or a sharded optimizer's, only serve the replayed
+    # step, whose result is discarded.
+    worker_ranks = rank.sharded.own._list_world_ranks() if rank.sharded else [rank.comm.rank]
+    if {*comm._list_world_ranks()} <= {*worker_ranks} or line in rank.kept_lines:
         return
-    # A framework's counters are restored, but Accelerate only passes on the script's calls.
-    is_frameworks = THROUGH in line and f"{THROUGH}accelerate" not in line
-    if not is_frameworks and read_marker() is None:
+    # A framework's own calls need no warning, since its counters are restored. Accelerate is the
+    # exception: it only passes on the script's calls.
+    is_framework_call = THROUGH in line and f"{THROUGH}accelerate" not in line
+    if not is_framework_call and read_marker() is None:
         advice = get_registry(rank.comm).explain_registering()
         warn_of_missing_values(rank.comm.rank, operation, line, advice)

@@ -51,29 +51,39 @@ _Ranks = Sequence[int]
 def _operation(
     method: Callable[..., AsyncOperation], *, collective: bool = True
 ) -> Callable[..., ScriptWork]:
-    """Make a counted operation of a method that starts one.
+    """Turn a method that starts an operation into a ``ProcessGroup`` method that returns a work.
 
-    It always runs in the background, since one rank may pass ``async_op`` and another not.
+    The wrapper counts and times the call by its line in the script, and decides when it is waited
+    for. The operation always starts in the background, since one rank may pass ``async_op`` and
+    another not. ``collective`` is false for point-to-point messages, which only the caller waits
+    for.
     """
 
     @functools.wraps(method)
     def call(group: ScriptProcessGroup, *args: object, **named: object) -> ScriptWork:
         rank = _state.current()
         name = method.__name__
+        # Threads other than the training thread use a separate, untimed communicator.
         if is_helper():
             return run_in_helper(name, lambda: method(group, *args, **named), group, collective)
+        # This raises if the run has been asked to stop.
         _stop.check()
         tensors = find_tensors(args)
         # PyTorch passes the options last, or by keyword; without them, the caller waits itself.
-        waits = collective and not getattr(named.get("opts", args[-1:] and args[-1]), "asyncOp", 1)
-        overlaps = collective and not waits and in_backward_node()
+        is_blocking = collective and not getattr(
+            named.get("opts", args[-1:] and args[-1]), "asyncOp", 1
+        )
+        overlaps_backward = collective and not is_blocking and in_backward_node()
+        # As on a CUDA stream, earlier collectives that write these tensors complete first.
         finish_collectives(lambda work: work.writes(tensors))
-        if overlaps and name == "allreduce":
+        # An asynchronous all-reduce within a backward pass is taken for a gradient bucket of DDP.
+        if overlaps_backward and name == "allreduce":
             name = _state.GRADIENTS
             check_all_ranks_stay(group.comm)
             if rank.sent_in_pass is not None:
                 rank.sent_in_pass(sum(x.numel() * x.element_size() for x in tensors))
         elif _clock.active is not None:
+            # In a simulation, the time of earlier backward passes must elapse before this call.
             _clock.active.settle()
         rank.count_call(site := (name, calling_line()), group.comm, args)
         _dry_calls.check_not_alone(group.comm, *site)
@@ -81,11 +91,11 @@ def _operation(
             work = ScriptWork(method(group, *args, **named), site, group)
         if collective:
             in_flight.append(work)
-        if (waits and in_backward_node()) or (overlaps and in_ddp_optimizer_hook()):
+        if (is_blocking and in_backward_node()) or (overlaps_backward and in_ddp_optimizer_hook()):
             work.wait()  # other gradients stay in flight
-        elif waits:
+        elif is_blocking:
             finish_collectives(lambda other: other.group is group)
-        elif overlaps:  # before DDP's own callback, which waits for the futures
+        elif overlaps_backward:  # before DDP's own callback, which waits for the futures
             at_end_of_backward(work.wait)
         return work
 
@@ -146,8 +156,14 @@ class ScriptProcessGroup(dist.ProcessGroup):
         return _dry_calls.start_among_survivors(self.comm, work, inputs)
 
     def run_among_survivors(self, name: str, work: _dry_calls.Work[_T]) -> _T:
-        """Return ``work(members, ranks, givers)``, which is counted as one call of an operation."""
+        """Run a blocking collective on the ranks that are alive; count and time it under ``name``.
+
+        Returns ``work(members, ranks, givers)``: ``members`` is the communicator of the survivors,
+        ``ranks`` their ranks in this group, and ``givers`` those whose inputs count.
+        """
+        # The collectives of a group complete in the order in which they were started.
         finish_collectives(lambda other: other.group is self)
+        # In a simulation, the time of earlier backward passes must elapse before this call.
         if _clock.active is not None:
             _clock.active.settle()
         _state.current().count_call(site := (name, calling_line()), self.comm)
@@ -157,9 +173,15 @@ class ScriptProcessGroup(dist.ProcessGroup):
             return cast(_T, self.comm._among_survivors(name, run))
 
     def _start_reduction(self, x: Tensor, op: str, *, scatter: bool) -> Request[Tensor]:
-        """Start to reduce the survivors' tensors; for a bitwise operator, only to collect them."""
+        """Start an all-reduce of ``x``, or with ``scatter`` a reduce-scatter of its rows.
+
+        A communicator has no bitwise operators, so for those the result is the stack of all ranks'
+        tensors, which the caller reduces. ``survives`` says that the run continues when ranks are
+        lost.
+        """
         comm = self.comm
         is_bitwise = op in BITWISE
+        # A plain all-reduce handles lost ranks itself, but cannot leave out a rejoining rank.
         if not (scatter or is_bitwise or _dry_calls.can_rejoin(comm)):
             return comm.iallreduce(x, op)
         if not comm._operations.survives:
@@ -171,13 +193,18 @@ class ScriptProcessGroup(dist.ProcessGroup):
     def _reduce(
         self, outputs: _Tensors, inputs: _Tensors, opts: object, *, scatter: bool = False
     ) -> AsyncOperation:
-        """Start to reduce each input with the operator in ``opts``, as PyTorch defines it."""
+        """Start to reduce each input with the operator in ``opts``, as PyTorch defines it.
+
+        With ``scatter``, each input consists of one part for each rank. ``outputs`` is empty on a
+        rank that takes part but gets no result, as in ``reduce``.
+        """
         op, factor = parse_reduction(opts)
         comm = self.comm
         requests = []
         finishes = list[Callable[[Any], Tensor]]()
 
         def divide(total: Tensor) -> Tensor:
+            # After the operation, `comm.members` lists the ranks that have contributed.
             return torch.div(total, len(comm.members), rounding_mode="trunc")
 
         for tensor in inputs:
@@ -190,11 +217,11 @@ class ScriptProcessGroup(dist.ProcessGroup):
                 continue
             # As in NCCL, the mean of integers is truncated.
             truncates = op == "mean" and not (x.is_floating_point() or x.is_complex())
-            name = "sum" if truncates else op
+            reduction = "sum" if truncates else op
             if x.dtype == torch.bool:  # PyTorch defines their sum as OR, and their product as AND
-                name = {"sum": "max", "prod": "min"}.get(name, name)
+                reduction = {"sum": "max", "prod": "min"}.get(reduction, reduction)
                 truncates = False
-            requests.append(self._start_reduction(x, name, scatter=scatter))
+            requests.append(self._start_reduction(x, reduction, scatter=scatter))
             finishes.append(divide if truncates else lambda y: y)
         return AsyncOperation(
             outputs,
@@ -227,13 +254,19 @@ class ScriptProcessGroup(dist.ProcessGroup):
 
     @_operation
     def broadcast(self, tensors: Tensor | _Tensors, opts: Any) -> AsyncOperation:
-        """Copy the root's tensors, or those of the lowest survivor if the root is lost."""
+        """Copy the root's tensors, or those of the lowest survivor if the root is lost.
+
+        ``opts`` may also be the root's rank. If the run survives lost ranks, the values are
+        recorded: a restarted rank replays the script alone, and reads them in place of the
+        collective.
+        """
         comm = self.comm
         tensors = find_tensors(tensors)
         root = getattr(opts, "rootRank", opts)
         if not comm._operations.survives:
             return AsyncOperation(tensors, [comm.ibroadcast(x.detach(), root) for x in tensors])
         record = _dry_calls.open_record(comm, self._name, root)
+        # The record is read only by a rank that catches up with the others.
         if (recorded := record.read_like(tensors)) is not None:
             return AsyncOperation(tensors, [], lambda _: recorded)
         if comm.rank == root:  # a rank that joins late may come here before the others are done
@@ -259,6 +292,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
         def gather(members: Communicator, ranks: _Ranks, givers: _Ranks, x: Tensor) -> Any:
             if len(givers) == comm.size:  # an index would make the host wait for the GPU
                 return members.allgather(x)
+            # The result needs a row for every rank of the group. For one that is lost, or whose
+            # input does not count, the first contributing rank's row is repeated.
             rows = [ranks.index(_dry_calls.find_sender(k, givers)) for k in range(comm.size)]
             return members.allgather(x)[rows]
 
@@ -340,6 +375,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
     ) -> AsyncOperation:
         """Send tensors of any sizes to some ranks, and receive those of others.
 
+        This implements gather, scatter, all-to-all and all-gather of unequal sizes.
+
         Args:
             outputs: A tensor for each source.
             sends: The tensors by destination.
@@ -348,17 +385,22 @@ class ScriptProcessGroup(dist.ProcessGroup):
         """
         me = self.comm.rank
         senders = range(self.comm.size) if sources is None else sources
-        others = {dest: x.detach() for dest, x in sends.items() if dest != me}
-        own = {me: sends[me].clone()} if me in senders else {}
+        remote_sends = {dest: x.detach() for dest, x in sends.items() if dest != me}
+        from_self = {me: sends[me].clone()} if me in senders else {}
 
         def work(members: Communicator, ranks: _Ranks, givers: _Ranks, *values: Tensor) -> Any:
+            """Exchange among the survivors; return the tensors that count, by rank in the group."""
+            # `members` numbers the survivors from 0, so ranks of the group are translated.
             places = {rank: k for k, rank in enumerate(ranks) if rank != me}
-            live = {places[k]: x for k, x in zip(others, values, strict=True) if k in places}
-            received = members.exchange(live, [places[k] for k in senders if k in places])
-            parts = own | {ranks[k]: x for k, x in received.items()}
+            live_sends = {
+                places[k]: x for k, x in zip(remote_sends, values, strict=True) if k in places
+            }
+            received = members.exchange(live_sends, [places[k] for k in senders if k in places])
+            parts = from_self | {ranks[k]: x for k, x in received.items()}
             return {rank: x for rank, x in parts.items() if rank in givers}
 
         def finish(received: dict[int, Tensor]) -> list[Tensor]:
+            """Return a tensor for each source, with a replacement for those that are lost."""
             return [
                 received[k]
                 if k in received
@@ -368,12 +410,14 @@ class ScriptProcessGroup(dist.ProcessGroup):
                 for k, output in zip(senders, outputs, strict=True)
             ]
 
+        # Where ranks may be lost, the exchange is repeated among the survivors until it succeeds.
         if self.comm._operations.survives:
-            request = self._start(work, *others.values())
+            request = self._start(work, *remote_sends.values())
             return AsyncOperation(outputs, [request], lambda results: finish(results[0]))
+        # A duplicate communicator keeps these messages apart from the script's send and recv.
         direct = self._mailboxes[is_helper()].direct
-        request = direct.iexchange(others, [source for source in senders if source != me])
-        return AsyncOperation(outputs, [request], lambda results: finish(own | results[0]))
+        request = direct.iexchange(remote_sends, [source for source in senders if source != me])
+        return AsyncOperation(outputs, [request], lambda results: finish(from_self | results[0]))
 
     @_operation
     def gather(self, outputs: _Lists, inputs: _Tensors, opts: dist.GatherOptions) -> AsyncOperation:
@@ -391,6 +435,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
                 f"gather_single got a gather_tensor of {output.numel()} elements; pass one of "
                 f"{self.comm.size} x {x.numel()}, for each of the group's ranks"
             )
+        # `x` only serves as the pattern of each rank's part; the outputs of this inner operation
+        # are discarded, so nothing is written to it.
         _, requests, finish = self._exchange(
             [x] * self.comm.size, {opts.rootRank: x}, substitute=True
         )
@@ -402,7 +448,11 @@ class ScriptProcessGroup(dist.ProcessGroup):
     def scatter(
         self, outputs: _Tensors, inputs: _Lists, opts: dist.ScatterOptions
     ) -> AsyncOperation:
-        """Send the k-th tensor of the root's list to rank k; a lost root gives zeros."""
+        """Send the k-th tensor of the root's list to rank k; a lost root gives zeros.
+
+        The parts are recorded for a restarted rank, which replays the script alone and reads its
+        part from the record in place of the collective.
+        """
         comm = self.comm
         record = _dry_calls.open_record(self.comm, self._name, opts.rootRank)
         sends = dict(enumerate(inputs[0])) if comm.rank == opts.rootRank else {}
@@ -427,7 +477,11 @@ class ScriptProcessGroup(dist.ProcessGroup):
         sizes: list[int],
         opts: object = None,
     ) -> AsyncOperation:
-        """Send the k-th part of a tensor to rank k."""
+        """Send the k-th part of a tensor to rank k.
+
+        ``sizes`` and ``output_sizes`` are the lengths of the parts along the first dimension; empty
+        lists mean equal parts.
+        """
         parts = torch.split(x, sizes or [len(x) // self.comm.size] * self.comm.size)
         size = self.comm.size
         into = torch.split(output, output_sizes or [len(output) // size] * size)
@@ -468,6 +522,11 @@ class ScriptProcessGroup(dist.ProcessGroup):
         self._coalesced_from = list(in_flight)
 
     def _end_coalescing(self, device: torch.device) -> ScriptWork:
+        """Return one work that waits for all collectives started since ``_start_coalescing``.
+
+        PyTorch's coalescing manager calls both. Nothing is merged: each collective has already been
+        started separately.
+        """
         started = [] if is_helper() else in_flight  # a helper's collectives are complete
         works = [work for work in started if work not in self._coalesced_from]
         self._coalesced_from = []

@@ -41,16 +41,21 @@ class Mailbox:
 
 
 def open_mailboxes(about: Any) -> tuple[Mailbox, Mailbox]:
-    """Return the mailboxes of the main thread and of all others, given PyTorch's description."""
+    """Create the two communicators of a new process group, each with its pending receives.
+
+    The first serves the main thread. The second serves all other threads, and sends through the
+    job's key-value store. ``about`` is the description that PyTorch passes to a backend.
+    """
     world = _state.current().comm
     ops = world._operations
     name = str(about.group_id)
     members = about.global_ranks_in_group or range(about.group_size)
-    # Names start over when the script initializes torch.distributed again.
-    number = ops.count(f"torch {name}")
-    main = world._group(ops.subgroup(members, (*ops.context, "torch", name, number)))
-    # Disjoint groups may have one name.
-    key = f"{name}/{number}/{members[0]}"
+    # Names start over when the script initializes torch.distributed again, so a count keeps the
+    # messages of groups with the same name apart.
+    times_created = ops.count(f"torch {name}")
+    main = world._group(ops.subgroup(members, (*ops.context, "torch", name, times_created)))
+    # Disjoint groups may have the same name, so the key includes the first member.
+    key = f"{name}/{times_created}/{members[0]}"
     timeout = about.timeout.total_seconds()
     helpers = _threads.create_communicator(about.group_rank, members, key, timeout)
     return Mailbox(main), Mailbox(helpers)
@@ -72,7 +77,11 @@ class AnySource:
         self.source: int | None = None
 
     def test(self) -> bool:
-        """Return whether a message has arrived."""
+        """Return whether a message has arrived.
+
+        It polls a receive from every other rank, and keeps the first that is complete, with its
+        sender in ``source``.
+        """
         comm = self._receives.comm
         for source in range(comm.size):
             if self.source is None and source != comm.rank:
@@ -80,6 +89,8 @@ class AnySource:
                 if self._request.test():
                     self.source = source
                 else:
+                    # Put the receive back at the front, so that the next call for this source and
+                    # tag gets the oldest message.
                     self._receives.posted[source, self._tag].appendleft(self._request)
         return self.source is not None
 

@@ -51,7 +51,11 @@ def _check_list(arguments: Arguments, name: str, size: int) -> list[object]:
 
 
 def _broadcast(group: ScriptProcessGroup, arguments: Arguments) -> None:
-    """Do ``broadcast_object_list``; the lowest survivor stands in for a lost root."""
+    """Do ``broadcast_object_list``; the lowest survivor stands in for a lost root.
+
+    The objects are recorded for a restarted rank, which replays the script without the other ranks
+    (it is *dry*) and reads them from the record.
+    """
     objects = arguments["object_list"]
     root = _find_root(group, arguments, "src")
     record = open_record(group.comm, group.group_name, root)
@@ -59,10 +63,11 @@ def _broadcast(group: ScriptProcessGroup, arguments: Arguments) -> None:
     encode = functools.cache(lambda: _encode(list(objects)))
 
     def work(members: Communicator, ranks: _Ranks, givers: _Ranks) -> tuple[int, Tensor]:
+        """Broadcast the size and then the pickle; return the sender's rank and the pickle."""
         source = ranks.index(find_sender(root, givers))
-        sends = ranks[source] == me
-        size = members.broadcast(torch.tensor([len(encode()) if sends else 0]), source)
-        data = encode() if sends else torch.empty(int(size), dtype=torch.uint8)
+        is_sender = ranks[source] == me
+        size = members.broadcast(torch.tensor([len(encode()) if is_sender else 0]), source)
+        data = encode() if is_sender else torch.empty(int(size), dtype=torch.uint8)
         return ranks[source], members.broadcast(data, source)
 
     if (recorded := record.read()) is not None:
@@ -74,23 +79,30 @@ def _broadcast(group: ScriptProcessGroup, arguments: Arguments) -> None:
             return
         source, data = group.run_among_survivors("broadcast", work)
         record.write([data])
+        # The sender keeps its original objects.
         values = [] if source == me else _decode(data)
     for index, value in enumerate(values):
         objects[index] = value
 
 
 def _scatter(group: ScriptProcessGroup, arguments: Arguments) -> None:
-    """Do ``scatter_object_list``; the lowest survivor stands in for a lost root."""
+    """Do ``scatter_object_list``; the lowest survivor stands in for a lost root.
+
+    The objects are recorded for a restarted rank, which replays the script without the other ranks.
+    It reads its object from the record, or without one takes that of its own input list.
+    """
     comm = group.comm
     root = _find_root(group, arguments, "src")
     output = _check_list(arguments, "scatter_object_output_list", 1)
     if comm.rank == root:
         _check_list(arguments, "scatter_object_input_list", comm.size)
+    # A rank that replaces a lost root may have no list, and then sends None.
     inputs = arguments.get("scatter_object_input_list") or [None] * comm.size
     record = open_record(comm, group.group_name, root)
     encode = functools.cache(lambda: [*map(_encode, inputs)])
 
     def work(members: Communicator, ranks: _Ranks, givers: _Ranks) -> tuple[Tensor, bool]:
+        """Scatter among the survivors; return this rank's pickle, and whether it was the sender."""
         source = ranks.index(find_sender(root, givers))
         if source != members.rank:
             return members.exchange({}, [source])[source], False
@@ -111,15 +123,20 @@ def _scatter(group: ScriptProcessGroup, arguments: Arguments) -> None:
 def _collect(
     group: ScriptProcessGroup, value: object, into: list[object], root: int | None
 ) -> None:
-    """Gather at a root or at all ranks; the first survivor's object stands in for a lost rank's."""
+    """Gather at a root or at all ranks; the first survivor's object stands in for a lost rank's.
+
+    ``root`` is ``None`` for an all-gather. On the ranks that receive, ``into`` gets one object for
+    each rank of the group.
+    """
     encoded = _encode(value)
     me = group.comm.rank
 
     def work(members: Communicator, ranks: _Ranks, givers: _Ranks) -> dict[int, Tensor]:
+        """Exchange among the survivors; return the pickles of ``givers``, by rank in the group."""
         others = [k for k in range(members.size) if k != members.rank]
         sends = {k: encoded for k in others if root in (None, ranks[k])}
-        got = members.exchange(sends, others if root in (None, me) else [])
-        parts = {ranks[k]: x for k, x in got.items()} | {me: encoded}
+        received = members.exchange(sends, others if root in (None, me) else [])
+        parts = {ranks[k]: x for k, x in received.items()} | {me: encoded}
         return {rank: x for rank, x in parts.items() if rank in givers}
 
     gathered = group.run_among_survivors("allgather" if root is None else "gather", work)

@@ -50,21 +50,23 @@ def reduce_givers(
     """
     if scatter and len(ranks) < len(x):
         x = x[list(ranks)]
-    places = [ranks.index(rank) for rank in givers]
+    giver_places = [ranks.index(rank) for rank in givers]
     if op in BITWISE:
         rows = members.alltoall(x) if scatter else members.allgather(x)
-        return rows if len(givers) == len(ranks) else rows[places]
+        return rows if len(givers) == len(ranks) else rows[giver_places]
     reduce = members.reduce_scatter if scatter else members.allreduce
     if len(givers) == len(ranks):
         return reduce(x, op)
-    # The other ranks pass a value that leaves the result as it is.
+    # Ranks whose tensors do not count must still take part, so they pass a value that leaves the
+    # result unchanged: a giver's tensor for max and min, 1 for a product, and 0 for a sum.
     if op in ("max", "min"):
-        neutral = members.broadcast(x, places[0])
+        neutral = members.broadcast(x, giver_places[0])
     else:
         neutral = torch.full_like(x, op == "prod")
-    x = x if members.rank in places else neutral
+    x = x if members.rank in giver_places else neutral
     if op != "mean":
         return reduce(x, op)
-    # A sum may overflow in half precision.
+    # The mean is over the givers only, so it is a sum and a division. The sum has at least 32 bits,
+    # since it may overflow in half precision.
     total = reduce(x.to(torch.promote_types(x.dtype, torch.float32)), "sum")
     return (total / len(givers)).to(x.dtype)

@@ -46,6 +46,10 @@ def _replace(
 
 
 def _check_ranks(arguments: dict[str, object]) -> None:
+    """Raise if the arguments of ``init_process_group`` contradict the job's rank or size.
+
+    ``None`` and -1, PyTorch's default, leave the value to the launcher.
+    """
     comm = _state.current().comm
     size = arguments.get("world_size")
     rank = arguments.get("rank")
@@ -58,7 +62,12 @@ def _check_ranks(arguments: dict[str, object]) -> None:
 
 
 def install(options: _state.Options) -> None:
-    """Replace the functions that create and describe process groups."""
+    """Replace the functions that create and describe process groups.
+
+    Whatever backend the script asks for, its groups get dectool's, or Gloo if PyTorch's own DDP
+    runs (``options.keeps_ddp``). The requested name is remembered, so that ``get_backend`` still
+    returns it to the script.
+    """
     on_gpus = has_device() and not (options.simulated or options.cuda_is_cpu)
     devices = ["cpu", "cuda"] if on_gpus else ["cpu"]
     dist.Backend.register_backend(NAME, ScriptProcessGroup, extended_api=True, devices=devices)
@@ -68,10 +77,11 @@ def install(options: _state.Options) -> None:
     destroy = dist.destroy_process_group
     generation = 0
     backend = "gloo" if options.keeps_ddp else NAME
-    requested = weakref.WeakKeyDictionary[dist.ProcessGroup, str]()
+    requested_backends = weakref.WeakKeyDictionary[dist.ProcessGroup, str]()
 
     @_replace(init)
     def _(*args: object, **named: object) -> None:
+        """Do ``init_process_group`` with the job's rank, size and store, and our backend."""
         nonlocal generation
         arguments = inspect.signature(init).bind(*args, **named).arguments
         _check_ranks(arguments)
@@ -87,29 +97,33 @@ def install(options: _state.Options) -> None:
         if _ambient.script is not None:  # a strategy's messages replace those of this group
             _ambient.script.timeout = None if timeout is None else timeout.total_seconds()
         default = "nccl" if options.cuda_is_cpu else "gloo"
-        requested[cast(Any, dist.group.WORLD)] = arguments.get("backend") or default
+        requested_backends[cast(Any, dist.group.WORLD)] = arguments.get("backend") or default
 
     @_replace(new_group)
     def _(*args: object, **named: object) -> object:
+        """Do ``new_group`` with our backend; remember the requested backend and timeout."""
         arguments = inspect.signature(new_group).bind(*args, **named).arguments
         world: Any = dist.group.WORLD
         name = arguments.get("backend") or (
-            backend if world is None else requested.get(world, backend)
+            backend if world is None else requested_backends.get(world, backend)
         )
+        # The device and the options are meant for the backend that the script asked for.
         arguments.pop("device_id", None)
         group = new_group(**{**arguments, "backend": backend, "pg_options": None})
+        # A rank outside the group gets a placeholder.
         if isinstance(group, dist.ProcessGroup):
-            requested[group] = name
+            requested_backends[group] = name
             if (timeout := arguments.get("timeout")) is not None:
                 timeouts[group] = timeout.total_seconds()
         return group
 
     @_replace(get_backend)
     def _(group: dist.ProcessGroup | None = None) -> str:
+        """Do ``get_backend``: the script gets the name that it asked for, PyTorch the real one."""
         name = get_backend(group)
         if package(sys._getframe(1)) == "torch":  # it would use that backend's own classes
             return name
-        return str(requested.get(cast(Any, group or dist.group.WORLD), name)).lower()
+        return str(requested_backends.get(cast(Any, group or dist.group.WORLD), name)).lower()
 
     @_replace(dist.monitored_barrier)
     def _(

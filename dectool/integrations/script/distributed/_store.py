@@ -99,8 +99,9 @@ class ScriptStore(_dist.Store):  # type: ignore[misc]
         return self._all.check([*map(self._key, keys)])
 
     def list_keys(self) -> list[str]:
-        """Return all keys."""
+        """Return the keys of this namespace, without its prefix."""
         prefix = self._key("")
+        # PyTorch's own stores may put a slash in front of each key.
         keys = (key.removeprefix("/") for key in self._all.list_keys())
         return [key.removeprefix(prefix) for key in keys if key.startswith(prefix)]
 
@@ -128,7 +129,11 @@ class ScriptStore(_dist.Store):  # type: ignore[misc]
 
 
 def replace_stores() -> None:
-    """Put the stores that a simulated script creates into the job's."""
+    """Replace ``TCPStore`` and ``FileStore`` by namespaces of the job's store, in a simulation.
+
+    A real store would block, and keep the other simulated ranks from running. Stores with the same
+    port or file share a namespace.
+    """
 
     class TCPStore(ScriptStore):
         def __init__(self, *args: Any, **named: Any) -> None:

@@ -34,13 +34,21 @@ _TIMEOUT = 60.0
 
 
 def open_store(comm: Communicator) -> Any:
-    """Return an object with the methods of a store that a script needs; collective."""
+    """Return the key-value store that the ranks of an MPI job share; collective.
+
+    Rank 0 gets a ``HashStore``, which it serves over TCP, and the others get a client with the same
+    methods. Clients authenticate with a random secret that rank 0 broadcasts.
+    """
     host, secret = broadcast_object(comm, (socket.gethostname(), os.urandom(32)), 0)
     credentials = Credentials(secret, encrypts=False)
+    # Each rank reports the address at which it reaches rank 0, so that the server listens on no
+    # more interfaces than necessary.
     host_address = find_host(host)
-    rows = comm.allgather(np.frombuffer(socket.inet_aton(host_address or LOOPBACK), np.uint8))
+    packed_addresses = comm.allgather(
+        np.frombuffer(socket.inet_aton(host_address or LOOPBACK), np.uint8)
+    )
     if comm.rank == 0:
-        interface = choose_interface(socket.inet_ntoa(row.tobytes()) for row in rows)
+        interface = choose_interface(socket.inet_ntoa(row.tobytes()) for row in packed_addresses)
         store = dist.HashStore()  # type: ignore[attr-defined]
         _, address = serve_store(store, credentials, interface)  # until this process ends
         broadcast_object(comm, address, 0)
@@ -54,6 +62,7 @@ def serve_store(store: Any, credentials: Credentials, interface: str) -> tuple[L
     """Serve a store on a free port of an interface; return the listener and its address."""
 
     def serve(connection: Connection, hello: dict[str, Any]) -> None:
+        """Answer one client's calls of the store's methods, until its connection ends."""
         while True:
             request = connection.read_json(_LARGEST)
             method = request["method"]
@@ -91,17 +100,20 @@ class StoreClient:
             self._connections.popitem()[1].close()
 
     def _call(self, method: str, *arguments: object) -> Any:
+        """Call a method of the store on rank 0, and return its result or raise its error."""
         with self._lock:
             connection = self._connections.pop(os.getpid(), None) or self._connect()
             connection.write_json({"method": method, "arguments": [*map(_encode, arguments)]})
             answer = connection.read_json(_LARGEST)
-            # Only now: after an interrupted call, the next would read its answer.
+            # The connection is put back only now. If this call is interrupted, the next one must
+            # open another, or it would read this call's answer.
             self._connections[os.getpid()] = connection
         if "error" in answer:
             raise dist.DistStoreError(answer["error"])
         return _decode(answer["value"])
 
     def _connect(self) -> Connection:
+        """Return a new, authenticated connection to the store, or raise a ``BackendError``."""
         try:
             connection = dial(self._address, _TIMEOUT, _TIMEOUT)
             try:

@@ -46,11 +46,17 @@ def note_initialization() -> None:
 
 
 def is_helper() -> bool:
-    """Return whether the calling thread is one that the script has started beside its training."""
+    """Return whether the calling thread is one that the script has started beside its training.
+
+    Such *helper* threads, like that of ``async_save``, use a separate communicator. The main thread
+    and threads that have called ``init_process_group`` are not helpers.
+    """
     thread = threading.current_thread()
     if thread is threading.main_thread() or thread in _initializers:
         return False
     # On a GPU, a backward pass runs in a thread of autograd, while the main thread waits for it.
+    # Python shows that as a _DummyThread, and it is no helper. A simulation (with an active clock)
+    # has no such thread.
     return type(thread).__name__ != "_DummyThread" or _clock.active is not None
 
 
@@ -61,24 +67,34 @@ def describe_caller() -> str:
 
 
 def finish_helpers() -> None:
-    """Wait for the work that Python would wait for at exit, such as that of ``async_save``."""
-    idle_looks = 0
-    # A pool's thread looks idle for a moment between two tasks.
-    while _initializers and idle_looks < 2:
+    """Wait for the work that Python would wait for at exit, such as that of ``async_save``.
+
+    Called when the script has ended, since its other threads may still communicate. They cannot be
+    joined, as the idle threads of a pool end only at exit; so they are polled until none is busy.
+    """
+    idle_polls = 0
+    # A pool's thread appears idle for a moment between two tasks, so two polls must agree. Without
+    # initializers, the script has never created a process group.
+    while _initializers and idle_polls < 2:
         threads = [t for t in threading.enumerate() if not (t.daemon or t in _initializers)]
         if threads in ([], [threading.main_thread()]):
             return
-        idle_looks = 0 if any(map(_may_communicate, threads)) else idle_looks + 1
+        idle_polls = 0 if any(map(_may_communicate, threads)) else idle_polls + 1
         with _clock.pause_timing():
             threading.Event().wait(_POLLS[1])
 
 
 def _may_communicate(thread: threading.Thread) -> bool:
-    """Return whether a thread runs a task of a pool, or is no pool's and has communicated."""
+    """Return whether a thread may still call ``torch.distributed``, and so must be waited for.
+
+    A thread of a ``concurrent.futures`` pool may while it runs a task. Any other thread is assumed
+    to if it has communicated before.
+    """
     frame = sys._current_frames().get(thread.ident or 0)
     depth = 0
     while frame is not None:
         if frame.f_code.co_name == "_worker" and "concurrent" in frame.f_code.co_filename:
+            # An idle thread waits in the pool's loop itself, with no Python frame above it.
             return depth > 0
         frame = frame.f_back
         depth += 1
@@ -156,7 +172,10 @@ class _StoreOperations(ByMessages):
         return _Receipt("", self.me, [work(self.twin()[0])])
 
     def _find_missing(self, pending: Sequence[Pending]) -> int | None:
-        """Take the messages that have arrived; return the sender of one that has not."""
+        """Fetch the messages that have arrived; return the sender of the first missing one, if any.
+
+        A fetched message moves from the store into its receipt's ``content``.
+        """
         store = _store.shared()
         for receipt in cast("Sequence[_Receipt]", pending):
             if not receipt.content:
@@ -167,10 +186,12 @@ class _StoreOperations(ByMessages):
         return None
 
     def ready(self, pending: Sequence[Pending]) -> bool:
+        """Return whether all messages have arrived; raise if a missing one's sender is lost."""
         if (source := self._find_missing(pending)) is None:
             return True
         rank = _state.current()
         if _clock.active is not None:
+            # The simulator must let the other ranks run, or the message would never be sent.
             _clock.active.clock.note_waiting_thread()
         elif source in rank.comm.gone:
             raise UnsupportedOperation(
@@ -180,20 +201,26 @@ class _StoreOperations(ByMessages):
         return False
 
     def wait(self, pending: Sequence[Pending]) -> list[Any]:
+        """Poll the store until all messages have arrived, and return them.
+
+        It warns once after ``_PATIENCE`` seconds of real time, and raises a ``DeadlockError`` after
+        the group's timeout.
+        """
         start = time.monotonic()
         has_warned = False
         while not self.ready(pending):
             waited = time.monotonic() - start
-            is_due = waited > self._timeout or (waited > _PATIENCE and not has_warned)
-            if is_due and (source := self._find_missing(pending)) is not None:
+            must_report = waited > self._timeout or (waited > _PATIENCE and not has_warned)
+            if must_report and (source := self._find_missing(pending)) is not None:
                 text = f"{describe_caller()} has waited {waited:.1f} s for rank {source}; {_RULE}"
                 if waited > self._timeout:
                     raise DeadlockError(text)
                 has_warned = True
                 warnings.warn(text, RuntimeWarning, stacklevel=1)
-            # Each look lets a stalled simulation take one step, so there they stay frequent.
-            longest = _POLLS[1] if _clock.active is None else 2 * _POLLS[0]
-            time.sleep(min(max(_POLLS[0], waited / 10), longest))
+            # The pause grows with the wait. In a simulation it stays short, since each poll lets
+            # the blocked simulator take only one step.
+            longest_pause = _POLLS[1] if _clock.active is None else 2 * _POLLS[0]
+            time.sleep(min(max(_POLLS[0], waited / 10), longest_pause))
         return [cast(_Receipt, receipt).content[0] for receipt in pending]
 
 
@@ -206,6 +233,10 @@ def create_communicator(
 
 def admit_helper(operation: str) -> None:
     """Note that the calling thread communicates.
+
+    It is called before each operation of a thread other than the main one. The thread is remembered
+    so that :func:`finish_helpers` waits for it. Messages of such threads are matched by counting
+    them, so all ranks must have made the same calls.
 
     Raises:
         UnsupportedOperation: Ranks may miss calls, after which they would number them differently.

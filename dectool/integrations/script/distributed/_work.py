@@ -66,7 +66,11 @@ timeouts = weakref.WeakKeyDictionary[dist.ProcessGroup, float]()
 
 @contextmanager
 def count_time(site: tuple[str, str]) -> Iterator[None]:
-    """Add the time of a block to that of an operation and a line."""
+    """Add the duration of a block to ``rank.waited[site]``; ``site`` is (operation, source line).
+
+    In a simulation the time is simulated time. Steps that a restarted rank only replays (dry steps)
+    are not counted.
+    """
     rank = _state.current()
     clock = _clock.active
     now: Callable[[], Number] = rank.comm.now if clock is None else clock.clock.peek_deferred
@@ -92,9 +96,14 @@ def apply_timeout(group: dist.ProcessGroup) -> Iterator[None]:
 
 
 def finish_collectives(chosen: Callable[[ScriptWork], bool] = lambda work: True) -> None:
-    """Wait for the main thread's collectives in flight, or some; nothing in another thread."""
+    """Wait for the main thread's pending collectives that ``chosen`` selects, oldest first.
+
+    It does nothing in the script's other threads, which cannot wait for them, or while the rank is
+    being stopped.
+    """
     if not in_flight or is_helper() or _stop.is_unwinding():
         return
+    # Each wait removes its work from `in_flight`, and its callbacks may start further ones.
     while (work := next(filter(chosen, in_flight), None)) is not None:
         work.wait()
 
@@ -113,7 +122,10 @@ def check_all_ranks_stay(comm: Communicator) -> None:
 def run_in_helper(
     name: str, start: Callable[[], AsyncOperation], group: dist.ProcessGroup, collective: bool
 ) -> ScriptWork:
-    """Start an operation of another thread than the main one; a collective also ends here."""
+    """Start an operation for a thread other than the main one, and return its untimed work.
+
+    A collective is waited for at once, since only the main thread keeps a list of pending ones.
+    """
     admit_helper(name)
     with torch.no_grad():
         work = ScriptWork(start(), None, group)
@@ -152,6 +164,10 @@ class ScriptWork(dist.Work):
         self._is_helpers = is_helper()
 
     def _check_thread(self) -> None:
+        """Raise if the main thread waits for another thread's operation, or the reverse.
+
+        They use different communicators, and the main thread's must not be used by any other.
+        """
         if is_helper() != self._is_helpers:
             starter = "another" if self._is_helpers else "the main"
             raise UnsupportedOperation(
@@ -169,7 +185,10 @@ class ScriptWork(dist.Work):
         )
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Block until the outputs are written."""
+        """Wait for the operation, write its outputs and complete its future; always return true.
+
+        Only the first call does anything. ``timeout`` is ignored; that of the group applies.
+        """
         if self._done:
             return True
         self._check_thread()
@@ -177,7 +196,8 @@ class ScriptWork(dist.Work):
         outputs, requests, finish = self._started
         if not self._is_helpers:
             in_flight[:] = [work for work in in_flight if work is not self]
-            # A backward pass lets its own time elapse, in step with the gradients that it sends.
+            # In a simulation, the time of earlier backward passes elapses before the wait. Gradient
+            # buckets are exempt: their pass lets its time elapse as it sends them.
             if _clock.active is not None and not (self._site and _state.GRADIENTS in self._site):
                 _clock.active.settle()
         with count_time(self._site) if self._site else nullcontext(), torch.no_grad():
@@ -254,7 +274,9 @@ class _Future(torch.futures.Future):  # type: ignore[type-arg]
         return super().wait()
 
     def then(self, callback: Callable[[Future[Any]], object]) -> Future[Any]:
+        """Chain a callback; waiting for the returned future also completes the operation."""
         following = super().then(callback)
+        # The operation is complete already, so an ordinary future will do.
         if self._work is None:
             return following
         # PyTorch's own future would block forever, as waiting for it starts nothing.

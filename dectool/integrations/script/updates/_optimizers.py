@@ -79,7 +79,7 @@ def find_scope(optimizer: Optimizer) -> Scope | None:
 
 
 def install() -> None:
-    """Give the methods of all optimizer classes that are defined from now on a scope."""
+    """Wrap the methods of existing and future optimizer classes with :func:`_in_scope`."""
 
     def __init_subclass__(kind: type[Optimizer], /, **options: Any) -> None:  # noqa: N807
         super(Optimizer, kind).__init_subclass__(**options)
@@ -87,13 +87,19 @@ def install() -> None:
 
     OPTIMIZER_SUBCLASSES.set(Optimizer, "__init_subclass__", classmethod(__init_subclass__))
     known = Optimizer.__subclasses__()
+    # The list grows during the loop, which thus visits indirect subclasses too.
     for kind in known:
         _add_scopes(kind)
         known += [other for other in kind.__subclasses__() if other not in known]
 
 
 def _add_scopes(kind: type[Optimizer]) -> None:
-    # The wrappers of frameworks run the script's callbacks, and its logging, in their step.
+    """Wrap the constructor and the ordinary methods of an optimizer class with :func:`_in_scope`.
+
+    The classes of ``torch.optim`` do not communicate, and are skipped.
+    """
+    # So are the wrappers of frameworks: their step runs the script's callbacks and logging, which
+    # must see all ranks.
     if kind.__module__.startswith("torch.optim") or kind.__module__.partition(".")[0] in FORWARDING:
         return
     for name, method in [*vars(kind).items()]:
@@ -102,6 +108,13 @@ def _add_scopes(kind: type[Optimizer]) -> None:
 
 
 def _in_scope(method: Callable[..., Any], name: str) -> Callable[..., Any]:
+    """Wrap an optimizer's method so that it runs in the optimizer's :class:`Scope`.
+
+    In a confined scope, ``torch.distributed`` shows only the ranks of this model replica; the
+    constructor's arguments are adjusted to that, and the first steps are checked. A nested call
+    stays in the scope of the outermost optimizer.
+    """
+
     @functools.wraps(method)
     def call(optimizer: Optimizer, /, *args: Any, **named: Any) -> Any:
         if torch.compiler.is_compiling():
@@ -123,6 +136,11 @@ def _in_scope(method: Callable[..., Any], name: str) -> Callable[..., Any]:
 
 
 def _create_scope(rank: _state.RankContext, optimizer: Optimizer) -> Scope:
+    """Decide whether an optimizer is confined to its worker, and whether it reduces tensors.
+
+    It is confined unless all ranks get the same gradients. The second answer is needed before its
+    first step, so it is guessed from the global and attribute names that its methods use.
+    """
     # Where a wrapper averages the gradients over all ranks, they may as well divide the step.
     shares_gradients = (
         rank.options.strategy.only_averages_gradients and rank.sharded is None and has_wrapper(rank)
@@ -139,13 +157,18 @@ def _create_scope(rank: _state.RankContext, optimizer: Optimizer) -> Scope:
 
 @contextmanager
 def _enter(rank: _state.RankContext, scope: Scope | None) -> Iterator[None]:
-    """Run a block in a scope, or with ``None`` outside of the current one."""
+    """Run a block in a scope, or with ``None`` outside of the current one.
+
+    ``RANK`` and ``WORLD_SIZE``, where they are set, describe the worker in a confined scope and the
+    whole job otherwise. If a confined optimizer that communicates raises an error, a note explains
+    that it sees fewer ranks, which is a likely cause.
+    """
     outer = current_scope()
     is_confined = scope is not None and scope.is_confined
     ranks = list_worker_ranks(rank) if is_confined else [*range(rank.comm.size)]
     variables = {"RANK": str(ranks.index(rank.comm.rank)), "WORLD_SIZE": str(len(ranks))}
-    before = {name: os.environ[name] for name in variables if name in os.environ}
-    os.environ.update({name: variables[name] for name in before})
+    saved_variables = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update({name: variables[name] for name in saved_variables})
     _thread.scope = scope
     try:
         yield
@@ -155,7 +178,7 @@ def _enter(rank: _state.RankContext, scope: Scope | None) -> Iterator[None]:
         raise
     finally:
         _thread.scope = outer
-        os.environ.update(before)
+        os.environ.update(saved_variables)
 
 
 _FIX = (
@@ -180,7 +203,11 @@ def _construct(
     args: tuple[Any, ...],
     named: dict[str, Any],
 ) -> None:
-    """Call a constructor with the worker's rank, size and group in place of the world's."""
+    """Call a constructor with the worker's rank, size and group in place of the world's.
+
+    The worker is the set of ranks that train this model replica. An optimizer that shards its work
+    must shard it among those only.
+    """
     try:
         bound = inspect.signature(method).bind(optimizer, *args, **named)
     except TypeError:
@@ -188,19 +215,24 @@ def _construct(
         raise
     bound.apply_defaults()
     _replace_world(rank, bound.arguments)
-    is_torchs = method.__module__.startswith("torch.")
+    is_from_pytorch = method.__module__.startswith("torch.")
     for name, value in bound.arguments.items():
         # PyTorch's own code keeps the world, so ZeroRedundancyOptimizer must be given its group.
-        is_default = is_torchs and name == "process_group" and value is None
+        is_default = is_from_pytorch and name == "process_group" and value is None
         if is_default or isinstance(value, dist.ProcessGroup):
             bound.arguments[name] = restrict(rank, value)
     method(*bound.args, **bound.kwargs)
-    if not is_torchs:
+    if not is_from_pytorch:
+        # The constructor may have stored the world's rank and size from elsewhere, such as globals.
         _replace_world(rank, vars(optimizer))
 
 
 def _replace_world(rank: _state.RankContext, values: dict[str, Any]) -> None:
-    """Replace the world's rank and size; ``rank`` alone may be that of a low-rank method."""
+    """Change ``rank`` and ``world_size`` in ``values`` from the job's to the worker's, in place.
+
+    Both must be present and equal the job's, since ``rank`` alone may be the matrix rank of a
+    low-rank method.
+    """
     pair = values.get("rank"), values.get("world_size")
     if all(type(value) is int for value in pair) and pair == (rank.comm.rank, rank.comm.size):
         ranks = list_worker_ranks(rank)
@@ -215,9 +247,15 @@ def _step(
     args: tuple[Any, ...],
     named: dict[str, Any],
 ) -> Any:
-    """Take a step, whose closure sees the world; check the results of the first few."""
+    """Run the ``step`` of an optimizer that sees only the ranks of its model replica.
+
+    Callable arguments, such as the closure, are the script's code, and see all ranks again. If the
+    optimizer communicates, its first steps are checked for parameters that it leaves to ranks
+    outside the replica, and which would never be trained.
+    """
 
     def leave_scope(value: Any) -> Any:
+        """Wrap a function so that it runs outside the scope; return other values unchanged."""
         if not (inspect.isroutine(value) or isinstance(value, functools.partial)):
             return value
 
@@ -228,19 +266,24 @@ def _step(
         return closure
 
     is_checked = scope.steps < _CHECKED_STEPS and (scope.communicates or scope.reduces)
-    before = _digest_trained(optimizer) if is_checked else {}
+    digests_before = _digest_trained(optimizer) if is_checked else {}
     result = method(
         optimizer, *map(leave_scope, args), **{key: leave_scope(v) for key, v in named.items()}
     )
     if is_checked and scope.communicates:
         _check_shared_gradients(rank, scope)
-        _check_all_trained(rank, scope, optimizer, before)
+        _check_all_trained(rank, scope, optimizer, digests_before)
     return result
 
 
 def _check_shared_gradients(rank: _state.RankContext, scope: Scope) -> None:
-    is_local = rank.sharded is None and not rank.options.strategy.only_averages_gradients
-    if is_local and has_wrapper(rank) and len(list_worker_ranks(rank)) > 1:
+    """Raise if an optimizer shards its step among ranks whose gradients differ.
+
+    That happens with a DDP wrapper in a worker of several ranks, unless FSDP or the strategy
+    averages the gradients. Each shard would learn from the data of one rank only.
+    """
+    gradients_are_local = rank.sharded is None and not rank.options.strategy.only_averages_gradients
+    if gradients_are_local and has_wrapper(rank) and len(list_worker_ranks(rank)) > 1:
         raise UnsupportedOperation(
             f"{scope.name} divides its step among the ranks of a worker, but under "
             "DistributedDataParallel each rank has its own gradients; omit --ranks-per-worker"
@@ -248,10 +291,15 @@ def _check_shared_gradients(rank: _state.RankContext, scope: Scope) -> None:
 
 
 def _digest_trained(optimizer: Optimizer) -> dict[torch.Tensor, torch.Tensor]:
-    """Return a digest of each parameter that has a gradient and a learning rate."""
+    """Return a checksum of each parameter that the next step should change.
+
+    Those are the parameters with a nonzero gradient and a nonzero learning rate.
+    """
     groups = (group for group in optimizer.param_groups if group.get("lr", 1))
-    dense = (p for group in groups for p in group["params"] if not p.is_meta)
-    return {p: _digest(p) for p in dense if p.grad is not None and local(p.grad).to_dense().any()}
+    with_data = (p for group in groups for p in group["params"] if not p.is_meta)
+    return {
+        p: _digest(p) for p in with_data if p.grad is not None and local(p.grad).to_dense().any()
+    }
 
 
 def _digest(parameter: torch.Tensor) -> torch.Tensor:
@@ -265,13 +313,21 @@ def _check_all_trained(
     optimizer: Optimizer,
     before: dict[torch.Tensor, torch.Tensor],
 ) -> None:
-    """Raise if an optimizer leaves some parameters to ranks that are not in its worker."""
+    """Raise if an optimizer leaves some parameters to ranks that are not in its worker.
+
+    ``before`` has the checksums, from before this step, of the parameters that it should have
+    changed. ``scope.idle`` keeps those that every checked step has skipped, and the error is raised
+    if any remain after ``_CHECKED_STEPS`` steps.
+    """
     unchanged = {p for p, digest in before.items() if torch.equal(digest, _digest(p))}
+    # A step that had nothing to change does not count.
     if not before:
         return
-    # Rounding can swallow an update in 16 bits, but then the optimizer has state for it.
+    # Rounding can swallow an update in 16 bits, so an unchanged parameter counts as skipped only if
+    # the optimizer has no state for it.
     holders = [optimizer, *find_inner(optimizer)]
     idle = {p for p in unchanged if not any(holder.state.get(p) for holder in holders)}
+    # If other parameters have changed, one with 32 bits or more counts even if it has state.
     if len(unchanged) < len(before):
         idle |= {p for p in unchanged if p.element_size() >= 4}
     scope.idle = idle if scope.idle is None else scope.idle & idle

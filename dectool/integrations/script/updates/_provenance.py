@@ -49,6 +49,10 @@ class GradientTracker(TorchFunctionMode):
         return _NOTHING if storage is None else self._held.get(storage, _NOTHING)
 
     def _add(self, tensor: torch.Tensor, parameters: Iterable[int]) -> None:
+        """Record that a tensor's storage holds the gradients of the parameters with these ids.
+
+        Only floating-point tensors can, which excludes masks and indices computed from gradients.
+        """
         if tensor.is_floating_point() and (storage := _find_storage(tensor)) is not None:
             held = self._held.setdefault(storage, set())
             if held is not parameters:
@@ -61,6 +65,11 @@ class GradientTracker(TorchFunctionMode):
         args: Sequence[Any] = (),
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
+        """Run a call of PyTorch, and note whether its result holds gradients.
+
+        Tracking starts where the script reads ``parameter.grad``, and continues from there through
+        the results of later calls.
+        """
         result = func(*args, **(kwargs or {}))
         if torch.compiler.is_compiling():
             return result
@@ -72,6 +81,10 @@ class GradientTracker(TorchFunctionMode):
         return result
 
     def _follow(self, name: str, args: list[Any], result: Any) -> None:
+        """Mark the outputs of the operation ``name`` as holding the gradients that its inputs hold.
+
+        Norms, and outputs with fewer elements than the input, are statistics and are not marked.
+        """
         if name.startswith("_foreach"):  # each position of the lists is an operation of its own
             lists = [value for value in args if isinstance(value, list | tuple)]
             outputs = lists[0] if name.endswith("_") else result
@@ -84,6 +97,7 @@ class GradientTracker(TorchFunctionMode):
         for source in _list_tensors(args):
             if held := self._look_up(source):
                 for output in outputs:
+                    # The second test catches the reduction of a one-element gradient to a scalar.
                     if output.numel() >= source.numel() and output.ndim >= min(source.ndim, 1):
                         self._add(output, held)
 

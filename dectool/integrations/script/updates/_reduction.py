@@ -73,15 +73,22 @@ class OwnReduction:
         return self.is_watching and bool(self._find_held(tensors))
 
     def _find_held(self, tensors: Sequence[torch.Tensor]) -> set[int]:
+        """Return the ids of the parameters whose gradients these tensors contain."""
         held = self._tracker.find_held(tensors)
-        # A hook of a parameter gets its gradient before `grad` does.
+        # A parameter's hook gets the gradient before it is stored in `grad`, so the tracker has not
+        # seen it. Within such a hook, tensors of the parameter's shape are taken for it.
         parameter = _torch_compat.find_accumulating_parameter()
         if parameter is not None and all(x.shape == parameter.shape for x in tensors):
             held.add(id(parameter))
         return held
 
     def note_reduction(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Record an all-reduce of gradients; one that only a comment declares may hold any."""
+        """Record which parameters' gradients the script all-reduces in these tensors.
+
+        If none can be traced, the call was marked with ``# dectool: gradient``, and all parameters
+        count as reduced. A reduction after one optimizer's step shows that tracking must continue
+        between the steps of several optimizers.
+        """
         held = self._find_held(tensors)
         self._reduced |= held
         self._is_declared |= not held
@@ -95,7 +102,11 @@ class OwnReduction:
     # -- events ----------------------------------------------------------------------------------
 
     def _applies(self, rank: _state.RankContext) -> bool:
-        """Return whether the script may reduce gradients itself; a later wrapper takes over."""
+        """Return whether the script may still reduce gradients itself, without a DDP wrapper.
+
+        If it has a wrapper or no process group, this also drops the modules of :meth:`_wrap` whose
+        parameters a later wrapper has taken over, and stops tracking if none remain.
+        """
         if dist.is_initialized() and not has_wrapper(rank):
             return True
         self._modules = [
@@ -106,11 +117,16 @@ class OwnReduction:
         return bool(self._modules)
 
     def on_backward(self, backward: BackwardPass) -> AbstractContextManager[None] | None:
-        """Return the block that watches a backward pass, unless the script has a wrapper."""
+        """Return a context that tracks gradients in a backward pass; ``None`` with a DDP wrapper.
+
+        Without a wrapper no forward pass is seen. So what the wrapper does around a forward pass is
+        done here, for the parameters that are already under the strategy.
+        """
         rank = _state.rank
         if rank is None or not self._applies(rank):
             return None
         _optimizer_hooks.install()
+        # The first pass after an optimizer's step begins a new update.
         if self._stepped:
             self._forget()
         for module in self._modules if backward.accumulates else ():
@@ -123,14 +139,18 @@ class OwnReduction:
 
     @contextmanager
     def _watch(self, backward: BackwardPass) -> Iterator[None]:
-        # PyTorch sets a mode aside while it handles a call such as backward(), and restores it.
-        is_restored = self._tracker.start() and self.is_watching
+        """Track gradients during a backward pass, and afterwards until the optimizer's step."""
+        # PyTorch removes the tracker, a function mode, while it handles a call such as backward(),
+        # and puts it back afterwards. If it is missing for that reason, it is added for this pass
+        # only, or it would be active twice.
+        was_set_aside = self._tracker.start() and self.is_watching
         self.is_watching = True
         try:
             yield
         finally:
-            if is_restored:
+            if was_set_aside:
                 self._tracker.stop()
+        # The strategy must count the pass even if none of its parameters got a gradient.
         passes = [engine.stepper.r.passes for module in self._modules for engine in module.engines]
         if backward.accumulates and passes and not any(counter.any for counter in passes):
             passes[0].add()  # the optimizer has master weights, which no pass reaches
@@ -140,6 +160,7 @@ class OwnReduction:
         self._tracker.stop()
 
     def _forget(self) -> None:
+        """Discard what is known about the gradients and collectives of the previous update."""
         self._tracker.forget()
         self._reduced.clear()
         self._unexplained.clear()
@@ -149,15 +170,22 @@ class OwnReduction:
     def before_step(
         self, optimizer: torch.optim.Optimizer, arguments: StepArguments
     ) -> StepArguments | None:
-        """Give a new optimizer the strategy; return other arguments if a closure was evaluated."""
+        """Prepare an optimizer's step in a script that all-reduces gradients itself; a step hook.
+
+        At the first step, the parameters whose gradients were reduced are put under the strategy. A
+        strategy that averages gradients does so here. Returns new arguments for ``step`` if its
+        closure had to be called early to get the gradients, and otherwise ``None``.
+        """
         rank = _state.rank
         if rank is None or not self._applies(rank):
             return None
+        # Skip steps that the strategy itself calls, and optimizers that only wrap another.
         if id(optimizer) in stepping or find_innermost(optimizer) != [optimizer]:
             return None
+        # torch.distributed.checkpoint takes a dummy step to create the optimizer's state.
         if _torch_compat.is_initializing_state():
             return None
-        evaluated = _evaluate_closure(optimizer, arguments)
+        new_arguments = _evaluate_closure(optimizer, arguments)
         self._stop()
         parameters = parameters_of(optimizer)
         self._stepped.update(parameters)
@@ -170,10 +198,15 @@ class OwnReduction:
                     parameters
                 ):
                     _average_gradients(module)
-        return evaluated
+        return new_arguments
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Go on watching if gradients may be reduced before the step of another optimizer."""
+        """Resume tracking gradients after a step, if another optimizer has yet to use its own.
+
+        The script may all-reduce them between the two steps. Tracking slows every call of PyTorch,
+        so after the first step it resumes only if the script has been seen to do that.
+        """
+        # A step that is nested in another optimizer's step is not the end of that one.
         if not self._stepped or len([*_torch_compat.optimizer_step_frames()]) > 1:
             return
         if self._is_first_step or self._reduces_between_steps:
@@ -190,26 +223,34 @@ class OwnReduction:
         optimizer: torch.optim.Optimizer,
         parameters: list[torch.nn.Parameter],
     ) -> None:
-        """Put parameters under the strategy if the script reduces their gradients; collective."""
+        """Put parameters under the strategy if the script reduces their gradients; collective.
+
+        It is called before an optimizer's step with the parameters that are still undecided. Those
+        with a gradient that was not reduced stay local to the rank. If no gradient was reduced,
+        nothing is decided, and the next step tries again.
+        """
         if find_modules(parameters):  # a wrapper has them
             return
         scope = find_scope(optimizer)
         with_gradients = [p for p in parameters if p.grad is not None]
-        local = [p for p in with_gradients if not self._is_reduced(p)]
-        if scope is not None and scope.reduces and len(local) == len(with_gradients):
-            local = []
-        if local and sum(self._unexplained.values()) >= sum(p.numel() for p in local):
+        unreduced = [p for p in with_gradients if not self._is_reduced(p)]
+        # An optimizer with reductions in its own code will reduce the gradients during the step.
+        if scope is not None and scope.reduces and len(unreduced) == len(with_gradients):
+            unreduced = []
+        # Collectives of unknown content were large enough to have carried these gradients.
+        if unreduced and sum(self._unexplained.values()) >= sum(p.numel() for p in unreduced):
             line = max(self._unexplained, key=self._unexplained.__getitem__)
             raise ContractError(
                 f"cannot tell whether {line} sends gradients or a metric: no reduction was seen "
-                f"for {len(local)} parameters of {type(optimizer).__name__}, and the tensor was "
-                f"not visibly computed from their gradients; {ASK}"
+                f"for {len(unreduced)} parameters of {type(optimizer).__name__}, and the tensor "
+                f"was not visibly computed from their gradients; {ASK}"
             )
-        if len(local) == len(with_gradients):
+        if len(unreduced) == len(with_gradients):
             return
         self._decided.update(parameters)
-        excluded = set(local)
+        excluded = set(unreduced)
         shared = [p for p in parameters if p not in excluded]
+        # The script's all-reduce already is the strategy, so the parameters are only recorded.
         if keeps_own_reduction(rank):
             earlier = rank.plain_ddp.parameters if rank.plain_ddp else []
             rank.plain_ddp = ReducedParameters([*earlier, *shared], rank.comm.size, 0)
@@ -227,7 +268,11 @@ class OwnReduction:
         optimizer: torch.optim.Optimizer,
         parameters: list[torch.nn.Parameter],
     ) -> WrappedModule:
-        """Wrap some parameters, as if they were a module whose forward pass had just run."""
+        """Wrap some parameters, as if they were a module whose forward pass had just run.
+
+        This gives a script without DDP the machinery that runs the strategy for a wrapped model. It
+        is called in the optimizer's first step, and is collective.
+        """
         _dcp.load_saved_entries()
         strategy = rank.options.strategy
         module = WrappedModule(
@@ -246,24 +291,33 @@ class OwnReduction:
 
     @functools.cached_property
     def _peers(self) -> Any:
-        """The communicator of the ranks that have this rank's place in each worker."""
+        """The communicator of the ranks that have this rank's place in each worker.
+
+        A worker is the set of consecutive ranks that train one model replica. The strategy averages
+        over this communicator.
+        """
         rank = _state.current()
-        count = len(list_worker_ranks(rank))
-        if count == 1:
+        ranks_per_worker = len(list_worker_ranks(rank))
+        if ranks_per_worker == 1:
             return rank.comm
         if rank.comm._operations.survives:
             raise UnsupportedOperation(
-                f"with its own gradient reduction, a worker of {count} ranks cannot survive the "
-                "loss of one; omit --ranks-per-worker, or pass --missing error"
+                f"with its own gradient reduction, a worker of {ranks_per_worker} ranks cannot "
+                "survive the loss of one; omit --ranks-per-worker, or pass --missing error"
             )
-        peers = range(rank.comm.rank % count, rank.comm.size, count)
+        peers = range(rank.comm.rank % ranks_per_worker, rank.comm.size, ranks_per_worker)
         return divide(rank.comm, peers, find_worker_topology(rank, len(peers))).peers
 
 
 def _evaluate_closure(
     optimizer: torch.optim.Optimizer, arguments: StepArguments
 ) -> StepArguments | None:
-    """Call the closure of one of PyTorch's optimizers early; they all begin with that call."""
+    """Call the closure of one of PyTorch's optimizers early; they all begin with that call.
+
+    The gradients then exist before the step. Returns the arguments for ``step``, or ``None`` if
+    nothing was called. Their closure returns the stored loss the first time, and calls the original
+    after that, as L-BFGS needs.
+    """
     args, named = arguments
     closure: Callable[[], Any] | None = args[1] if len(args) > 1 else named.get("closure")
     if closure is None or not type(optimizer).step.__module__.startswith("torch.optim"):
@@ -274,7 +328,11 @@ def _evaluate_closure(
 
 
 def _average_gradients(module: WrappedModule) -> None:
-    """Do for a strategy on gradients what the end of a wrapper's backward pass does."""
+    """Average a module's gradients between workers now, unless that is done for this step.
+
+    A DDP wrapper does so during the backward pass. Without one it happens just before the step, by
+    sending each engine the events of a whole pass.
+    """
     for engine in module.engines:
         if not engine.stepper.sync.done:
             engine.arm(synchronized=True)

@@ -58,10 +58,14 @@ def note_call(
 ) -> None:
     """Count and check a call of ``torch.distributed`` among some ranks.
 
+    Only calls that leave this worker (the ranks of one model replica) count. ``site`` is the
+    operation and the script's line. The check covers the first steps of a strategy that does not
+    average gradients, and skips lines marked ``# dectool: metric``.
+
     Raises:
         ContractError: It carries parameters or gradients between workers in every step.
     """
-    # Outputs come first among the arguments.
+    # Outputs come first among the arguments, so the last one with tensors is what is sent.
     tensors = next(filter(None, map(find_tensors, reversed(args))), [])
     if not tensors or set(list_worker_ranks(rank)).issuperset(ranks):
         return
@@ -79,15 +83,26 @@ def note_call(
 def _check(
     rank: _state.RankContext, site: tuple[str, str], step: int, tensors: list[torch.Tensor]
 ) -> None:
+    """Detect a line of the script that sends the model between workers in consecutive steps.
+
+    Such a call would synchronize the workers behind the strategy's back. It raises a
+    ``ContractError`` if the tensors share memory with parameters or gradients. If they only look
+    like gradients, by size and by timing, it adds a warning to ``rank.doubts``.
+    """
     operation, line = site
     modules = [*wrapped_modules.values()]
     parameters = [p for module in modules for p in module.parameters if p.requires_grad]
     sizes = [p.numel() for p in parameters]
     largest = max(x.numel() for x in tensors)
+    # Anything smaller than one rank's shard of the smallest parameter is taken for a metric.
     if not parameters or largest < min(sizes) // rank.comm.size:
         return
-    memory = {_find_address(x) for p in parameters for x in (p, p.grad) if x is not None} - {0}
-    is_model = not memory.isdisjoint(map(_find_address, tensors))
+    # The address 0 stands for tensors without ordinary storage.
+    model_addresses = {
+        _find_address(x) for p in parameters for x in (p, p.grad) if x is not None
+    } - {0}
+    is_model = not model_addresses.isdisjoint(map(_find_address, tensors))
+    # The window is open from the end of a backward pass to the optimizer's step.
     may_be_reduction = _window.is_open and ("reduce" in operation or operation == "broadcast")
     if not (is_model or (may_be_reduction and largest >= max(2, *sizes))):
         return
@@ -111,7 +126,13 @@ def _find_address(tensor: torch.Tensor) -> int:
 
 
 def _repeats(line: str, step: int, *, is_certain: bool) -> bool:
-    last, count = _streaks.get((line, is_certain), (-2, 0))
-    count = count + step - last if step - last in (0, 1) else 1
-    _streaks[line, is_certain] = step, count
-    return count >= _REPEATS
+    """Note that a line sent the model in ``step``; return whether it has in enough steps in a row.
+
+    Certain and suspected cases are counted separately.
+    """
+    # The default -2 is not adjacent to any step, so a new line starts at 1.
+    last_step, streak = _streaks.get((line, is_certain), (-2, 0))
+    # Another call in the same step adds nothing, the next step adds one, and a gap starts over.
+    streak = streak + step - last_step if step - last_step in (0, 1) else 1
+    _streaks[line, is_certain] = step, streak
+    return streak >= _REPEATS

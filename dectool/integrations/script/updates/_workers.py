@@ -18,7 +18,11 @@ _parts = weakref.WeakKeyDictionary[dist.ProcessGroup, dict[tuple[int, ...], dist
 
 
 def list_worker_ranks(rank: _state.RankContext) -> list[int]:
-    """Return the ranks that FSDP shards over, else those of ``--ranks-per-worker``, else one."""
+    """Return the world ranks of this rank's worker, which together train one model replica.
+
+    They are the ranks that FSDP shards over, or else a block of ``--ranks-per-worker`` consecutive
+    ranks, by default only this one.
+    """
     if rank.sharded is not None:
         return rank.sharded.own._list_world_ranks()
     count = rank.options.ranks_per_worker or 1
@@ -38,6 +42,7 @@ class OptimizerParameters(torch.nn.ParameterList):
 def has_wrapper(rank: _state.RankContext) -> bool:
     """Return whether the script has wrapped or sharded a model, or uses dectool's optimizer."""
     modules = [wrapped.module for wrapped in wrapped_modules.values()]
+    # A module of the type OptimizerParameters is dectool's substitute for a missing wrapper.
     if modules:
         return not all(type(module) is OptimizerParameters for module in modules)
     return bool(rank.sharded or rank.optimizers or _plain_ddp.wrappers)
@@ -52,7 +57,12 @@ def keeps_own_reduction(rank: _state.RankContext) -> bool:
 
 
 def restrict(rank: _state.RankContext, group: dist.ProcessGroup | None) -> dist.ProcessGroup:
-    """Return the part of a group within this worker; its members create it at the first call."""
+    """Return the subgroup of a group's ranks that belong to this worker (model replica).
+
+    ``None`` means the world. A group that lies within the worker is returned itself. A subgroup is
+    created at the first call, which only its members must make, and is cached for as long as the
+    default group exists.
+    """
     world = cast(dist.ProcessGroup, dist.group.WORLD)
     ranks = dist.get_process_group_ranks(group or world)
     worker = set(list_worker_ranks(rank))
