@@ -34,7 +34,11 @@ def send_definitions_to_children(chosen: Callable[[Any], bool] = _is_missing_in_
     """
 
     def reduce(pickler: Any, value: Any) -> Any:
-        """Pickle a chosen class or function into the child's stream of definitions."""
+        """Pickle a chosen class or function into the child's stream of definitions.
+
+        It becomes the pickler's ``reducer_override``; ``NotImplemented`` selects ordinary pickling.
+        The stream is kept on the pickler, so that the definitions share their globals.
+        """
         is_definition = isinstance(value, (type, FunctionType))
         if not (is_definition and sys.modules.get(value.__module__) and chosen(value)):
             return NotImplemented

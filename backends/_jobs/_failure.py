@@ -80,6 +80,9 @@ def error_of(
 ) -> BaseException | None:
     """Return the exception to raise: that of the lowest rank whose failure is a root cause.
 
+    An exception of a program comes first, then the death of a process, then a timeout, for which
+    the reports of all ranks are combined. Returns ``None`` if no failure is of these kinds.
+
     Args:
         failures: The failure of each rank that failed.
         size: Number of ranks.
@@ -120,9 +123,12 @@ def _rank_as_cause(failure: Failure) -> int:
     """Rank a process death as a root cause: 0 for an external signal, 1 a crash, 2 an exit.
 
     A process that has lost a peer may itself abort or crash in MPI.
+
+    It is a sort key, in which the likeliest cause is lowest; other kinds of failure all get 0.
     """
     if failure.kind != "ended":
         return 0
+    # The text is the exit code, or the negated number of a signal.
     code = int(failure.text)
     if code >= 0:
         return 2
@@ -130,7 +136,12 @@ def _rank_as_cause(failure: Failure) -> int:
 
 
 def _rebuild_error(where: str, same_failures: str, failure: Failure) -> BaseException:
-    """Return a rank's exception with its traceback as a note, or a ``BackendError`` for it."""
+    """Return a rank's exception with its traceback as a note, or a ``BackendError`` for it.
+
+    ``where`` names the rank, and ``same_failures`` the others with the same error. ``SystemExit``
+    is converted to an error, so that it does not end the caller. The ``BackendError`` replaces an
+    exception that could not be pickled.
+    """
     error = failure.error
     if isinstance(error, SystemExit):
         error = left_by_exit(where, error)
@@ -142,6 +153,7 @@ def _rebuild_error(where: str, same_failures: str, failure: Failure) -> BaseExce
 
 def _describe_death(where: str, failure: Failure) -> BackendError:
     """Return the error for a rank whose process has exited or was killed by a signal."""
+    # The text is the exit code, or the negated number of a signal.
     code = int(failure.text)
     if code >= 0:
         return BackendError(

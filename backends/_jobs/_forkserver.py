@@ -87,12 +87,16 @@ class _WorkerExited(NamedTuple):
 
 
 def preload_libraries(*modules: str) -> Preload:
-    """Return what imports some modules, and the libraries that this process has imported."""
+    """Return a picklable function that imports ``modules`` and the large libraries in use here.
+
+    The fork server calls it before it forks, so that the workers need not import them.
+    """
     names = [*modules, *filter(_LIBRARIES.match, [*sys.modules])]
     if "torch" in sys.modules:
         from dectool._utils._torch_compat import COMPILER
 
-        # Every optimizer imports the compiler, which may touch a GPU; after that, no fork works.
+        # Every optimizer imports PyTorch's compiler, so it is preloaded too, unless there is a GPU:
+        # the import may initialize it, after which no fork works.
         names += ["torch"] if has_device() else ["torch", COMPILER]
     return partial(_import_modules, names)
 
@@ -114,7 +118,7 @@ class ForkServer:
 
     def __init__(self, env: Mapping[str, str], defaults: Mapping[str, str] = ONE_THREAD) -> None:
         self._env = dict(env)
-        self._socket, theirs = socket.socketpair()
+        self._socket, server_end = socket.socketpair()
         self._connection = Connection(os.dup(self._socket.fileno()))
         self._exit_callbacks: dict[int, Callable[[int], None]] = {}
         self._pids: dict[int, int] = {}
@@ -122,14 +126,15 @@ class ForkServer:
         self._send_lock = threading.Lock()  # runs in several threads may share it
         self._process: subprocess.Popen[bytes] | None = None
         variables = {**defaults, **os.environ, **env}
-        with theirs:
-            if (pid := fork_from_template(theirs.fileno(), variables)) is None:
+        with server_end:
+            # A command may keep a copy of itself with PyTorch imported, whose fork starts faster.
+            if (pid := fork_from_template(server_end.fileno(), variables)) is None:
                 # In a session of its own, so that Ctrl-C reaches only the caller.
                 self._process = subprocess.Popen(
-                    build_command(serve, theirs.fileno(), start_method() == "fork"),
+                    build_command(serve, server_end.fileno(), start_method() == "fork"),
                     stdin=subprocess.DEVNULL,
                     env=variables,
-                    pass_fds=[theirs.fileno()],
+                    pass_fds=[server_end.fileno()],
                     start_new_session=True,
                 )
                 pid = self._process.pid
@@ -176,7 +181,11 @@ class ForkServer:
             self._connection.send(_SignalRequest(handle, int(number)))
 
     def _read_exits(self) -> None:
-        """Pass the server's reports to the exit callbacks, until its connection ends."""
+        """Pass the server's reports to the exit callbacks, until its connection ends.
+
+        It runs in a thread. If the server dies first, its workers are killed, and reported as ended
+        by SIGKILL.
+        """
         with suppress(EOFError, OSError):
             while True:
                 report = unpickle(self._connection.recv_bytes(), "parent or child")
@@ -203,7 +212,12 @@ class ForkServer:
 
 
 def serve(channel: int, forks: bool) -> None:
-    """Start and signal workers until the caller has gone."""
+    """Start and signal workers until the caller has gone.
+
+    This is the main function of the fork server. ``channel`` is the descriptor of its socket to the
+    caller. Without ``forks``, each worker is a new interpreter. At the end it kills all workers,
+    and then its own process group, including itself.
+    """
     caller = socket.socket(fileno=channel)
     caller.set_inheritable(False)
     connection = Connection(os.dup(caller.fileno()))
@@ -214,22 +228,26 @@ def serve(channel: int, forks: bool) -> None:
     signal.signal(signal.SIGCHLD, lambda number, frame: None)
     for number in (signal.SIGTERM, *WARNINGS):  # a scheduler sends them to everyone
         signal.signal(number, lambda number, frame: None)
-    children: dict[int, int] = {}
+    handle_by_pid: dict[int, int] = {}
     with suppress(EOFError, OSError):
         while True:
             if wake_read in select.select([caller.fileno(), wake_read], [], [])[0]:
                 os.read(wake_read, 4096)
-                _reap_children(children, connection)
+                _reap_children(handle_by_pid, connection)
                 continue
             request = unpickle(connection.recv_bytes(), "parent or child")
             if isinstance(request, _SignalRequest):
-                for pid in (pid for pid, handle in children.items() if handle == request.handle):
+                for pid in (
+                    pid for pid, handle in handle_by_pid.items() if handle == request.handle
+                ):
                     os.kill(pid, request.number)
                 continue
+            # This is a request for a worker, whose descriptors follow on the socket.
             descriptors = socket.recv_fds(caller, 1, _MOST_DESCRIPTORS)[1]
             if forks:
                 if request.preload is not None:
-                    # The worker does what it needs, and reports errors.
+                    # A failed preload is ignored: the worker imports what it needs, and reports the
+                    # error.
                     with suppress(Exception), pause_collection():
                         unpickle(request.preload, "parent or child")()
                 gc.freeze()  # a collection in a worker would copy every page with an object
@@ -242,32 +260,41 @@ def serve(channel: int, forks: bool) -> None:
             else:  # it inherits the descriptors, as received ones are not closed on exec
                 command = build_command(_become_worker, request.main, *descriptors)
                 pid = os.posix_spawn(sys.executable, command, os.environ, setpgroup=0)
-            children[pid] = request.handle
+            handle_by_pid[pid] = request.handle
             connection.send(_WorkerStarted(request.handle, pid))
             for descriptor in descriptors:
                 os.close(descriptor)
-    for pid in children:
+    for pid in handle_by_pid:
         kill_group(pid)
-    for pid in children:  # so that they have ended when the server has
+    for pid in handle_by_pid:  # so that they have ended when the server has
         with suppress(OSError):
             os.waitpid(pid, 0)
     kill_group(0)
 
 
 def _reap_children(children: dict[int, int], connection: Connection) -> None:
-    """Report the workers that have exited, and remove them from the handles by process ID."""
+    """Collect the workers that have exited, and report their exit codes over ``connection``.
+
+    ``children`` maps process IDs to the caller's handles; exited workers are removed from it.
+    """
     while children:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if not pid:
             return
         if pid in children:
+            # The worker's own children would otherwise keep its connections and its GPU memory.
             kill_group(pid)
             connection.send(_WorkerExited(children.pop(pid), os.waitstatus_to_exitcode(status)))
 
 
 def _become_worker(main: str, connection: int, stdout: int, stderr: int, *files: int) -> None:
-    """Reset what a child inherits from the server, and run "module:function"; never returns."""
+    """Reset what a child inherits from the server, and run "module:function"; never returns.
+
+    The other arguments are file descriptors. The function gets the connection to the caller and the
+    ``files``. It must end the process itself; if it returns or raises, the exit status is 1.
+    """
     try:
+        # With its own process group, the worker can be killed together with its children.
         os.setpgid(0, 0)
         signal.set_wakeup_fd(-1)
         for number in (signal.SIGCHLD, signal.SIGTERM, *WARNINGS):

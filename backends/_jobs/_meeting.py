@@ -22,6 +22,7 @@ def meet_workers(store: Any, rank: int, size: int) -> tuple[str, list[int]]:
     Raises:
         TimeoutError: Not all have come within the store's timeout; it may also raise its own error.
     """
+    # A name is a random token, and the identity of the worker's node.
     own_name = json.dumps([os.urandom(8).hex(), os.environ.get("GROUP_RANK", socket.gethostname())])
     store.set(f"dectool/worker/{rank}", own_name)
     deadline = time.monotonic() + store.timeout.total_seconds()
@@ -32,6 +33,7 @@ def meet_workers(store: Any, rank: int, size: int) -> tuple[str, list[int]]:
         proposal = store.get("dectool/workers")
         job = hashlib.sha256(proposal).hexdigest()[:16]
         workers = json.loads(proposal)
+        # A slice, since a list from an earlier attempt may be shorter.
         if workers[rank : rank + 1] == [own_name]:
             store.set(f"dectool/{job}/confirmed/{rank}", "")
             if store.check([f"dectool/{job}/confirmed/{k}" for k in range(size)]):

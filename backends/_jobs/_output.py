@@ -19,7 +19,11 @@ _GRACE = 5.0
 
 @contextmanager
 def forward_output() -> Iterator[list[int]]:
-    """Yield descriptors for the standard output and the standard error of children."""
+    """Yield descriptors for the standard output and the standard error of children.
+
+    Threads copy what is written to them to ``sys.stdout`` and ``sys.stderr``, which in a notebook
+    are not the process's descriptors. On exit it waits briefly for remaining output.
+    """
     is_over = threading.Event()
     pipes = [os.pipe(), os.pipe()]
     threads = [
@@ -43,7 +47,8 @@ def _copy(source: int, stream: TextIO, is_over: threading.Event) -> None:
     poll = select.poll()
     poll.register(source, select.POLLIN)
     while True:
-        # Read first, or output between the timeout and the end of the context would be lost.
+        # The flag is read before the poll. Otherwise output that arrives between the poll's timeout
+        # and the setting of the flag would be lost.
         was_over = is_over.is_set()
         if poll.poll(_QUIET):
             if not (data := os.read(source, 1 << 16)):

@@ -45,6 +45,7 @@ def pack_job(program: Callable[..., Any], args: Sequence[Any], settings: Setting
             dump_with_names(pickler_class()(file), (program, tuple(args), settings))
             return file.getvalue()
         except Exception as error:
+            # Pickle the parts one by one, to name the one that fails.
             for name, part in parts:
                 reason = _explain_unpicklable(part)
                 if reason:
@@ -150,6 +151,7 @@ def dump_with_names(pickler: Any, value: Any) -> None:
 
     A rank that pickles an instance looks up its class under that name.
     """
+    # The pickler's `reducer_override` fills this table during the first dump; None stops that.
     pickler.by_value = {}
     pickler.dump(value)
     named = pickler.by_value
@@ -176,7 +178,11 @@ def pickler_class() -> Any:
         by_value: dict[tuple[str, str], Any] | None = None
 
         def reducer_override(self, value: Any) -> Any:
-            """Return how to rebuild code objects, cached functions and the global RNGs."""
+            """Return how to rebuild code objects, cached functions and the global RNGs.
+
+            While ``by_value`` is a dictionary, it also collects there the module-level classes and
+            functions that are pickled by value, so that the receiver can register their names.
+            """
             if isinstance(value, CodeType):
                 return marshal.loads, (marshal.dumps(value),)
             if isinstance(value, _lru_cache_wrapper) and _goes_by_value(value):
@@ -249,6 +255,7 @@ def _pickle_module_by_value(program: Any) -> Iterator[None]:
 
 def _is_importable(name: str, module: Any) -> bool:
     """Return whether the module's file is found on ``sys.path``, which all ranks share."""
+    # dectool is installed on every rank, and a module without a file is not sent by value.
     if name.partition(".")[0] == "dectool" or getattr(module, "__file__", None) is None:
         return True
     file = Path(module.__file__).resolve()

@@ -117,7 +117,12 @@ class DeadlockProbe:
         self._inbox.append((source, path, note))
 
     def collect(self) -> None:
-        """Read the notes that have arrived; the rank must then look for messages, and poll."""
+        """Process the messages of the deadlock detection (*notes*) that have arrived.
+
+        A token, which collects the states of the ranks around a ring, is held for :meth:`poll`. A
+        marker is counted for the latest attempt at a proof. A verdict is another rank's proof.
+        Afterwards the rank must check for ordinary messages, and then call :meth:`poll`.
+        """
         while self._inbox:
             source, path, (kind, *fields) = self._inbox.popleft()
             if kind == "token":
@@ -133,10 +138,16 @@ class DeadlockProbe:
                 (self.verdict,) = fields
 
     def poll(self, state: IdleState | None) -> None:
-        """Advance the proof, given the state after :meth:`collect`; ``None`` if it is not idle."""
+        """Advance the deadlock detection; a waiting rank calls it after each :meth:`collect`.
+
+        ``state`` describes the wait, and is ``None`` if the rank can still make progress by itself.
+        The rank takes part only once its state has been unchanged for :data:`PATIENCE` seconds. A
+        proven deadlock sets ``verdict``.
+        """
         if state is None or len(state.members) < 2 or self.verdict is not None:
             return
         now = self._clock()
+        # The rank has run since the last call, so a new idle period (epoch) begins.
         if state != self._state:
             self._state = state
             self._epoch += 1
@@ -150,34 +161,49 @@ class DeadlockProbe:
             self._exchange_markers(state, attempt, ["marker", group, attempt.lap, state.steps])
 
     def _pass_tokens(self, state: IdleState, group: int, now: float) -> None:
-        """Add this rank to the tokens that it holds; the lowest rank begins and ends each lap."""
+        """Forward the tokens that circle the ring of ranks to find a suspected deadlock.
+
+        Each rank appends its epoch, which numbers its idle periods, and its step count. The lowest
+        rank starts each lap and evaluates it. ``group`` is a checksum of the membership; tokens of
+        other memberships are kept for later.
+        """
         members = state.members
-        place = members.index(self._rank)
-        successor = members[(place + 1) % len(members)]
+        ring_position = members.index(self._rank)
+        successor = members[(ring_position + 1) % len(members)]
         row = [self._epoch, state.steps]
         held = [rows for its_group, rows in self._tokens if its_group == group]
         self._tokens = [token for token in self._tokens if token[0] != group]
-        if place:
+        if ring_position:
             for rows in held:
                 self._paths[0](successor, ["token", group, [*rows, row]])
             return
         for rows in held:
             self._ring = None
             self._returned_at = now
+            # Two equal laps show that no rank has run in between. If the step counts differ too,
+            # start an attempt at a proof, but only once for these states.
             if self._tried_lap != rows == self._last_lap and len({steps for _, steps in rows}) > 1:
                 self._tried_lap = rows
                 self._laps += 1
                 self._attempts[group] = _Attempt(self._laps)
             self._last_lap = rows
+        # Start the next lap if no token is in flight and the pause is over.
         if self._ring != group and now >= self._returned_at + PATIENCE:
             self._ring = group
             self._paths[0](successor, ["token", group, [row]])
 
     def _exchange_markers(self, state: IdleState, attempt: _Attempt, marker: Note) -> None:
-        """Send the next marker once all earlier ones are here, or conclude after the last."""
+        """Send the next marker once all earlier ones are here, or conclude after the last.
+
+        A marker follows the same path as ordinary messages and cannot overtake them. So if all
+        ranks stay idle through ``_MARKERS`` rounds, no message is in flight and the deadlock is
+        proven; this sets ``verdict`` and sends it to the others.
+        """
         if attempt.epoch is None:
             attempt.epoch = self._epoch
         others = [rank for rank in state.members if rank != self._rank]
+        # The attempt is void if this rank has run since it began (the epoch has changed). Otherwise
+        # each round must be complete, from every rank on every path.
         if attempt.epoch != self._epoch or any(
             attempt.received[rank, path] < attempt.sent
             for rank in others

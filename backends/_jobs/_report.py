@@ -46,9 +46,10 @@ def deadlock(lines: Sequence[str], size: int) -> str:
         lines: One line for each rank that reported; a second one gives the cause, if it is known.
         size: Number of ranks.
     """
+    # Each entry is a rank's line, optionally followed by a newline and the cause.
     parts = [line.partition("\n") for line in lines]
     shown = [f"  {line}" for line, _, _ in parts[:_MAX_LINES]]
-    # The longest names the most ranks.
+    # Ranks may know the cause only in part; the longest text names the most ranks.
     cause = max((cause for _, _, cause in parts), key=len, default="")
     if len(lines) > _MAX_LINES:
         shown.append(f"  ... and {len(lines) - _MAX_LINES} more")

@@ -12,7 +12,11 @@ from dectool.sim.processes._start import run_processes
 
 
 def run_simulated(program: Callable[..., Any], args: Sequence[Any], settings: Settings) -> Outcome:
-    """Run a program on "sim-processes"."""
+    """Run a program on "sim-processes".
+
+    Forked ranks inherit the program. Others get a function that unpickles it, with its arguments
+    and settings.
+    """
     if start_method() == "fork":
         return run_processes(program, args, settings)
     from dectool.backends._jobs._pack import pack_job, unpack_job

@@ -26,6 +26,7 @@ def serve_tcp_store(interface: str, port: int = 0) -> Any:
     import torch.distributed
 
     create: Any = torch.distributed.TCPStore  # type: ignore[attr-defined]
+    # TCPStore would listen on all interfaces, so it is handed a socket that is already bound.
     listener = socket.create_server((interface, port), backlog=1024)
     address = reach_locally(interface), listener.getsockname()[1]
     # A script's init_process_group may use the same port.

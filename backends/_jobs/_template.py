@@ -36,6 +36,9 @@ _active: _Template | None = None
 def keep_template(serve: Callable[[int], None]) -> Iterator[None]:
     """Fork this process, which must have no threads, no GPU context and no backward pass behind it.
 
+    The copy (the *template*) stays idle during the block. :func:`fork_from_template` asks it for
+    fork servers, which thus start with this process's libraries already imported.
+
     Args:
         serve: What each fork of the copy runs, with the descriptor of its socket.
     """
@@ -60,6 +63,9 @@ def keep_template(serve: Callable[[int], None]) -> Iterator[None]:
 def fork_from_template(descriptor: int, env: Mapping[str, str]) -> int | None:
     """Start a server with this process's ``sys.path``, in a session of its own.
 
+    The template is the idle copy of this process that :func:`keep_template` has made; it forks the
+    server.
+
     Args:
         descriptor: The server's socket.
         env: All of its environment variables.
@@ -68,6 +74,7 @@ def fork_from_template(descriptor: int, env: Mapping[str, str]) -> int | None:
         Its process ID, or ``None`` if there is no template that has imported the libraries under
         these variables.
     """
+    # A fork of this process inherits `_active`, but must not use its connection.
     if _active is None or _active.owner != os.getpid():
         return None
     if _active.env != env or _active.directory != os.getcwd():
@@ -91,7 +98,11 @@ def _run_in_session(main: Callable[[], None]) -> NoReturn:
 
 
 def _fork_servers(caller: socket.socket, serve: Callable[[int], None]) -> None:
-    """Fork a server for each request, until the caller has gone."""
+    """Fork a server for each request, until the caller has gone.
+
+    This is the main loop of the template process. A request consists of the caller's ``sys.path``
+    and a socket, on which the fork runs ``serve``. The answer is the fork's process ID.
+    """
     with open(os.devnull) as empty:
         os.dup2(empty.fileno(), 0)
     connection = Connection(os.dup(caller.fileno()))

@@ -53,7 +53,12 @@ class TraceRecorder:
     def timed_wait(
         self, done: Callable[[], bool], missing: Callable[[], Sequence[Awaited]]
     ) -> Callable[[], bool]:
-        """Wrap the condition of a wait, which is recorded unless the condition holds at once."""
+        """Wrap ``done``, the polled condition of a wait, so that the wait is added to the trace.
+
+        The span is recorded when the condition becomes true, unless it was from the start.
+        ``missing`` returns the outstanding receives, whose sources at the first poll label the
+        span.
+        """
         start = perf_counter()
         sources: list[int] | None = None
 
@@ -96,7 +101,11 @@ class TraceRecorder:
 
 
 def merged_trace(recorders: Sequence[TraceRecorder]) -> Trace:
-    """Return the trace of all ranks; time 0 is the start of the first program."""
+    """Return the trace of all ranks; time 0 is the start of the first program.
+
+    Each rank's times are shifted to the clock of rank 0. A message is reconstructed by matching the
+    k-th send on a channel with the k-th arrival at its destination.
+    """
     from dectool.sim.trace import Trace
 
     trace = Trace(len(recorders))
@@ -121,6 +130,7 @@ def merged_trace(recorders: Sequence[TraceRecorder]) -> Trace:
             # Values that are summed in shared memory are read once the last has been written.
             start = max((time for _, time in matched_sends.values()), default=0.0)
             for source, (nbytes, _) in matched_sends.items():
+                # Control messages have no size, and are not shown.
                 if nbytes is not None:
                     trace.message(source, rank, nbytes, start, max(start, end + shift), channel)
     trace.messages.sort(key=lambda message: message.start)
@@ -128,17 +138,20 @@ def merged_trace(recorders: Sequence[TraceRecorder]) -> Trace:
 
 
 def _spans(recorder: TraceRecorder) -> list[tuple[str, float, float, str]]:
-    """Return the spans of a program: nested waits as one, and "compute" between the waits."""
+    """Return the spans of a program: nested waits as one, and "compute" between the waits.
+
+    A span is (kind, start, end, label). Background operations are passed on unchanged.
+    """
     spans = []
-    now = recorder.start
+    covered_until = recorder.start
     for kind, start, end, label in sorted(recorder.spans, key=lambda span: span[1]):
         if kind != "wait":
             spans.append((kind, start, end, label))
-        elif end > now and start < recorder.end:
-            if start > now:
-                spans.append(("compute", now, start, "compute"))
-            spans.append((kind, max(start, now), end, label))
-            now = end
-    if recorder.end > now:
-        spans.append(("compute", now, recorder.end, "compute"))
+        elif end > covered_until and start < recorder.end:
+            if start > covered_until:
+                spans.append(("compute", covered_until, start, "compute"))
+            spans.append((kind, max(start, covered_until), end, label))
+            covered_until = end
+    if recorder.end > covered_until:
+        spans.append(("compute", covered_until, recorder.end, "compute"))
     return spans

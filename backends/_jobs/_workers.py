@@ -114,6 +114,8 @@ class WorkerPool:
         When memory runs short, the latest job is interrupted and repeated later, and fewer run at a
         time. The result of a job whose process died is a ``BackendError``.
 
+        Each item is the index of a job, and a function that returns its value or raises its error.
+
         Args:
             jobs: What to do.
             count: Most jobs at a time, which share the cores of simulations.
@@ -146,10 +148,12 @@ class WorkerPool:
                     running[worker] = waiting.popleft()
                     worker.submit(running[worker], max(1, cores))
                 ready = wait([busy.connection for busy in running], _POLL)
+                # Dictionaries keep their order, so the last running job is the newest.
                 if not ready and len(running) > 1 and available_bytes() < reserve:
                     postpone([*running][-1])
                 for worker in [busy for busy in running if busy.connection in ready]:
                     outcome = worker.receive(self._owner)
+                    # A job that ran out of memory may fit when fewer run beside it.
                     if count > 1 and _lacks_memory(outcome.error):
                         postpone(worker)
                         continue
@@ -190,6 +194,7 @@ def call_in_new_process(function: Callable[..., _T], *args: Any) -> _T:
     workers = WorkerPool("the simulation")
     with Supervisor(workers.send_signal, None) as supervisor, closing(workers):
         [(_, result)] = workers.run([partial(function, *args)], 1)
+        # The process was ended by a signal that was passed on, which is a stop and no failure.
         if workers.was_terminated and (supervisor.is_stopping or supervisor.is_warned):
             supervisor.stop()
             raise RunStoppedError
@@ -212,11 +217,12 @@ class _WorkerHandle:
         self._is_busy = False
         self.code = 0
         self.has_ended = threading.Event()
-        self._socket, theirs = socket.socketpair()
+        self._socket, worker_end = socket.socketpair()
         self.connection = Connection(os.dup(self._socket.fileno()))
-        with theirs:
-            descriptors = [theirs.fileno(), *output]
+        with worker_end:
+            descriptors = [worker_end.fileno(), *output]
             self._handle = server.fork(_serve, preload, descriptors, self._record_exit)
+        # The pickled batch is sent with the first submission, and the worker keeps it.
         self._unsent_jobs: bytes | None = jobs
 
     def _record_exit(self, code: int) -> None:
@@ -236,6 +242,7 @@ class _WorkerHandle:
         """Start job ``number`` of the batch, with this many cores for its simulations."""
         self._is_busy = True
         submission = _Submission(number, cores)
+        # Only a worker's first submission carries the pickled batch and the command line.
         if self._unsent_jobs is not None:
             submission = _Submission(number, cores, sys.argv, self._unsent_jobs)
             self._unsent_jobs = None
@@ -260,6 +267,7 @@ class _WorkerHandle:
         """End the worker, by SIGKILL if it has not exited within the grace period."""
         if self._is_busy:  # so that it removes its files and ends its ranks
             self._server.send_signal(self._handle, signal.SIGINT)
+        # An idle worker exits when its connection ends.
         self._disconnect()
         try:
             self.has_ended.wait(_GRACE)
@@ -277,7 +285,11 @@ class _WorkerHandle:
 
 @contextmanager
 def record_runtime_warnings() -> Iterator[list[str]]:
-    """Yield a list that gets these warnings instead of standard error; forks still show theirs."""
+    """Collect the texts of ``RuntimeWarning`` in the yielded list, instead of printing them.
+
+    A worker sends them to its caller, which repeats them. Other categories are shown as usual, and
+    so are the warnings of forked children, whose copy of the list nobody reads.
+    """
     texts = list[str]()
     pid = os.getpid()
     show = warnings.showwarning
@@ -297,7 +309,9 @@ def record_runtime_warnings() -> Iterator[list[str]]:
 
 def _serve(caller: Connection) -> None:
     """Run the jobs that the caller submits, until it closes the connection; never returns."""
-    # A background job ignores SIGINT, and with Python's own handler, ranks would get time to stop.
+    # The caller interrupts a job with SIGINT, which a shell's background process ignores, so a
+    # handler is set. It wraps Python's default handler, because with that one itself, a run would
+    # give its ranks time to stop.
     signal.signal(signal.SIGINT, lambda number, frame: signal.default_int_handler(number, frame))
     packed = b""
     jobs = list[Job]()
@@ -311,6 +325,8 @@ def _serve(caller: Connection) -> None:
             with record_runtime_warnings() as warned:
                 try:
                     with UsersTraceback():
+                        # The batch is unpickled once, and here, so that an error in it is reported
+                        # as the job's.
                         jobs = jobs or unpickle(packed, "parent or child")
                         packed = b""
                         data = cloudpickle.dumps(
@@ -329,11 +345,13 @@ def _pack_error(error: BaseException, warned: Sequence[str]) -> bytes:
 
     That is the error with its cause, or else the error alone, or else its text and notes.
     """
+    # This attribute is the traceback renderer for IPython, which is not sent.
     vars(error).pop("_render_traceback_", None)
     cause = next((earlier for earlier in chain(error) if earlier is not error), None)
     plain = BackendError(f"{type(error).__name__}: {error}")
     for outcome in (_JobResult(None, error, cause, warned), _JobResult(None, error, None, warned)):
         with suppress(Exception):
+            # Some exceptions can be pickled but not unpickled, so the round trip is tried.
             unpickle(data := cloudpickle.dumps(outcome), "this process")
             return bytes(data)
     for note in getattr(error, "__notes__", ()):
