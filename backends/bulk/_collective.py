@@ -54,7 +54,11 @@ class _WorkingArray:
         self._unwritten = [] if self.result is x else [(0, self._input.size)]
 
     def read(self, span: _Span) -> Joined:
-        """Return the present values of a segment, without a copy."""
+        """Return the present values of a segment, without a copy.
+
+        ``span`` is (start, stop) in elements. The value is a chain of views: of the input for
+        ranges that no round has written yet, and of the result for the rest.
+        """
         position, stop = span
         pieces = list[_Array]()
         for first, last in self._unwritten:
@@ -108,9 +112,12 @@ class StreamedCollective:
         self._outgoing: list[tuple[Round, OutgoingTransfer]] = []
 
     def run(self, steps: Sequence[Round], divisor: int = 1) -> _Array:
-        """Return the result; no stream refers to it or to the input afterwards.
+        """Run this rank's rounds of the collective, and return the result.
 
-        The result of the last round that reduces is divided by ``divisor``.
+        Each round sends one segment of the array and receives one; a ``dest`` or ``source`` of -1
+        means none. The result of the last round that reduces is divided by ``divisor``. Afterwards
+        no stream refers to the result or the input: ``release`` lets a transfer send its frames,
+        and ``detach`` copies those that it still needs.
         """
         ops = self._ops
         sent_ahead = None
@@ -118,10 +125,13 @@ class StreamedCollective:
         last_reduction = max((k for k, step in enumerate(steps) if step.reduces), default=-1)
         try:
             for k, step in enumerate(steps):
+                # The previous round may have begun this send, to forward frames as they arrived.
                 sending = sent_ahead
                 if sending is None:
                     sending = self._send(step) if step.dest >= 0 else []
-                # A partner's message shows that it is in this round, and need not store frames.
+                # In a pairwise reduction, only the first bytes go to a nearby partner until its
+                # message arrives. That shows that it is in this round, and can reduce the frames
+                # without storing them.
                 awaits_partner = step.dest == step.source and self._op is not None
                 for transfer in sending:
                     is_held = awaits_partner and not transfer.is_distant
@@ -143,7 +153,9 @@ class StreamedCollective:
                 ops.await_transfer(transfer, step.dest, self._channel)
         finally:
             for _, transfer in self._outgoing:
-                # An attempt among survivors fails for all. Otherwise its peer may still complete.
+                # On a Reliable channel, a failed attempt is repeated by all surviving ranks, so its
+                # frames are dropped. Otherwise the peer may still complete, if the transfer was
+                # released in full.
                 if type(self._channel[0]) is Reliable or not transfer.is_released:
                     transfer.cancel()
                 transfer.detach()
@@ -152,10 +164,15 @@ class StreamedCollective:
         return self._values.complete()
 
     def _is_overwritten(self, sent: _Span, steps: Sequence[Round]) -> bool:
-        """Return whether these rounds may change the segment that the first sends, in flight."""
+        """Return whether the segment ``sent`` may be overwritten while it is still being sent.
+
+        ``steps`` are the round that sends it and all later ones. If so, the caller copies the
+        frames that are in flight.
+        """
         if self._values.is_input(sent):
             return False
-        # In a reduction, what later overwrites an element depends on that element's arrival.
+        # In a reduction only this round matters: a value that later overwrites an element is
+        # computed from it, so the element has arrived by then.
         writers = steps if self._op is None else steps[:1]
         return any(step.source >= 0 and _overlap(step.receive, sent) for step in writers)
 
@@ -164,7 +181,11 @@ class StreamedCollective:
         return size >= SMALLEST and self._ops.can_stream(step.dest)
 
     def _send(self, step: Round) -> list[OutgoingTransfer]:
-        """Post the message of a round; return its transfer if it is streamed."""
+        """Post the message of a round, and return its transfers, which the caller must release.
+
+        A small segment, or one for a rank without a stream, is copied into an ordinary message, and
+        the list is empty.
+        """
         segment = self._values.read(step.send)
         if not self._is_streamed(step):
             self._ops.post(Message((segment.copy(),), self._layout), step.dest, self._channel)
@@ -177,25 +198,32 @@ class StreamedCollective:
     def _receive(
         self, message: Message, step: Round, following: Round | None, divisor: int
     ) -> list[OutgoingTransfer] | None:
-        """Store or reduce the segment of a round; return the next round's send if it has begun."""
+        """Receive the segment of a round into the result, reducing it if the round says so.
+
+        If the ``following`` round sends to the same rank as this one, its send starts here, so that
+        frames are forwarded as they are completed. Its transfers are then returned, and otherwise
+        ``None``. An error in the reduction is kept in ``_error`` until all rounds have run.
+        """
         ops = self._ops
         values = self._values
-        ranks = f"rank {ops.rank} and rank {step.source} in {self._operation}"
+        description = f"rank {ops.rank} and rank {step.source} in {self._operation}"
         if self._layout is not None and message.layout is not self._layout:
-            same_layout(self._layout, message.layout, ranks)
+            same_layout(self._layout, message.layout, description)
         target = values.result[slice(*step.receive)]
         if message.nbytes != target.nbytes:
-            raise ContractError(f"{ranks} passed arrays of different sizes")
-        own = values.read(step.receive) if step.reduces and self._op is not None else None
+            raise ContractError(f"{description} passed arrays of different sizes")
+        local_operand = values.read(step.receive) if step.reduces and self._op is not None else None
         sink = _SegmentSink(
-            target, own, self._op or "", self._dtype, step.source < ops.rank, divisor
+            target, local_operand, self._op or "", self._dtype, step.source < ops.rank, divisor
         )
         values.mark_written(step.receive)
+        # An ordinary message has the whole segment already.
         if type(message) is not StreamedMessage:
             sink.take(0, target.nbytes, np.ascontiguousarray(message.buffers[0]).view(np.uint8))
             return None
         forwarded = None
-        # To another rank, the frames would compete with this round's, and be early there.
+        # Frames are forwarded only to the same rank. To another, they would compete with this
+        # round's for the link, and arrive before they are needed.
         if following and following.dest == step.dest >= 0 and self._is_streamed(following):
             forwarded = self._send(following)
             sink.forward(forwarded, (step.receive[0] - following.send[0]) * target.itemsize)
@@ -205,6 +233,7 @@ class StreamedCollective:
             if (missing := ops.await_transfer(transfer, step.source, self._channel)) is not None:
                 raise missing.error()
         finally:
+            # After this no receiving thread writes to the result, even if the wait has failed.
             transfer.abandon()
         self._error = self._error or transfer.error
         return forwarded
@@ -260,18 +289,26 @@ class _SegmentSink:
         elif data is not None and self._own is not None:
             received = data.view(target.dtype)
             with np.errstate(**self._numpy_errstate):  # those of the program, in any thread
-                for own in self._own.slice(position, stop // target.itemsize):
-                    theirs = received[: len(own)]
-                    received = received[len(own) :]
-                    left, right = (theirs, own) if self._is_left else (own, theirs)
-                    combine(
-                        self._op, left, right, self._dtype, target[position : position + len(own)]
+                # This rank's values may consist of several arrays.
+                for local_piece in self._own.slice(position, stop // target.itemsize):
+                    peer_piece = received[: len(local_piece)]
+                    received = received[len(local_piece) :]
+                    left, right = (
+                        (peer_piece, local_piece) if self._is_left else (local_piece, peer_piece)
                     )
-                    position += len(own)
+                    combine(
+                        self._op,
+                        left,
+                        right,
+                        self._dtype,
+                        target[position : position + len(local_piece)],
+                    )
+                    position += len(local_piece)
                 if self._divisor != 1:
                     total = target[start // target.itemsize : position]
                     if (mean := divide(total, self._divisor, self._dtype, total)) is not total:
                         total[:] = mean
+        # Frames arrive in any order, but only a prefix without gaps can be forwarded.
         if self._forwarded:
             with self._lock:
                 self._frame_starts.add(start)

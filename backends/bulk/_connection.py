@@ -119,6 +119,7 @@ class Connection:
                     done += count
             else:
                 done = source.recv_into(view)
+            # A socket without data raises one of the suppressed errors; zero bytes mean its end.
             if not done:
                 raise ConnectionResetError("closed by the other end")
         return done
@@ -152,16 +153,21 @@ class Connection:
     # -- blocking ----------------------------------------------------------------------------------
 
     def await_bytes(self, size: int, wake: socket.socket | None = None) -> None:
-        """Sleep until about ``size`` bytes have arrived, or until ``wake`` is readable."""
+        """Sleep until about ``size`` bytes have arrived, or until ``wake`` is readable.
+
+        It may return earlier, so the caller reads in a loop.
+        """
         if isinstance(self._socket, ssl.SSLSocket):
             if self._socket.pending():
                 return
+            # The TLS library may have taken up to one record from the socket already.
             size -= _RECORD
-        # The kernel then wakes the thread once for a frame, and not for each packet.
+        # With a low-water mark, the kernel wakes the thread once for all these bytes, and not for
+        # each packet.
         if _IS_LINUX and self._is_tcp and max(size, 1) != self._low_water:
             self._low_water = max(size, 1)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, self._low_water)
-        # A kernel with small buffers may never have that much.
+        # A kernel with small buffers may never reach a high mark, so that wait is limited.
         self._poll(select.POLLIN, 0.05 if self._low_water > _LARGEST_JSON else math.inf, wake)
 
     def await_writable(self) -> None:
@@ -170,13 +176,14 @@ class Connection:
 
     def _poll(self, event: int, most: float = math.inf, wake: socket.socket | None = None) -> None:
         """Sleep until a poll event, at most ``most`` seconds; raise after the deadline."""
-        if (left := self.deadline - time.monotonic()) <= 0:
+        if (remaining_seconds := self.deadline - time.monotonic()) <= 0:
             raise TimeoutError("timed out")
         poller = select.poll()
         poller.register(self._socket, event)
         if wake is not None:
             poller.register(wake, select.POLLIN)
-        poller.poll(1000 * min(left, most, 3600.0))
+        # poll takes milliseconds, and no infinite value.
+        poller.poll(1000 * min(remaining_seconds, most, 3600.0))
 
     def read(self, size: int) -> bytearray:
         """Return the next ``size`` bytes."""
@@ -229,6 +236,9 @@ class Connection:
     def greet(self, credentials: Credentials, name: str, hello: dict[str, Any]) -> None:
         """Do the caller's part of the handshake with the listener of a name.
 
+        It proves that this end knows the secret, verifies that the listener does, and sends
+        ``hello``, a JSON object that names the requested service.
+
         Raises:
             AuthenticationError: The other end is not that listener, or has other credentials.
         """
@@ -247,7 +257,13 @@ class Connection:
             raise AuthenticationError(f"the handshake has failed: {error}") from None
 
     def answer(self, credentials: Credentials, name: str) -> dict[str, Any]:
-        """Do the part of the listener of a name, and return the hello; raises like ``greet``."""
+        """Authenticate a caller, as the listener called ``name``, and return its hello.
+
+        This is the counterpart of :meth:`greet`. Each end proves that it knows the secret by an
+        HMAC of both random nonces and the hello, a JSON object that names the requested service.
+        Raises an ``AuthenticationError`` if the caller's proof is wrong, or it wants another
+        listener.
+        """
         self._encrypt(credentials, is_server=True)
         self.write(own_nonce := os.urandom(_NONCE))
         their_nonce = self.read(_NONCE)
@@ -269,6 +285,9 @@ class Connection:
 def dial(address: Address, timeout: float, patience: float) -> Connection:
     """Connect within a timeout [s]; the caller then calls :meth:`Connection.greet`.
 
+    ``patience`` is the time after which unacknowledged data end the connection [s]. The
+    connection's ``round_trip`` is set to the measured latency, or to 0 for a Unix socket.
+
     Raises:
         OSError: Nobody listens there, or the host cannot be reached.
     """
@@ -281,6 +300,7 @@ def dial(address: Address, timeout: float, patience: float) -> Connection:
         connection = Connection(raw, patience)
         if address.port is not None and _IS_LINUX:  # tcpi_rtt, which the GIL does not prolong
             info = raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 72)
+            # tcpi_rtt is the 32-bit field at byte 68 of struct tcp_info, in microseconds.
             seconds = int.from_bytes(info[68:], sys.byteorder) / 1e6
     except BaseException:
         raw.close()

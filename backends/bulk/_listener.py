@@ -70,6 +70,7 @@ class Listener:
             self._is_closed = True
             for connection in self._connections:
                 connection.interrupt()
+        # Closing this end wakes the accepting threads, which poll the other.
         self._wake_write.close()
         for thread in self._threads:
             thread.join()

@@ -32,7 +32,11 @@ class StreamingOperations(ByMessages):
         """Block until a transfer to or from a rank is done, or return why it never will be."""
 
     def snapshot(self, buffers: Sequence[Buffer]) -> tuple[Buffer, ...]:
-        """Return copies in reused memory, since fresh pages cost more than the copy."""
+        """Return copies of the buffers for sending, so that the caller may change the originals.
+
+        One large array is copied into pooled memory, since fresh pages cost more than the copy. The
+        rest is left to ``own``, which makes ordinary copies, and none of scratch buffers.
+        """
         if type(buffers) is Scratch or not is_large(buffers) or find_joined(buffers):
             return own(buffers)
         np.copyto(copy := empty_message(buffers[0].shape, buffers[0].dtype), buffers[0])
@@ -46,7 +50,11 @@ class StreamingOperations(ByMessages):
         channel: Channel,
         number: int,
     ) -> Sequence[Buffer]:
-        """Exchange messages with the neighbors, and return the weighted sum."""
+        """Exchange messages with the neighbors, and return the weighted sum.
+
+        A large array is sent from the caller's memory without a copy, if all destinations have
+        streams. ``number`` is the sequence number of the message.
+        """
         if not is_large(buffers):
             return super().average_by_message(buffers, layout, plan, channel, number)
         is_zero_copy = all(map(self.can_stream, plan.destinations))
@@ -70,7 +78,12 @@ class StreamingOperations(ByMessages):
         layout: Layout | None = None,
         cuts: Sequence[Any] | None = None,
     ) -> Sequence[Buffer]:
-        """Run a collective; a large array is only read, unless it is scratch."""
+        """Run the rounds of a collective, streaming them if the buffers are one large array.
+
+        That array is overwritten only if it is ``Scratch``, which the caller has given up, or
+        belongs to an all-gather. A result of the type ``Divided`` tells the caller that a mean is
+        already divided by the number of ranks.
+        """
         if not is_large(buffers):
             return super().run_rounds(rounds, buffers, dtypes, op, operation, layout, cuts)
         # An all-gather passes a new array, with only this rank's row in it.
@@ -79,7 +92,8 @@ class StreamingOperations(ByMessages):
             self, buffers[0], dtypes[0], op, operation, layout, in_place
         )
         own_steps = [step for (step,) in steps(rounds, self.rank, self.size, buffers, cuts)]
-        # In these, a rank's last reduction completes its block, which is then still in the cache.
+        # In a ring, and in Rabenseifner's algorithm on a power of two, a rank's last reduction
+        # completes its block. It is divided right then, while it is still in the cache.
         is_power_of_two = not self.size & (self.size - 1)
         if (
             op == "mean"

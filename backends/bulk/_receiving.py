@@ -75,12 +75,17 @@ class IncomingTransfer(Transfer):
             return self._stored
 
     def attach(self, sink: Sink) -> None:
-        """Pass the stored frames to a sink now, and the others as they arrive."""
+        """Pass the stored frames to a sink now, and the others as they arrive.
+
+        The sink is the consumer of the data, such as a reduction. Frames that arrived before it was
+        known have been stored in a temporary array.
+        """
         with self._inbox.changed:
             self._sink = sink
             stored_starts = sorted(self.received)
             stored = self._stored
             self._stored = None
+            # The transfer must not count as done while this thread passes on the stored frames.
             self._active_deliveries += 1
             self.is_awaited = True
         for start in stored_starts:
@@ -97,12 +102,18 @@ class IncomingTransfer(Transfer):
     def abandon(self) -> None:
         """Do :meth:`drop`, and wait until no thread writes to the sink."""
         self.drop()
+        # Taking each lock once waits for a write in progress; later ones see the flag.
         for stream in [*self._inbox.streams.values()]:
             with stream.writing:
                 pass
 
     def _choose_buffer(self, header: FrameHeader, spare: Bytes) -> tuple[Bytes, bool]:
-        """Return the memory for a frame, and whether it is the sink's."""
+        """Return the memory to receive a frame into, and whether that is its final place.
+
+        Before a sink (the consumer) is attached, it is the transfer's own storage. After that it is
+        the sink's memory if the sink offers any. Otherwise, and for an abandoned transfer, it is
+        ``spare``, the stream's reused buffer.
+        """
         with self._inbox.changed:
             if (sink := self._sink) is None and not self.is_abandoned:
                 return self.stored[header.start : header.stop], False
@@ -110,7 +121,10 @@ class IncomingTransfer(Transfer):
         return (spare[: header.stop - header.start], False) if target is None else (target, True)
 
     def _add_frame(self, start: int, data: Bytes, *, is_in_place: bool) -> None:
-        """Note a complete frame; :meth:`_end_delivery` follows."""
+        """Record that the frame at byte ``start`` has arrived, and pass it to the sink, if any.
+
+        The caller must then call :meth:`_end_delivery`, which may complete the transfer.
+        """
         with self._inbox.changed:
             self.received.add(start)
             sink = self._sink
@@ -172,6 +186,9 @@ class Inbox:
     def claim(self, number: int, size: int) -> IncomingTransfer:
         """Return the transfer that a header announces.
 
+        The header of a message travels separately from its frames, and either may arrive first.
+        Frames that come first are stored against a memory budget, which the claim gives back.
+
         Raises:
             ValueError: It has been claimed, or its frames have stated another size.
         """
@@ -214,6 +231,10 @@ class Inbox:
     def serve(self, connection: Connection, index: int) -> None:
         """Receive the frames of a stream, in place of its earlier connection.
 
+        It runs in the connection's thread. ``index`` tells the stream from the peer's others.
+        Before each frame it sends the number of frames received so far, which acknowledges them,
+        and tells a sender that has reconnected where to continue.
+
         Raises:
             OSError: The connection has ended.
             ValueError: A header is malformed; nothing has changed.
@@ -227,6 +248,7 @@ class Inbox:
             stream.connection = connection
             self.changed.notify_all()
         spare = np.empty(FRAME, np.uint8)
+        # Wait until the thread of the earlier connection has left.
         with stream.serving:
             while stream.connection is connection and not self._is_closed:
                 connection.write(COUNT.pack(stream.count))
@@ -243,6 +265,8 @@ class Inbox:
         size = len(data)
         while done < size:
             connection.await_bytes(size - done)
+            # The lock is held for writing only, never while waiting, so that `abandon` does not
+            # block. After that call, the rest of the frame is discarded into `spare`.
             with stream.writing:
                 done += connection.read_some(
                     (spare if transfer.is_abandoned else data).data[done:size]
@@ -257,7 +281,12 @@ class Inbox:
     def _await_transfer(
         self, stream: _IncomingStream, connection: Connection, header: FrameHeader
     ) -> IncomingTransfer:
-        """Return a frame's transfer; for a new one, block until it is claimed or may be stored."""
+        """Return the transfer that a frame belongs to, creating it for a first frame.
+
+        Frames may arrive before the message that announces (*claims*) their transfer. The memory
+        for such transfers is limited, so this blocks until the transfer is claimed or fits the
+        budget. A repeated frame, or one that states another size, raises a ``ValueError``.
+        """
         number, size, start = header
         with self.changed:
             while number not in self._arrivals and size > self._unclaimed_budget:

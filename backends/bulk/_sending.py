@@ -108,7 +108,11 @@ class OutgoingTransfer(Transfer):
         return self._sender.is_distant
 
     def release(self, stop: int | None = None) -> None:
-        """Send the frames that end before byte ``stop``; default: all."""
+        """Queue for sending the frames that lie within the first ``stop`` bytes; default: all.
+
+        Frames that were queued by an earlier call are skipped. They refer to the source array
+        without a copy. A collective calls this repeatedly, as more of the array becomes valid.
+        """
         size = self.size
         stop = self.size if stop is None else stop
         with self._sender.lock:
@@ -140,13 +144,19 @@ class OutgoingTransfer(Transfer):
             frames = [*self._frames]
         for frame in frames:
             with frame.lock:
+                # A frame that the peer has acknowledged has no views left.
                 if frame.views:
                     header, *views = frame.views
                     copy = empty_message((sum(map(len, views)),), np.uint8)
                     frame.views = [header, np.concatenate(views, out=copy).data]
 
     def _mark_sent(self, frame: _QueuedFrame, *, is_counted: bool) -> None:
-        """Note that the kernel has a frame, or that the peer has counted it."""
+        """Note that a frame has been written to the socket or, with ``is_counted``, acknowledged.
+
+        It may be called for both events, or again after a reconnection; only the first call counts
+        toward completing the transfer. The frame's data are kept until the acknowledgment, since
+        they may have to be sent again.
+        """
         with self._sender.lock:
             self._unsent_frames -= not frame.is_sent
             is_last = not (self._unsent_frames or frame.is_sent)
@@ -221,7 +231,11 @@ class Sender:
             self._streams.append(_OutgoingStream(self, len(self._streams)))
 
     def widen(self) -> None:
-        """Use several streams from now on, unless their number was given."""
+        """Use several streams from now on, unless their number was given.
+
+        It is called when the peer turns out to be distant or slow, where one TCP connection may not
+        fill the link. A Unix socket, which has no port, keeps its one stream.
+        """
         if (
             self._requested_streams is None
             and self._max_streams == 1
@@ -278,9 +292,13 @@ class _OutgoingStream:
             self._connection.interrupt()
 
     def _run(self) -> None:
-        """Send frames until the sender is closed; reconnect with back-off after each error."""
+        """Send frames until the sender is closed; reconnect with back-off after each error.
+
+        This is the stream's thread. It connects only when it has a frame to send. Once attempts to
+        connect have failed for ``patience`` seconds, each failure is reported to ``on_failure``.
+        """
         sender = self._sender
-        failed_at = None
+        failing_since = None
         pause = 0.0
         while not sender.is_closed:
             if not self.unconfirmed and self._take() is None:
@@ -290,22 +308,22 @@ class _OutgoingStream:
             is_connected = False
             try:
                 connection = self._connect()
-                failed_at = None
+                failing_since = None
                 pause = 0.0
                 is_connected = True
                 self._serve(connection)
             except OSError as error:
                 if not is_connected:
-                    failed_at = began if failed_at is None else failed_at
-                    if time.monotonic() - failed_at >= sender.own.patience:
+                    failing_since = began if failing_since is None else failing_since
+                    if time.monotonic() - failing_since >= sender.own.patience:
                         sender.on_failure(error)
             with sender.lock:
-                ended = self._connection
+                old_connection = self._connection
                 self._connection = None
                 if self.is_asleep:
                     self.wake()
-            if ended is not None:
-                ended.close()
+            if old_connection is not None:
+                old_connection.close()
             time.sleep(pause := min(2 * pause + 0.005, 0.5))
         with sender.lock:
             self.is_asleep = False
@@ -322,10 +340,11 @@ class _OutgoingStream:
             self._connection = connection
             if sender.is_closed:
                 connection.interrupt()
+        # On a link with a long round trip, one TCP connection cannot use all the bandwidth.
         if connection.round_trip > _DISTANT:
             sender.is_distant = True
             sender.widen()
-        # Without a time limit, since the peer's program may hold the GIL.
+        # The handshake has no time limit, since the peer's program may hold the GIL for long.
         hello = {"service": "stream", "from": own.name, "index": self._index}
         connection.greet(own.credentials, sender.address.name, hello)
         self._unparsed_counts.clear()
@@ -333,9 +352,15 @@ class _OutgoingStream:
         return connection
 
     def _take(self) -> _QueuedFrame | None:
-        """Return the next frame of the queue; without one, the stream is due to be woken."""
+        """Move the next frame from the sender's queue to ``unconfirmed``, and return it.
+
+        Returns ``None`` if the queue is empty or the sender is closed. The caller then sleeps on
+        its wake-up socket. With an empty queue, ``is_asleep`` is set so that the next frame wakes
+        it.
+        """
         with self._sender.lock:
             if self._sender.is_closed:
+                # Nobody else will wake the caller, so it wakes itself.
                 if not self.is_asleep:
                     self._wake_write.send(b"\0")
                 return None
@@ -346,13 +371,18 @@ class _OutgoingStream:
             return frame
 
     def _serve(self, connection: Connection) -> None:
-        """Repeat the unconfirmed frames, then send queued ones and read the peer's counts."""
+        """Send frames on a new connection, until it fails or the sender is closed.
+
+        It first resends the frames that the peer has not acknowledged. The peer acknowledges by
+        sending the total number of frames that it has received on this stream.
+        """
         for repeated in [*self.unconfirmed]:
             self._write(connection, repeated)
         while not self._sender.is_closed:
             if (frame := self._take()) is not None:
                 self._write(connection, frame)
             else:
+                # Sleep until an acknowledgment arrives or a frame is queued.
                 connection.await_bytes(1, self._wake_read)
                 with suppress(BlockingIOError):
                     self._wake_read.recv(64, socket.MSG_DONTWAIT)
@@ -367,13 +397,15 @@ class _OutgoingStream:
     def _write(self, connection: Connection, frame: _QueuedFrame) -> None:
         """Send one frame; ask for more streams if frames keep taking long."""
         began = time.monotonic()
-        done = 0
+        sent_bytes = 0
         while True:
+            # The lock is not held while waiting, so that `detach` can replace the views by a copy.
             with frame.lock:
-                done += connection.write_some(_skip(frame.views, done))
-                if done == sum(map(len, frame.views)):
+                sent_bytes += connection.write_some(_skip(frame.views, sent_bytes))
+                if sent_bytes == sum(map(len, frame.views)):
                     break
             connection.await_writable()
+        # With a long round trip, the transfer completes without waiting for acknowledgments.
         if self._sender.is_distant:
             frame.transfer._mark_sent(frame, is_counted=False)
         # The kernel takes frames in bursts, so a fast one does not end a slow period at once.

@@ -79,12 +79,18 @@ def is_bulk(message: Message) -> bool:
 def start_transfers(
     message: Message, sender: Sender
 ) -> tuple[TransferManifest, list[OutgoingTransfer]]:
-    """Start the transfers of a message, whose header the caller sends next."""
+    """Start the transfers of a message, whose header the caller sends next.
+
+    Each array that is not empty becomes one transfer. Returns the manifest, which goes into the
+    header so that the receiver can find them, and the transfers. They are sent at once, unless the
+    message is streamed: then its owner releases the frames as they become ready.
+    """
     arrays: list[Any] = [buffer for buffer in message.buffers if buffer.size]
     transfers = [
         sender.begin(array if type(array) is Joined else Joined([array])) for array in arrays
     ]
     is_streamed = False
+    # Such a message refers to its owner's memory, so the owner needs the transfers to detach them.
     if type(message) is BorrowedMessage:
         message.transfers += transfers
         is_streamed = message.is_streamed
@@ -102,6 +108,11 @@ def claim(
 ) -> tuple[Message, list[IncomingTransfer]]:
     """Return the message of a header, and the transfers after which it may be delivered.
 
+    It is called when the header of a large message arrives, whose arrays travel separately.
+    ``described`` has the shape and dtype of each. The arrays of the returned message are valid once
+    the transfers are done. A streamed message is delivered at once instead, with a placeholder for
+    its array, and its receiver consumes the frames as they arrive.
+
     Raises:
         ValueError: The header contradicts itself or the frames, or exceeds this machine's memory.
     """
@@ -110,6 +121,7 @@ def claim(
     is_valid = len(specs) == len(described) and len(manifest.numbers) == np.count_nonzero(sizes)
     if not is_valid or sum(sizes) > MEMORY:
         raise ValueError(f"the transfers {manifest.numbers} for arrays of {sizes} bytes")
+    # Empty arrays have no transfer.
     transfers = [*map(inbox.claim, manifest.numbers, filter(None, sizes))]
     if manifest.is_streamed:
         ((shape, dtype),) = specs
