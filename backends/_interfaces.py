@@ -30,6 +30,7 @@ def list_interfaces() -> list[tuple[str, ipaddress.IPv4Interface]]:
     libc = ctypes.CDLL(None)
     first = ctypes.c_void_p()
     interfaces: list[tuple[str, ipaddress.IPv4Interface]] = []
+    # A nonzero result is an error.
     if libc.getifaddrs(ctypes.byref(first)):
         return interfaces
     entry_address = first.value
@@ -43,9 +44,10 @@ def list_interfaces() -> list[tuple[str, ipaddress.IPv4Interface]]:
             is_linux = sys.platform == "linux"
             family = int.from_bytes(address[:2], sys.byteorder) if is_linux else address[1]
             if family == socket.AF_INET:
-                bits = int.from_bytes(mask[4:]).bit_count()
+                # Bytes 4 to 7 of a sockaddr_in are the IPv4 address.
+                prefix_length = int.from_bytes(mask[4:]).bit_count()
                 interfaces.append(
-                    (entry.name.decode(), ipaddress.IPv4Interface((address[4:], bits)))
+                    (entry.name.decode(), ipaddress.IPv4Interface((address[4:], prefix_length)))
                 )
         entry_address = entry.next
     libc.freeifaddrs(first)
@@ -91,6 +93,7 @@ def find_interface(host: str) -> str | None:
     """Return the name of the interface that leads to a host; ``None`` if there is no route."""
     if (address := find_host(host)) is None:
         return None
+    # Connecting a UDP socket, to any port, makes the kernel choose the route and source address.
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((address, 9))  # nothing is sent
         source_address = probe.getsockname()[0]

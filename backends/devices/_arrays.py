@@ -60,7 +60,11 @@ class Arrays(DeviceArrays):
         return self.device.owns(x)
 
     def opened(self, x: Any, lead: int) -> OnDevice:
-        """Return a device array as a buffer, flattened after its first ``lead`` axes."""
+        """Return a device array as a buffer, flattened after its first ``lead`` axes.
+
+        The buffer records its library, "torch" or "array" for others such as CuPy. That is also
+        added to ``libraries``, whose streams are synchronized at the end of the run.
+        """
         shape = (*x.shape[:lead], math.prod(x.shape[lead:]))
         library = "torch" if hasattr(x, "data_ptr") else "array"
         flat = self.device.contiguous(x).reshape(shape)
@@ -87,6 +91,7 @@ class Arrays(DeviceArrays):
     def fetch(self, x: OnDevice) -> _Array:
         """Copy a buffer to the host, and block until it is there."""
         with self.streams.on_side_stream(x.package):
+            # Pools never free pinned memory, so a large array passes through a few small slots.
             if x.nbytes > SLOTS * SLOT:
                 self._copy_by_ring(
                     x, host_values := empty_message(x.shape, stored_as(x.dtype)), False
@@ -98,23 +103,28 @@ class Arrays(DeviceArrays):
         return host_values
 
     def _copy_by_ring(self, x: OnDevice, values: _Array, uploads: bool) -> None:
-        """Copy to or from contiguous values, and block; the host copies while the device does."""
+        """Copy between a device buffer and contiguous host ``values``, and block until it is done.
+
+        ``uploads`` means from host to device. The data pass in pieces through a ring of pinned
+        slots, which bounds the pinned memory. The host fills or empties one slot while the device
+        copies another.
+        """
         self.streams.refuse_capture(x.package)
         device = self.device
         flat = x.reshape(x.size)
         host = values.reshape(-1).view(np.uint8)
         ring = [device.pinned(SLOT) for _ in range(SLOTS)]
-        running: deque[tuple[Any, _Array, _Array]] = deque()
+        copies_in_flight: deque[tuple[Any, _Array, _Array]] = deque()
 
         def complete_oldest() -> None:
             """Wait for the oldest copy of the ring, so that its slot can be reused."""
-            event, slot, part = running.popleft()
+            event, slot, part = copies_in_flight.popleft()
             device.synchronize(event)
             if not uploads:
                 part[:] = slot
 
         for k, start in enumerate(range(0, x.nbytes, SLOT)):
-            if len(running) == SLOTS:
+            if len(copies_in_flight) == SLOTS:
                 complete_oldest()
             part = host[start : start + SLOT]
             slot = ring[k % SLOTS][: len(part)]
@@ -125,15 +135,17 @@ class Arrays(DeviceArrays):
                 device.copy(on_device, device.memory(slot), stream)
             else:
                 device.copy(device.memory(slot), on_device, stream)
-            running.append((device.record(stream), slot, part))
-        while running:
+            copies_in_flight.append((device.record(stream), slot, part))
+        while copies_in_flight:
             complete_oldest()
 
     def start_fetch(self, x: OnDevice) -> Callable[[], _Array | None]:
         """Start a copy to the host; the function returns it, or ``None`` until it is done."""
         with self.streams.on_side_stream(x.package) as branch:
             values = self._enqueue_fetch(x)
+            # The branch (the work on the side stream) keeps the memory alive until it is done.
             branch.pinned.append(values)
+        # The program's stream waits for the copy, so that it cannot overwrite `x` too early.
         branch.join()
         return lambda: values if self.device.is_done(branch.end) else None
 
@@ -155,12 +167,16 @@ class Arrays(DeviceArrays):
             return
         self.streams.refuse_capture(into.package)
         self.uploaded += into.nbytes
-        # Within a branch the host must not block, since its work may wait for other ranks.
+        # Pools never free pinned memory, so a large array passes through a few small slots. That
+        # blocks the host, which is not allowed within work on a side stream, since that may wait
+        # for other ranks.
         if into.nbytes > SLOTS * SLOT and not self.streams.is_on_side_stream:
             with self.streams.on_side_stream(into.package) as branch:
                 self._copy_by_ring(into, np.ascontiguousarray(values), True)
             branch.join()
             return
+        # Otherwise the copy is asynchronous: the branch keeps the pinned memory alive, and `join`
+        # makes the program's stream wait for it.
         host = self.device.pinned(into.nbytes)
         host[:] = np.ascontiguousarray(values).reshape(-1).view(np.uint8)
         with self.streams.on_side_stream(into.package) as branch:
@@ -181,17 +197,21 @@ class Arrays(DeviceArrays):
         zero: float = 0.0,
         divisor: int = 1,
     ) -> OnDevice:
-        """Write (zero + Σ weight · term) / divisor to ``out``, and return that."""
+        """Write (zero + Σ weight · term) / divisor to ``out``, and return that.
+
+        Terms on the host are uploaded first. ``zero`` is 0.0 or -0.0; adding the latter changes no
+        bit, not even the sign of a zero.
+        """
         terms = [out.here(term) for term in terms]
         if len(terms) > MOST_TERMS and is_half(out.dtype):  # partial sums must not be rounded
-            wide = [term.astype("float32") for term in terms]
-            self.convert(out, self.sum(wide[0], weights, wide, zero, divisor))
+            float32_terms = [term.astype("float32") for term in terms]
+            self.convert(out, self.sum(float32_terms[0], weights, float32_terms, zero, divisor))
             return out
         # The kernel takes a limited number of terms, so a partial sum is the next call's first.
         while len(terms) > MOST_TERMS:
-            first = self.sum(out.empty(), weights[:MOST_TERMS], terms[:MOST_TERMS], zero)
+            partial_sum = self.sum(out.empty(), weights[:MOST_TERMS], terms[:MOST_TERMS], zero)
             weights = [1.0, *weights[MOST_TERMS:]]
-            terms = [first, *terms[MOST_TERMS:]]
+            terms = [partial_sum, *terms[MOST_TERMS:]]
         self._launch(WeightedSum(weights, out.dtype, zero, divisor), out, *terms)
         return out
 
@@ -205,14 +225,16 @@ class Arrays(DeviceArrays):
         """Return the compressed bytes of a buffer; ``rng`` advances as it would on the host."""
         from dectool.backends.devices._launches import room_to_encode
 
-        random = None
+        rng_state = None
         if compressor.uses_rng:
             self.streams.refuse_capture(x.package)  # each replay would draw the same numbers
-            random = rng.bit_generator.state
+            # The kernel draws from a copy of the state, so the generator is advanced here by one
+            # number for each element.
+            rng_state = rng.bit_generator.state
             _skip_floats(rng, x.size)
         codes = x.empty((compressor.wire_bytes(x.size, x.dtype),), "uint8")
         workspace = x.empty((room_to_encode(x.size, x.dtype),), "uint8")
-        self._launch(Encode(compressor, x.size, x.dtype, random), codes, x, workspace)
+        self._launch(Encode(compressor, x.size, x.dtype, rng_state), codes, x, workspace)
         return codes
 
     def decode(
@@ -223,11 +245,13 @@ class Arrays(DeviceArrays):
 
         if is_half(out.dtype):
             assert weight is None  # the sum would be rounded after each term
-            wide = out.empty(dtype="float32")
-            self._launch(Decode(compressor, out.size, out.dtype), out, codes, wide)
+            # Half precision is decoded into a float32 workspace, and then rounded.
+            workspace = out.empty(dtype="float32")
+            self._launch(Decode(compressor, out.size, out.dtype), out, codes, workspace)
         elif weight is None or isinstance(compressor, MinMax8):
             self._launch(Decode(compressor, out.size, out.dtype, weight), out, codes)
         else:
+            # Only the min-max kernel can add to its output, so others need a temporary buffer.
             out.add(self.decode(compressor, codes, out.empty()), weight)
         return out
 
@@ -244,6 +268,8 @@ def _skip_floats(rng: np.random.Generator, count: int) -> None:
     """Advance a ``PCG64`` past ``count`` float32 draws; each 64-bit step yields two."""
     bits: Any = rng.bit_generator
     buffered = bits.state["has_uint32"]
+    # The last one or two numbers are really drawn, so that the generator's buffered half ends up as
+    # it would after drawing them all.
     if count > buffered + 2:
         steps = (count - buffered - 1) // 2
         bits.advance(steps)  # also discards a buffered 32-bit half

@@ -57,6 +57,7 @@ def uses_torch() -> bool:
         return True
     if not _is_installed("torch"):
         return False
+    # AMD GPUs always use PyTorch.
     return not _is_installed("cupy") or count_amd() > 0 or not _check_cupy()
 
 
@@ -151,6 +152,8 @@ def assign_gpu(local_rank: int) -> None:
     record_candidates()
     if SHOW_ALL.items() <= os.environ.items():
         return
+    # The others can be hidden only before CUDA is initialized. With LOCAL_RANK set, the program may
+    # use it as an index into all GPUs.
     if own_device(local_rank).listed() is None and "LOCAL_RANK" not in os.environ:
         claim_gpu(local_rank, os.environ)
     else:
@@ -162,6 +165,7 @@ def select_gpu(local_rank: int) -> None:
     if has_device():
         _configure_nccl()
         device = own_device(local_rank)
+        # Before CUDA is initialized, the count comes from the environment and the device files.
         count = device.listed() or len(visible(os.environ))
         if count > 1:
             device.select(local_rank % count)

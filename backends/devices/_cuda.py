@@ -119,7 +119,10 @@ class CudaDevice(Device):
     # -- memory ------------------------------------------------------------------------------------
 
     def owns(self, x: Any) -> bool:
-        """Return whether ``x`` is a CUDA tensor or another CUDA array."""
+        """Return whether ``x`` is a CUDA tensor or another CUDA array.
+
+        The first CUDA tensor also determines which GPU this rank uses from then on.
+        """
         torch = sys.modules.get("torch")
         if torch is not None and isinstance(x, torch.Tensor):
             if x.device.type == "cuda" and self._number is None:
@@ -129,6 +132,9 @@ class CudaDevice(Device):
 
     def contiguous(self, x: Any) -> Any:
         """Return a contiguous array.
+
+        Other CUDA arrays than tensors are converted to CuPy's. The first array determines which GPU
+        this rank uses.
 
         Raises:
             ArgumentError: ``x`` is on a different GPU than earlier arrays.
@@ -141,6 +147,7 @@ class CudaDevice(Device):
             self._number = number
         check_same_gpu(number, self._number)
         if is_tensor:
+            # Lazy conjugation and negation must be applied, since the raw memory is sent.
             return x.detach().resolve_conj().resolve_neg().contiguous()
         with self._on_gpu():
             return self._cupy.ascontiguousarray(x)
@@ -158,6 +165,7 @@ class CudaDevice(Device):
             with self._on_gpu():
                 return self._cupy.empty(shape, dtype)
         except Exception as error:
+            # PyTorch and CuPy each have their own class for this error.
             if "OutOfMemory" not in type(error).__name__:
                 raise
             nbytes = math.prod(shape) * itemsize(dtype)
@@ -190,7 +198,10 @@ class CudaDevice(Device):
     # -- streams and events ------------------------------------------------------------------------
 
     def program(self, library: str) -> Any:
-        """Return the current stream of PyTorch or CuPy."""
+        """Return the stream on which the user's program currently enqueues work, as a CuPy stream.
+
+        ``library`` is "torch" for PyTorch's current stream, and otherwise CuPy's is returned.
+        """
         cuda = self._cupy.cuda
         with self._on_gpu():
             if library != "torch":
@@ -278,7 +289,7 @@ class CudaDevice(Device):
     def launch(
         self, kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion], stream: Any
     ) -> None:
-        """Run a kernel."""
+        """Enqueue an operation on a stream, as a series of CUDA launches and of regions to zero."""
         from dectool.backends.devices._launches import launches  # lazy: imports the compressors
 
         with self._on_gpu(), stream:
@@ -307,9 +318,9 @@ class CudaDevice(Device):
         and would otherwise happen in an autograd hook. A broadcast always uses the ring.
         """
         stream = self.stream()
-        word = self.empty((1,), "float32", "array")
+        dummy = self.empty((1,), "float32", "array")
         connection = _nccl.NcclConnection(ranks, members, self._on_gpu)
-        memory = self.memory(word)
+        memory = self.memory(dummy)
         self.wait(stream, self.record(self.program("array")))  # the pool is ordered by that stream
         for call in (
             DeviceCollective("all_reduce", "float32"),
@@ -336,7 +347,11 @@ class CudaDevice(Device):
             return MemoryRegion(address, nbytes), runtime.ipcGetMemHandle(address)
 
     def reach(self, handle: bytes) -> MemoryRegion | None:
-        """Map the memory of another process; ``None`` without peer access to its GPU."""
+        """Map the memory of another process; ``None`` without peer access to its GPU.
+
+        ``handle`` is a CUDA IPC handle from :meth:`share`. It does not tell the size, so the region
+        has size 0, and callers take parts of it.
+        """
         runtime = self._cupy.cuda.runtime
         with self._on_gpu(), suppress(runtime.CUDARuntimeError):
             return MemoryRegion(runtime.ipcOpenMemHandle(handle), 0)

@@ -68,10 +68,15 @@ class DeviceInfo(NamedTuple):
     by_torch: bool = False
 
     def __str__(self) -> str:
-        n = self.nccl
-        nccl = "no NCCL" if n is None else f"NCCL {n // 10000}.{n // 100 % 100}.{n % 100}"
+        version = self.nccl
+        nccl = (
+            "no NCCL"
+            if version is None
+            else f"NCCL {version // 10000}.{version // 100 % 100}.{version % 100}"
+        )
+        # This transport reports no driver version, and the NCCL version 0 stands for Gloo.
         if self.by_torch:
-            return f"{self.model}, torch.distributed" + (f", {nccl}" if n != 0 else "")
+            return f"{self.model}, torch.distributed" + (f", {nccl}" if version != 0 else "")
         cuda = f"{self.driver // 1000}.{self.driver % 1000 // 10}"
         return f"{self.model}, driver for CUDA {cuda}, {nccl}"
 
@@ -138,7 +143,11 @@ class DeviceCollective(NamedTuple):
         return [x if type(buffers) is Scratch else x.empty() for x in buffers]
 
     def count_traffic(self, nbytes: int, rank: int, n: int) -> tuple[int, int]:
-        """Return the messages and bytes that a rank sends in a ring; NCCL does not tell its own."""
+        """Return the messages and bytes that a rank sends in a ring; NCCL does not tell its own.
+
+        ``nbytes`` is the size of this rank's input, and ``n`` the number of ranks. In a broadcast,
+        the last rank of the ring, just before the root, sends nothing.
+        """
         return {
             "all_reduce": (2 * (n - 1), 2 * (n - 1) * nbytes // n),
             "reduce_scatter": (n - 1, (n - 1) * nbytes // n),

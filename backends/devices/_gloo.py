@@ -62,6 +62,8 @@ class _HostStream:
             if blocks or self._queue:
                 self._queue.append(work)
                 self.enqueued += 1
+                # Work stays in the queue while it runs, so a first item means that no thread is
+                # serving it.
                 if len(self._queue) == 1:
                     threading.Thread(target=self._serve, name="dectool gloo", daemon=True).start()
                 return
@@ -235,13 +237,18 @@ class _GlooConnection(GroupConnection):
         super()._collective(call, into, source)
 
     def _compare(self, calls: dict[tuple[bool, int], Any]) -> None:
-        """Exchange checksums of the calls, and check that each receive matches its send."""
-        own = {end: zlib.crc32(repr(about).encode()) for end, about in calls.items()}
-        notes = [(sends, torch.tensor([crc]), peer) for (sends, peer), crc in own.items()]
-        for work in _torch_compat.start_transfers(self._group, notes):
+        """Exchange checksums of the calls, and check that each receive matches its send.
+
+        ``calls`` maps (whether this rank sends, peer) to a description of the call. A mismatch
+        raises here, whereas in the real transfer Gloo would abort the process.
+        """
+        expected = {end: zlib.crc32(repr(about).encode()) for end, about in calls.items()}
+        checksums = [(sends, torch.tensor([crc]), peer) for (sends, peer), crc in expected.items()]
+        # A receive overwrites its tensor with the peer's checksum.
+        for work in _torch_compat.start_transfers(self._group, checksums):
             work.wait()
-        for sends, note, peer in notes:
-            if note.item() != own[sends, peer]:
+        for sends, checksum, peer in checksums:
+            if checksum.item() != expected[sends, peer]:
                 raise BackendError(
                     f"rank {peer} of the group has started another transfer; all ranks must start "
                     "the same operations in the same order, which DECTOOL_DEBUG=1 checks"
@@ -252,6 +259,7 @@ class _GlooConnection(GroupConnection):
         self._aborted = True
         if self._last is not None and not self._last.wait(0):
             group = self._group
+            # Nobody sends with this tag, so the receive times out.
             for peer in set(range(group.size())) - {group.rank()}:
                 with suppress(RuntimeError):
                     group.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))

@@ -40,7 +40,10 @@ class IpcMemory:
         self._retired: dict[bytes, Callable[[], bool]] = {}
 
     def share(self, nbytes: int) -> bytes:
-        """Allocate shared memory and return its handle."""
+        """Allocate shared memory and return its handle.
+
+        It first frees the retired allocations that no other rank has mapped anymore.
+        """
         for handle, unused in list(self._retired.items()):
             if unused():
                 del self._retired[handle]
@@ -61,6 +64,9 @@ class IpcMemory:
         self, handle: bytes, like: Sequence[OnDevice], start: int = 0, owner: object = None
     ) -> tuple[OnDevice, ...]:
         """Return buffers shaped as ``like``, in shared memory at byte offset ``start``.
+
+        ``handle`` names the shared allocation. The buffers are views of it, one after the other
+        with alignment, and keep ``owner`` alive.
 
         Raises:
             BackendError: The memory cannot be mapped.
@@ -132,7 +138,11 @@ class IpcMailbox:
         self._finished_reads: deque[tuple[int, bytes, Any]] = deque()
 
     def write(self, buffers: Sequence[OnDevice], readers: Sequence[int]) -> bytes:
-        """Copy buffers to shared memory; return the handle that readers pass to :meth:`read`."""
+        """Copy buffers to shared memory; return the handle that readers pass to :meth:`read`.
+
+        It blocks until the copy is done, since the readers cannot wait for this process's stream.
+        The memory is reused only after every rank in ``readers`` has reported that it has finished.
+        """
         streams = self._arrays.streams
         library = buffers[0].package
         streams.refuse_capture(library)
@@ -143,6 +153,7 @@ class IpcMailbox:
             for into, buffer in zip(shared, buffers, strict=True):
                 into[...] = buffer
             streams.synchronize(library)
+        # Also report the messages that this rank has finished reading.
         self._release_read_slots()
         return slot.handle
 
@@ -150,6 +161,8 @@ class IpcMailbox:
         """Return views of another rank's buffers, which it does not reuse while they exist."""
         self._arrays.streams.refuse_capture(like[0].package)
         self._release_read_slots()
+        # Every view keeps the token alive. When the last is gone, the read is queued as finished,
+        # and a later call tells the sender.
         token = _ReadToken()
         stream = self._arrays.streams.current(like[0].package)
         weakref.finalize(token, self._finished_reads.append, (source, handle, stream))
@@ -160,13 +173,19 @@ class IpcMailbox:
         device = self._arrays.device
         while self._finished_reads:
             source, handle, stream = self._finished_reads.popleft()
+            # Kernels that read the message may still be running.
             device.synchronize(device.record(stream))
             self._ranks.tell(None, source, handle)
 
     def _find_free_slot(self, nbytes: int) -> _MessageSlot:
-        """Return a free slot; sizes are rounded up to four significant bits to allow reuse."""
+        """Return shared memory for a message of ``nbytes`` bytes, allocating it if none is free.
+
+        Sizes are rounded up to four significant bits, and to at least 64 KiB, to allow reuse. A
+        slot is reused if all its readers have finished, and it is at most four times too large.
+        """
         unit = 1 << max(16, nbytes.bit_length() - 4)
         nbytes = -(-nbytes // unit) * unit
+        # Receive the readers' reports that have arrived.
         self._ranks.look()
         for slot in self._slots:
             fits = nbytes <= slot.nbytes <= 4 * nbytes

@@ -53,23 +53,29 @@ Steps = Iterator[Launch | MemoryRegion]
 
 
 def launches(kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion]) -> Steps:
-    """Return the steps of a kernel."""
+    """Return the CUDA launches of an operation, in order, among the memory regions to zero.
+
+    The compressors' kernels do not take half precision. So such input is first converted into a
+    float32 workspace, and such output is decoded into one and then rounded, saturating at the
+    largest finite value.
+    """
     match kernel:
         case WeightedSum():
             return _sum(kernel, out, inputs)
         case Convert(source, target):
             return _convert(source, target, out, inputs[0])
         case Encode(_, size, dtype) if is_half(dtype):
-            wide, workspace = _split_room(inputs[1], size)
+            as_float32, workspace = _split_room(inputs[1], size)
             return chain(
-                _convert(dtype, "float32", wide, inputs[0]), _encode(kernel, out, wide, workspace)
+                _convert(dtype, "float32", as_float32, inputs[0]),
+                _encode(kernel, out, as_float32, workspace),
             )
         case Encode():
             return _encode(kernel, out, *inputs)
         case Decode(_, size, dtype) if is_half(dtype):
-            codes, wide = inputs
-            fit = _launch(f"saturate_{dtype}", _grid(size), wide, out, size)
-            return chain(_decode(kernel, wide, codes), [fit])
+            codes, as_float32 = inputs
+            narrowing = _launch(f"saturate_{dtype}", _grid(size), as_float32, out, size)
+            return chain(_decode(kernel, as_float32, codes), [narrowing])
         case Decode():
             return _decode(kernel, out, *inputs)
 
@@ -103,11 +109,12 @@ def _decode(kernel: Decode, out: MemoryRegion, codes: MemoryRegion) -> Steps:
             return iter([_launch("cuda_unpack_signs", _grid(size), codes, out, size)])
         case TopK():
             k = compressor.kept(size)
-            given = codes, out, size, k, place_size(size), KINDS[dtype]
-            return iter([out, _launch(f"cuda_spread_{_real(dtype)}", _grid(k), *given)])
+            arguments = codes, out, size, k, place_size(size), KINDS[dtype]
+            # A region among the steps is zeroed; the kernel writes only the k kept elements.
+            return iter([out, _launch(f"cuda_spread_{_real(dtype)}", _grid(k), *arguments)])
         case QSGD(levels, _, block):
-            given = codes, out, size, block or size, levels, compressor.bits
-            return iter([_launch("cuda_unpack_levels", _grid(size), *given)])
+            arguments = codes, out, size, block or size, levels, compressor.bits
+            return iter([_launch("cuda_unpack_levels", _grid(size), *arguments)])
     raise AssertionError(f"{kernel} has no launches")
 
 
@@ -164,6 +171,7 @@ def _sum(kernel: WeightedSum, out: MemoryRegion, terms: Sequence[MemoryRegion]) 
     """Yield the launch of a weighted sum; complex numbers are summed as pairs of reals."""
     real = {"complex64": "float32", "complex128": "float64"}.get(kernel.dtype, kernel.dtype)
     size = out.nbytes // itemsize(real)
+    # The addresses and weights are passed by value, as one C struct.
     table = np.zeros(1, _terms("f8" if real == "float64" else "f4"))
     table["address"][0, : len(terms)] = [term.address for term in terms]
     table["weight"][0, : len(terms)] = kernel.weights
@@ -186,7 +194,11 @@ def _tiles(size: int, block: int) -> tuple[int, int]:
 def _encode_minmax(
     size: int, block: int, dtype: str, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion
 ) -> Steps:
-    """Yield the steps of ``minmax8``; blocks above a tile's size need a pass for their range."""
+    """Yield the steps of ``minmax8``; blocks above a tile's size need a pass for their range.
+
+    ``block`` is the number of elements that share a minimum and maximum. A tile is what one CUDA
+    thread block encodes, at most ``_CODED`` elements. Yielding the workspace zeroes it.
+    """
     grid = _tiles(size, block)
     real = _real(dtype)
     if block > _CODED:
@@ -201,8 +213,11 @@ def _decode_minmax(
     """Yield the launch that decodes ``minmax8``, and with a weight adds the scaled result."""
     grid = _tiles(size, block)
     real = _real(dtype)
-    added = weight is not None, np.dtype(real).type(1 if weight is None else weight)
-    yield _launch(f"cuda_minmax_decode_{real}", grid, codes, out, size, block, KINDS[dtype], *added)
+    # The last two arguments: whether to add to `out`, and the weight as the kernel's C type.
+    accumulation = weight is not None, np.dtype(real).type(1 if weight is None else weight)
+    yield _launch(
+        f"cuda_minmax_decode_{real}", grid, codes, out, size, block, KINDS[dtype], *accumulation
+    )
 
 
 def _encode_signs(size: int, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion) -> Steps:
@@ -214,10 +229,15 @@ def _encode_signs(size: int, out: MemoryRegion, x: MemoryRegion, workspace: Memo
 def _encode_largest(
     size: int, k: int, dtype: str, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion
 ) -> Steps:
-    """Yield the steps of ``topk``: a radix select of the k-th magnitude, then a compaction."""
+    """Yield the steps of ``topk``: a radix select of the k-th magnitude, then a compaction.
+
+    The select finds that magnitude digit by digit, from a histogram of each. Then each tile of the
+    input counts its kept elements, a prefix sum gives the tiles their offsets, and they write their
+    indices and values to ``out``. Yielding the workspace zeroes it.
+    """
     tile_count = _ceil_div(size, _SELECTED)
-    width = place_size(size)
-    kind = KINDS[dtype]
+    index_bytes = place_size(size)
+    dtype_code = KINDS[dtype]
     dtype = _real(dtype)
     state = workspace.part(0, _STATE)
     counts = workspace.part(_STATE, _COUNTS)
@@ -229,22 +249,37 @@ def _encode_largest(
     yield _launch(f"cuda_count_{dtype}", (tile_count, THREADS), x, size, state, tiles)
     yield _launch(f"cuda_offsets_{dtype}", (1, THREADS), tile_count, state, tiles)
     yield _launch(
-        f"cuda_places_{dtype}", (tile_count, _WARP), x, size, state, tiles, out, k, width, kind
+        f"cuda_places_{dtype}",
+        (tile_count, _WARP),
+        x,
+        size,
+        state,
+        tiles,
+        out,
+        k,
+        index_bytes,
+        dtype_code,
     )
 
 
 def _encode_levels(
     C: QSGD, size: int, random: Any, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion
 ) -> Steps:
-    """Yield the steps of ``qsgd``: the norm of each block, then the randomly rounded levels."""
+    """Yield the steps of ``qsgd``: the norm of each block, then the randomly rounded levels.
+
+    ``random`` is the state of NumPy's ``PCG64``, from which the kernel draws the same numbers as
+    the host would.
+    """
     block = min(C.block or size, size)
-    squares = C.norm == "l2"
+    is_l2 = C.norm == "l2"
     blocks = _ceil_div(size, block)
     tiles = _ceil_div(block, TILE)
+    # A block of several tiles needs partial norms first.
     if tiles > 1:
         grid = blocks * tiles, _LANES
-        yield _launch("cuda_norm_lanes", grid, x, workspace, size, block, TILE, tiles, squares)
-    yield _launch("cuda_norms", (blocks, _LANES), x, workspace, out, size, block, tiles, squares)
+        yield _launch("cuda_norm_lanes", grid, x, workspace, size, block, TILE, tiles, is_l2)
+    yield _launch("cuda_norms", (blocks, _LANES), x, workspace, out, size, block, tiles, is_l2)
+    # The 128-bit state and increment are each passed as two 64-bit words, the high one first.
     words = [*divmod(random["state"]["state"], 1 << 64), *divmod(random["state"]["inc"], 1 << 64)]
     generator = np.zeros(1, [("words", "u8", (6,))])
     generator["words"][0] = np.array([*words, random["has_uint32"], random["uinteger"]], np.uint64)

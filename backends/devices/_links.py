@@ -30,6 +30,9 @@ def transports(rank: int, everyone: Sequence[tuple[int, DeviceInfo]]) -> dict[in
 
     NCCL allows one rank per GPU, so it connects the first ranks of all GPUs, the second, and so on.
 
+    Ranks on the same GPU use CUDA IPC where they can. All other pairs are *staged*: their data pass
+    through host memory.
+
     Raises:
         BackendError: Ranks on different GPUs have incompatible versions.
 
@@ -45,19 +48,25 @@ def transports(rank: int, everyone: Sequence[tuple[int, DeviceInfo]]) -> dict[in
     for gpu in gpus:
         index_on_gpu.append(counted[gpu])
         counted[gpu] += 1
-    mine = everyone[rank][1]
-    between_gpus = STAGED if mine.nccl is None else NCCL
+    own_info = everyone[rank][1]
+    between_gpus = STAGED if own_info.nccl is None else NCCL
 
     def transport(other: int) -> str:
         if gpus[other] == gpus[rank]:  # MIG instances cannot access each other's memory
-            return IPC if everyone[other][1].mig == mine.mig and not mine.by_torch else STAGED
+            return (
+                IPC if everyone[other][1].mig == own_info.mig and not own_info.by_torch else STAGED
+            )
         return between_gpus if index_on_gpu[other] == index_on_gpu[rank] else STAGED
 
     return {other: transport(other) for other in range(len(gpus)) if other != rank}
 
 
 def check_spread(everyone: Sequence[tuple[int, DeviceInfo]]) -> None:
-    """Raise if ranks share a GPU while another GPU of their node is idle."""
+    """Raise if ranks share a GPU while another GPU of their node is idle.
+
+    ``everyone`` has the node and the device of each rank. ``offered`` is the number of GPUs that a
+    rank could choose from, and each MIG instance counts as a GPU.
+    """
     nodes: dict[int, dict[int, DeviceInfo]] = {}
     for rank, (node, info) in enumerate(everyone):
         nodes.setdefault(node, {})[rank] = info
@@ -112,24 +121,28 @@ class Links:
         self._session = session
         device = session.arrays.device
         others = [rank for rank in range(ranks.size) if rank != ranks.rank]
+        # Until the ranks have compared their devices, everything goes through host memory.
         self.transports = dict.fromkeys(others, STAGED)
         self.direct = self.by_themselves = not others
         self.by_torch = False
         self.stream = None
         if session.direct and others:
-            mine = ranks.node, device.identity()
-            self.by_torch = mine[1].by_torch
-            self.stream = session.new_stream(mine[1].nccl)
+            own_entry = ranks.node, device.identity()
+            self.by_torch = own_entry[1].by_torch
+            self.stream = session.new_stream(own_entry[1].nccl)
+            # An all-gather of each rank's node and device, by messages between the hosts.
             for rank in others:
-                ranks.tell(mine, rank, _FIRST)
+                ranks.tell(own_entry, rank, _FIRST)
             everyone = ranks.hear([ranks.listen(rank, _FIRST) for rank in others])
-            everyone.insert(ranks.rank, mine)
+            everyone.insert(ranks.rank, own_entry)
+            # A subgroup cannot tell whether other ranks use the remaining GPUs.
             if ranks.is_world:
                 check_spread(everyone)
             self.transports = transports(ranks.rank, everyone)
-            shared = len({(node, info.bus) for node, info in everyone}) < ranks.size
-            self.direct = shared or mine[1].nccl is not None
-            self.by_themselves = self.direct and not shared
+            some_share_a_gpu = len({(node, info.bus) for node, info in everyone}) < ranks.size
+            self.direct = some_share_a_gpu or own_entry[1].nccl is not None
+            self.by_themselves = self.direct and not some_share_a_gpu
+        # This rank has no entry in `transports`, so the default includes it.
         members = [rank for rank in range(ranks.size) if self.transports.get(rank, NCCL) == NCCL]
         self._connection: DeviceConnection | None = None
         if len(members) > 1:
@@ -138,7 +151,11 @@ class Links:
         self.mailbox = IpcMailbox(session.arrays, session.sharing, ranks)
 
     def transfer(self, sends: Ends, receives: Ends, what: str = "a transfer") -> Branch:
-        """Start the sends and receives of an operation, as one NCCL group; return the work."""
+        """Start the sends and receives of an operation, as one NCCL group; return the work.
+
+        ``sends`` and ``receives`` are pairs of a peer and its buffers. ``what`` names the operation
+        in errors. The work runs on a side stream, and the caller joins the returned branch to wait.
+        """
         memory = self._session.arrays.memory
         used = [buffer for _, buffers in (*sends, *receives) for buffer in buffers]
         with self._calling(what, used) as (connection, branch), connection.group():
@@ -158,7 +175,11 @@ class Links:
     def prepare_collective(
         self, what: str, calls: Sequence[tuple[DeviceCollective, OnDevice, OnDevice]]
     ) -> Callable[[], Branch]:
-        """Return a function that does :meth:`collective`, any number of times."""
+        """Return a function that starts these NCCL collectives on a side stream, each time anew.
+
+        ``calls`` has each collective with its output and input, whose addresses are looked up only
+        once. ``what`` names the operation in errors.
+        """
         memory = self._session.arrays.memory
         used = [buffer for _, *buffers in calls for buffer in buffers]
         regions = [(call, memory(out), memory(x)) for call, out, x in calls if x.size]
@@ -188,5 +209,6 @@ class Links:
             library, None if streams.is_on_side_stream else self.stream
         ) as branch:
             stream = streams.current(library, *used)
+            # While a CUDA graph is captured nothing runs, so there is no work to watch.
             with session.watchdog.calling(what, None if branch.is_captured else stream):
                 yield self._connection, branch

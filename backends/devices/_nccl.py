@@ -45,17 +45,19 @@ class NcclConnection(DeviceConnection):
     ) -> None:
         self._nccl = nccl = _module()
         self._on_gpu = on_gpu
+        # NCCL numbers the members from 0.
         self._places = {rank: place for place, rank in enumerate(members)}
+        # The first member creates the communicator's ID, and sends it to the others by the host.
         if ranks.rank == members[0]:
             with self._calling():
-                unique = nccl.get_unique_id()
+                unique_id = nccl.get_unique_id()
             for rank in members[1:]:
-                ranks.tell(unique, rank, "NCCL initialization")
+                ranks.tell(unique_id, rank, "NCCL initialization")
         else:
-            (unique,) = ranks.hear([ranks.listen(members[0], "NCCL initialization")])
+            (unique_id,) = ranks.hear([ranks.listen(members[0], "NCCL initialization")])
         with self._calling():
             place = self._places[ranks.rank]
-            self._communicator = nccl.NcclCommunicator(len(members), unique, place)
+            self._communicator = nccl.NcclCommunicator(len(members), unique_id, place)
 
     @contextmanager
     def _calling(self) -> Iterator[None]:
@@ -93,6 +95,7 @@ class NcclConnection(DeviceConnection):
         """Enqueue a collective; the element count is that of the smaller buffer."""
         nccl = self._nccl
         communicator = self._communicator
+        # NCCL has no complex types, so those count as pairs of reals.
         dtype = _PARTS.get(call.dtype, call.dtype)
         count = min(x.nbytes, out.nbytes) // itemsize(dtype)
         data = x.address, out.address, count, getattr(nccl, f"NCCL_{dtype.upper()}")

@@ -21,7 +21,10 @@ _BEFORE_2_30 = {"NCCL_NCHANNELS_PER_NET_PEER": "4"}
 
 
 def set_defaults() -> None:
-    """Set the variables that are not configured; a variable would override NCCL's files."""
+    """Set dectool's defaults for the NCCL variables that the user has not configured.
+
+    Those in NCCL's configuration files are skipped too, since the environment would override them.
+    """
     configured = set(_read_files())
     if _may_have_started():  # NCCL would ignore the variable, but orders_launches would trust it
         configured.add(_LAUNCH_ORDER)

@@ -54,9 +54,14 @@ class Branch:
             return
         # The memory returns to the pool of the original stream, so that stream must wait too, even
         # if the program has switched to another.
-        now = self._device.program(self.library)
-        for stream in (now,) if now == self._program else (now, self._program):
+        current_stream = self._device.program(self.library)
+        for stream in (
+            (current_stream,)
+            if current_stream == self._program
+            else (current_stream, self._program)
+        ):
             self._device.wait(stream, self.end)
+        # Any reuse of these arrays' memory is now ordered after the branch's work.
         self.kept.clear()
 
 
@@ -94,7 +99,11 @@ class Streams:
         return _branch.get() is not None
 
     def current(self, library: str, *used: Any) -> Any:
-        """Return the stream for the next work; a side stream keeps the ``used`` arrays alive."""
+        """Return the stream for the next work; a side stream keeps the ``used`` arrays alive.
+
+        Within :meth:`on_side_stream` it is that stream, which first waits for the program's if
+        necessary. Otherwise it is the program's current stream in ``library``.
+        """
         branch = _branch.get()
         if branch is None:
             return self._device.program(library)
@@ -110,12 +119,18 @@ class Streams:
 
     @contextmanager
     def on_side_stream(self, library: str, stream: Any = None) -> Iterator[Branch]:
-        """Run the block on a side stream; default: the current branch, else :attr:`copies`."""
+        """Run the block on a side stream; default: the current branch, else :attr:`copies`.
+
+        It yields a :class:`Branch`, whose work is ordered after what the program has enqueued so
+        far. The program's stream waits for that work only when the caller joins the branch. A
+        nested block on the same stream shares the outer branch.
+        """
         outer = _branch.get()
         if outer is not None and (stream is None or stream is outer.stream):
             yield outer
             return
         branch = Branch(self._device, library, self.copies if stream is None else stream)
+        # Events must not be queried while a CUDA graph is being captured.
         if not branch.is_captured:
             self._forget_finished()
         token = _branch.set(branch)
@@ -124,12 +139,17 @@ class Streams:
             yield branch
         finally:
             _branch.reset(token)
+            # The branch is remembered so that its arrays stay alive until this event has completed.
             branch.end = self._device.record(branch.stream)
             with self._lock:
                 self._running[id(branch.stream)].append(branch)
 
     def synchronize(self, library: str) -> None:
-        """Block the host until the work on the current stream is done."""
+        """Block the host until the work on the current stream is done.
+
+        It raises if a transfer has failed meanwhile. On a side stream, it also releases the arrays
+        that were kept alive for the finished work.
+        """
         self.refuse_capture(library)
         self._device.synchronize(self._device.record(self.current(library)))
         self.check()
@@ -148,7 +168,11 @@ class Streams:
 
     @contextmanager
     def apart(self, library: str) -> Iterator[None]:
-        """Return a context whose work does not wait for what the program has queued."""
+        """Return a context whose work does not wait for what the program has queued.
+
+        In it, a separate stream of this thread is the current one of ``library``, and any enclosing
+        :meth:`on_side_stream` is suspended.
+        """
         if not hasattr(self._thread, "apart"):
             self._thread.apart = self._device.stream()
         token = _branch.set(None)
@@ -180,6 +204,8 @@ class Streams:
             for branches in self._running.values():
                 while branches:
                     first = branches[0]
+                    # A stream completes its branches in order. One that holds no memory can be
+                    # dropped without a query.
                     if (first.kept or first.pinned) and not self._device.is_done(first.end):
                         break
                     branches.popleft().kept.clear()

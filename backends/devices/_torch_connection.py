@@ -108,7 +108,9 @@ class GroupConnection(DeviceConnection):
         """Run a collective on the current stream; complex numbers count as pairs of reals."""
         dtype = getattr(torch, call.dtype).to_real()
         out = self._device.tensor(into).view(dtype)
+        # The first two fields are the address and the size, so this detects an in-place call.
         x = out if source[:2] == into[:2] else self._device.tensor(source).view(dtype)
+        # PyTorch has these two only in place.
         if call.name in ("all_reduce", "broadcast") and into.address != source.address:
             out.copy_(x)
         match call.name:
@@ -153,6 +155,8 @@ def _create_store(ranks: Ranks, members: Sequence[int]) -> Any:
         else:
             (path,) = ranks.hear([ranks.listen(members[0], _TOPIC)])
         return torch.distributed.FileStore(path, len(members))  # type: ignore[attr-defined]
+    # The first member sends its host name, and the others answer with the address that it resolves
+    # to. From these it chooses the interface to listen on, and sends that with the port.
     first, *others = members
     if ranks.rank == first:
         for rank in others:

@@ -171,6 +171,8 @@ class TorchGpu(TorchDevice):
     def owns(self, x: Any) -> bool:
         """Return whether ``x`` is a tensor on a GPU.
 
+        The first CUDA tensor also determines which GPU this rank uses from then on.
+
         Raises:
             MissingDependencyError: It is another array on a GPU, and CuPy is not installed.
             ArgumentError: It is such an array, and this transport was requested.
@@ -260,6 +262,7 @@ class TorchGpu(TorchDevice):
         if torch.distributed.is_available() and torch.distributed.is_nccl_available():
             major, minor, patch = torch.cuda.nccl.version()[:3]
             nccl = 10000 * major + 100 * minor + patch
+        # PyTorch does not report the driver's version, for which 0 stands.
         return DeviceInfo(
             bus, gpu.name, 0, nccl, _visibility.mig(), _visibility.count_candidates(), by_torch=True
         )

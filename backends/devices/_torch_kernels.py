@@ -35,11 +35,12 @@ def run(kernel: Kernel, out: Tensor, *inputs: Tensor) -> None:
         case Decode(Cast(half), _, dtype):
             _store(_as(out, dtype), _as(inputs[0].clone(), half).float())  # aligned by the copy
         case Encode(MinMax8(block), _, dtype):
-            for x, sent in _chunks(_as(inputs[0], dtype), out.zero_(), block):
-                _encode_minmax(x, sent)
+            # The output is zeroed first, so that padding bytes are deterministic.
+            for x, encoded in _chunks(_as(inputs[0], dtype), out.zero_(), block):
+                _encode_minmax(x, encoded)
         case Decode(MinMax8(block), _, dtype, weight):
-            for x, sent in _chunks(_as(out, dtype), inputs[0], block):
-                values = _decode_minmax(sent, x)
+            for x, encoded in _chunks(_as(out, dtype), inputs[0], block):
+                values = _decode_minmax(encoded, x)
                 _store(x, values) if weight is None else x.add_(values.mul_(weight))
         case _:
             raise AssertionError(f"{kernel} has no operators")
@@ -65,11 +66,15 @@ def _sum(kernel: WeightedSum, out: Tensor, terms: Sequence[Tensor]) -> None:
     """Write the weighted sum of the terms to ``out``, computed in at least float32."""
     real = {"complex64": "float32", "complex128": "float64"}.get(kernel.dtype, kernel.dtype)
     result = _as(out, real)
+    # Adding -0.0 changes no bit, so one term of weight 1 needs only the division. The string tells
+    # -0.0 from 0.0, which compare equal.
     if list(kernel.weights) == [1.0] and str(kernel.zero) == "-0.0":  # one pass for a mean's terms
         x = _as(terms[0], real)
         wide = _widen(x)
         torch.div(wide, wide.new_full((), kernel.divisor), out=result)
         return
+    # Products and sums are separate operators, in the order of the terms, so that they round as on
+    # the CPU. The divisor is a tensor, since CUDA would multiply by a scalar's reciprocal.
     total: Tensor | None = None
     for weight, term in zip(kernel.weights, terms, strict=True):
         product = _widen(_as(term, real))
@@ -80,13 +85,17 @@ def _sum(kernel: WeightedSum, out: Tensor, terms: Sequence[Tensor]) -> None:
 
 
 def _chunks(x: Tensor, data: Tensor, block: int | None) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield (values, bytes) with one row per full chunk, then the same for a shorter last one."""
-    at = 0
+    """Pair the values ``x`` with their min-max encoding ``data``, as views with one row per chunk.
+
+    A chunk is ``block`` values that share a minimum and maximum; ``None`` means all. The first pair
+    has all full chunks, and a second one follows if the last chunk is shorter.
+    """
+    byte_offset = 0
     for start, stop, length in minmax8_parts(len(x), min(block or len(x), len(x))):
-        numbers = x[start:stop].view(-1, length)
+        values = x[start:stop].view(-1, length)
         size = minmax8_size(stop - start, length)
-        yield numbers, data[at : at + size].view(len(numbers), -1)
-        at += size
+        yield values, data[byte_offset : byte_offset + size].view(len(values), -1)
+        byte_offset += size
 
 
 class _ChunkScale(NamedTuple):
@@ -104,6 +113,10 @@ def _scale(low: Tensor, high: Tensor) -> _ChunkScale:
 
     Huge and tiny ranges are first multiplied by a power of two, ``shift``, so that neither their
     width nor its reciprocal overflows.
+
+    A value's code is ``round(value * shift * scale) - lower``, clamped to [0, ``LEVELS``]. The
+    constants and the order of operations are those of :mod:`dectool.kernels._minmax`, whose results
+    these must equal bitwise.
     """
     exponent = 126 if low.dtype == torch.float32 else 1022
     finite = low.isfinite() & high.isfinite()
@@ -115,6 +128,7 @@ def _scale(low: Tensor, high: Tensor) -> _ChunkScale:
     shift = torch.ones_like(low).masked_fill(huge, 2.0**-8)
     shift = shift.masked_fill(tiny, 2.0 ** (exponent - 26))
     width = high * shift - low * shift
+    # The width is padded by at most 1e-7, which keeps it positive for a constant chunk.
     width = width + width.clamp(max=1e-7).masked_fill(constant, 1e-7)
     scale = (torch.full_like(width, LEVELS, dtype=torch.float64) / width).to(low.dtype)
     upper = (high * shift * scale).round()
@@ -132,6 +146,7 @@ def _encode_minmax(x: Tensor, sent: Tensor) -> None:
         (wide * scaling.shift).mul_(scaling.scale).round_().sub_(scaling.lower).clamp_(0, LEVELS)
     )
     sent[:, HEADER : HEADER + x.shape[1]] = codes.masked_fill_(~scaling.valid, 0)
+    # A chunk with an infinity or a NaN is sent as a range of NaN with zero codes.
     ends = torch.cat([low, high], 1).to(x.dtype)
     ends = ends.masked_fill(~(low.isfinite() & high.isfinite()), torch.nan)
     sent[:, : 2 * x.element_size()] = ends.view(torch.uint8)
@@ -139,9 +154,11 @@ def _encode_minmax(x: Tensor, sent: Tensor) -> None:
 
 def _decode_minmax(sent: Tensor, like: Tensor) -> Tensor:
     """Return the values of encoded rows; ``like`` has their shape and original dtype."""
+    # Each row starts with its minimum and maximum. The copy aligns them for the view.
     ends = sent[:, : 2 * like.element_size()].flatten().clone().view(like.dtype)
     low, high = _widen(ends).view(-1, 2, 1).unbind(1)
     scaling = _scale(low, high)
+    # Values are clamped to this, so that undoing the shift cannot overflow.
     largest = torch.finfo(low.dtype).max * scaling.shift.clamp(max=1)
     values = (
         sent[:, HEADER : HEADER + like.shape[1]]

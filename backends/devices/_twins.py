@@ -17,7 +17,11 @@ from dectool.kernels._casts import narrow, widen
 
 @np.errstate(all="ignore")
 def run(kernel: Kernel, out: Bytes, *inputs: Bytes) -> None:
-    """Run a kernel on the bytes of its inputs and write the result to ``out``."""
+    """Run a kernel on the bytes of its inputs and write the result to ``out``.
+
+    This is the NumPy reference for the GPU kernels, which the mock device runs. All arrays are flat
+    uint8.
+    """
     result: Any
     match kernel:
         case WeightedSum():
@@ -26,6 +30,7 @@ def run(kernel: Kernel, out: Bytes, *inputs: Bytes) -> None:
             result = narrow(widen(inputs[0].view(stored_as(source)), source), target)
         case Encode(compressor, size, dtype, random):
             row = inputs[0].view(stored_as(dtype))[None]
+            # The seed is irrelevant: a randomized compressor brings its own state.
             rng = np.random.default_rng(0)
             rng.bit_generator.state = random or rng.bit_generator.state
             result = compressor.compress_buffer(row, Leaf("numpy", dtype, (size,)), (), rng).data
@@ -39,6 +44,10 @@ def run(kernel: Kernel, out: Bytes, *inputs: Bytes) -> None:
 
 
 def _sum(kernel: WeightedSum, terms: Sequence[Bytes]) -> Any:
+    """Return (zero + Σ weight · term) / divisor for terms given as bytes.
+
+    Half precision is summed in float32, and rounded once at the end.
+    """
     total: Any = kernel.zero
     for weight, term in zip(kernel.weights, terms, strict=True):
         total = total + float(weight) * widen(term.view(stored_as(kernel.dtype)), kernel.dtype)

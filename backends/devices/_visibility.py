@@ -26,14 +26,20 @@ def count_amd() -> int:
 
 
 def visible(environment: Mapping[str, str], nodes: Path = NODES) -> list[str]:
-    """Return the GPUs that a process may use, as ``CUDA_VISIBLE_DEVICES`` would list them."""
-    given = environment.get(_list_variable(environment))
-    if given is None:
+    """Return the GPUs that a process may use, as ``CUDA_VISIBLE_DEVICES`` would list them.
+
+    Without such a variable, the GPUs are counted by their device files in ``nodes``. Entries such
+    as "-1", which hide all GPUs, are dropped.
+    """
+    listed = environment.get(_list_variable(environment))
+    if listed is None:
         count = len(list(nodes.glob("nvidia[0-9]*"))) or count_amd()
-        if lower := environment.get("ROCR_VISIBLE_DEVICES"):  # set by Slurm; HIP indexes into it
-            count = min(count, len(lower.split(",")))
+        if rocr_list := environment.get(
+            "ROCR_VISIBLE_DEVICES"
+        ):  # set by Slurm; HIP indexes into it
+            count = min(count, len(rocr_list.split(",")))
         return [str(number) for number in range(count)]
-    names = (name.strip() for name in given.split(","))
+    names = (name.strip() for name in listed.split(","))
     return [name for name in names if name and not name.startswith("-")]
 
 

@@ -74,7 +74,12 @@ class Watchdog:
 
     @contextmanager
     def calling(self, what: str, stream: Any = None) -> Iterator[None]:
-        """Return a context for calls that may block; with a stream, also watch their work."""
+        """Return a context for calls that may block; with a stream, also watch their work.
+
+        The watchdog's thread sees how long the block has been running, under the name ``what``.
+        With a stream, an event is recorded after the block, and must complete within the timeout.
+        The lock keeps an abort from freeing the connection during the call.
+        """
         with self._lock:
             self.check()
             self._call = _PendingCall(what, time.monotonic())
@@ -126,13 +131,19 @@ class Watchdog:
         os._exit(1)
 
     def _find_fault(self) -> tuple[type[Exception], str] | None:
-        """Return the type and text of the error for a failed or overdue transfer, if any."""
+        """Return the type and text of the error for a failed or overdue transfer, if any.
+
+        The watchdog's thread calls it periodically. It also drops the transfers that have
+        completed.
+        """
         now = time.monotonic()
         oldest = self._call
-        # Without the lock: a call may block because the GPU has failed, which only a query shows.
+        # The events are queried without the lock: a call that holds it may be blocked because the
+        # GPU has failed, which only a query shows.
         while self._transfers and not self._device.is_waiting(self._transfers[0].event):
             self._transfers.popleft()
             self._progress_at = now
+        # If the lock stays taken, the program is blocked in a call, and that call is timed.
         if self._lock.acquire(timeout=PAUSE):
             try:
                 oldest = self._transfers[0] if self._transfers else None
@@ -147,6 +158,7 @@ class Watchdog:
                     f"NCCL lost the connection to another rank{during}: {failures[0]}; this "
                     "rank's latest results are not valid"
                 )
+        # A transfer that was queued behind others is timed from when the last of those completed.
         delay = 0.0 if oldest is None else now - max(oldest.since, self._progress_at)
         if delay > PAUSE and (cause := self.explain_delay()):
             return DeadlockError, cause
