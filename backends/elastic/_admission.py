@@ -115,11 +115,17 @@ class Admission:
         return max(self.trained, self.step, 0)
 
     def _observe(self, peer: Peer) -> None:
-        """Enroll a peer that says it was admitted, and leave if this worker cannot go on."""
+        """Enroll a peer that says it was admitted, and leave if this worker cannot go on.
+
+        Called with the lock whenever a peer changes. A unit is a set of ranks that fail together,
+        such as those of a node: this worker leaves if its own unit has lost a rank, and it gives up
+        all of another unit that has lost one. A worker has a ticket once it is admitted.
+        """
         mailbox = self._mailbox
         me = self._me
         if peer.ticket is None and (admitted := peer.status.get("admitted")) is not None:
             self._enroll(peer, *admitted)
+        # No loss matters before a generation begins (no `bases`), or after the last step.
         if not mailbox.bases or me.has_finished or self.has_stopped:
             return
         for mate in (mailbox.peers.get(rank) for rank in mailbox.unit):
@@ -131,7 +137,8 @@ class Admission:
                 is_gone = bool(mate and mate.lost and mate.status.get("donor") is not None)
             if is_gone:
                 self.leave(_UNIT_FAILURE)
-        # At once, or the rest of that unit could cost a second timeout, or feign a majority.
+        # Give up the rest of a lost peer's unit at once. Otherwise those ranks could cost a second
+        # timeout, or count toward a majority that does not exist.
         if peer.lost and not peer.has_finished and peer.unit not in (None, me.unit):
             for other in mailbox.others:
                 if other.unit == peer.unit and not other.has_finished:
@@ -145,16 +152,22 @@ class Admission:
                 self.leave("has no member left to rejoin")
 
     def _enroll(self, peer: Peer, floor: int, encoded: EncodedTicket) -> None:
-        """Count on a worker from a neighbor operation and the collectives of a ticket on."""
+        """Record that a worker has been admitted, and from which operations on it takes part.
+
+        ``floor`` is the number of its first neighbor operation, and the ``encoded`` ticket has the
+        numbers of its first collectives. Only the first call for a worker has an effect.
+        """
         if peer.ticket is None:  # the donor and the joiner both announce it
             ticket = _decode_ticket(encoded)  # first, so that a malformed one changes nothing
             peer.floor = floor
             peer.ticket = ticket
             self.tickets[peer.rank].append((peer.start, peer.ticket))
-            abandoned = peer.abandoned.items()  # gossip from before its floor will never come
+            # Stop expecting late gossip from before its first operation, which it never sends.
+            abandoned = peer.abandoned.items()
             peer.abandoned = {
                 key: labels for key, labels in abandoned if (labels[0].number or 0) >= floor
             }
+            # Likewise, this worker never receives gossip from before its own first operation.
             if peer is self._me:
                 for other in self._mailbox.peers.values():
                     self._mailbox.discard(other, self._mailbox.is_stale)
@@ -177,20 +190,28 @@ class Admission:
         }
 
     def _on_position(self, peer: Peer, message: None, call: str) -> None:
-        """Answer a peer's question about this worker's progress."""
+        """Answer a peer's question about this worker's progress.
+
+        A worker that has not rejoined yet reports no position, so that another joiner does not take
+        it for the slowest member.
+        """
         with self._mailbox.lock:
             position = self.get_position() if self._me.has_joined else None
-            own = _ProgressReport(
+            progress = _ProgressReport(
                 self.highest, self.step, self.trained, position, self.last_unpaused_step
             )
-            self._mailbox.answer(peer, call, *own)
+            self._mailbox.answer(peer, call, *progress)
 
     def _subscribe_to_gossip(self, *, holds: bool = False) -> list[_ProgressReport]:
-        """Make all peers send their gossip from now on; return their positions."""
+        """Make all peers send their gossip to this joiner from now on; return their progress.
+
+        With ``holds``, they also begin no further step until this worker has chosen its own.
+        """
         # Packets are ordered, so each peer has seen this status when it tells its position.
         self._mailbox.publish(listens=True, holds=holds)
         positions = self._collect_progress()
         for peer, position in positions.items():
+            # The operations that it had begun by then may have sent nothing to this worker.
             peer.missed = position.highest
         return [*positions.values()]
 
@@ -202,7 +223,11 @@ class Admission:
     # -- plain loops -----------------------------------------------------------------------------
 
     def enter(self, step: int) -> int:
-        """Begin a step and return it; a joiner begins the next that no peer has begun."""
+        """Begin a step of a loop over ``comm.steps``, and return its number.
+
+        A restarted worker admits itself here: it has its peers hold their steps, skips to the first
+        step that none of them has begun, and returns that instead of ``step``.
+        """
         mailbox = self._mailbox
         if not self._me.has_joined:
             positions = self._subscribe_to_gossip(holds=True)
@@ -210,8 +235,9 @@ class Admission:
                 mailbox.publish(listens=False, holds=False)
                 return step  # it rejoins when it creates its optimizer
             step = self.step = max([step, *(1 + position.step for position in positions)])
-            first = (step + 1) * STEP
-            mailbox.publish(admitted=(first, _encode_ticket(Ticket(first))))
+            # Each step has `STEP` operation numbers, and the first block precedes step 0.
+            first_operation = (step + 1) * STEP
+            mailbox.publish(admitted=(first_operation, _encode_ticket(Ticket(first_operation))))
             self.resume()
         with mailbox.lock:
             # A joiner is choosing its step from the positions that it was told, so none may change.
@@ -222,7 +248,12 @@ class Admission:
     # -- the joiner in training ------------------------------------------------------------------
 
     def is_behind(self, position: int) -> bool:
-        """Return whether members would wait too long if they admitted this worker now."""
+        """Return whether members would wait too long if they admitted this worker now.
+
+        A restarted worker catches up by dry steps, which have no effect, and ``position`` counts
+        them. Once it is admitted, the members wait for the rest of those steps. So it stays out
+        while it gains on them, or while the rest would take more than ``_LONGEST_CATCH_UP``.
+        """
         now = time.monotonic()
         samples = self._samples
         # Asking costs a round trip, so an answer from the last second is used again.
@@ -233,14 +264,17 @@ class Admission:
         if slowest - position <= 1:
             return False
         if position:  # the time before the first step says nothing about the others
+            # Keep the first and the latest sample; speeds are measured since the first.
             self._samples = [*samples[:1], _CatchUpSample(now, position, slowest)]
         # Its speed is not known until it has made progress over two seconds.
         if not samples or now < samples[0].time + 2.0 or position == samples[0].own:
             return True
-        first = samples[0]
-        if slowest - first.theirs < 0.8 * (position - first.own):
+        first_sample = samples[0]
+        if slowest - first_sample.theirs < 0.8 * (position - first_sample.own):
             return True  # it is gaining on them
-        catch_up_seconds = (slowest - position) * (now - first.time) / (position - first.own)
+        catch_up_seconds = (
+            (slowest - position) * (now - first_sample.time) / (position - first_sample.own)
+        )
         if catch_up_seconds <= _LONGEST_CATCH_UP:
             return False
         if not self._has_warned:
@@ -254,8 +288,14 @@ class Admission:
         return True
 
     def request_state(self, donors: Sequence[int], *, joins: bool) -> tuple[Ticket, Message]:
-        """Block until a donor has sent its state, and has admitted this worker if it joins."""
+        """Block until a donor has sent its state, and has admitted this worker if it joins.
+
+        The donor is the member, among the ranks ``donors``, whose offer this worker accepts.
+        Without ``joins``, it sends only a description of the run. If it is lost before the transfer
+        is complete, this worker ends and is started again.
+        """
         mailbox = self._mailbox
+        # Warn only at the first request.
         if not self._donors:
             logger.warning(
                 "rank %d is catching up; until it has rejoined, the losses that it prints are not "
@@ -265,6 +305,7 @@ class Admission:
         if joins:
             self._subscribe_to_gossip()
         self._donors = donors
+        # Ranks that fail together ask as one, unless each needs the state of its own shard.
         is_joint = joins and mailbox.unit and not self._me.status.get("is_shard")
         ranks = [*mailbox.unit] if is_joint else [self._me.rank]
         mailbox.publish(request=JoinRequest(next(self._requests), joins, ranks), donor=None)
@@ -283,12 +324,17 @@ class Admission:
     def _has_lost_donor(self) -> bool:
         """Return whether the donor that this joiner has accepted is lost or has finished."""
         ticket = self._me.ticket
+        # The status names the accepted offer; after the admission, the ticket names the donor.
         rank = self._me.status["donor"] if ticket is None else ticket.donor
         donor = None if rank is None else self._mailbox.peers.get(rank)
         return donor is not None and (not donor.is_member or donor.has_finished)
 
     def _list_applicants(self, peer: Peer) -> list[Peer]:
-        """Return the workers of a request that a peer speaks for, once all of them have made it."""
+        """Return the workers that ask together with ``peer`` for a state, including ``peer``.
+
+        A request lists the ranks that must be admitted together, and the first speaks for them. The
+        result is empty if ``peer`` is not that one, or if some have not asked yet.
+        """
         if (request := peer.request) is None:
             return []
         unit = [self._mailbox.peers.get(rank) for rank in request.ranks]
@@ -301,10 +347,15 @@ class Admission:
         return ready if len(ready) == len(unit) and unit[0] is peer else []
 
     def _on_offer(self, peer: Peer, message: None, number: int) -> None:
-        """Accept a member's offer for request ``number``, if it is the nearest possible donor."""
+        """Accept a member's offer for request ``number``, if it is the nearest possible donor.
+
+        The donor is the member that sends its state to this joiner. Members on this machine are
+        preferred, and other offers are ignored. Accepting means publishing the donor's rank.
+        """
         with self._mailbox.lock:
             me = self._me
             awaits_offer = self._list_applicants(me) and me.status["donor"] is None
+            # Of ranks that fail together, only the first can be a donor, unless they hold shards.
             candidates = [
                 member
                 for member in self._mailbox.others
@@ -335,7 +386,11 @@ class Admission:
         floor: int,
         ticket: EncodedTicket,
     ) -> None:
-        """Enroll the workers, given by rank and start, that a donor has admitted."""
+        """Enroll the workers, given by rank and start, that a donor has admitted.
+
+        ``floor`` is the number of their first neighbor operation, and ``ticket`` has the numbers of
+        their first collectives. Workers that are unknown here, or were replaced, are skipped.
+        """
         mailbox = self._mailbox
         with mailbox.lock:
             candidates = [mailbox.peers.get(rank) for rank, _ in workers]
@@ -346,7 +401,8 @@ class Admission:
                 self._enroll(peer, floor, ticket)
             for peer in peers:
                 mailbox.update(peer)
-            if self._me in peers:  # the donor may die before it has told everyone
+            # A joiner announces its admission too, since the donor may die before it has told all.
+            if self._me in peers:
                 mailbox.publish(admitted=(floor, ticket))
 
     def _on_state(
@@ -374,7 +430,11 @@ class Admission:
     # -- the members in training -----------------------------------------------------------------
 
     def has_requests(self) -> bool:
-        """Answer new requests with an offer; return whether a joiner has accepted this worker's."""
+        """Offer this member's state to new joiners; return whether one has accepted an offer.
+
+        It also sets ``needs_state``, which tells :meth:`admit` whether to serve the requests to
+        join or those for only a description of the run.
+        """
         with self._mailbox.lock:
             for peer in self._mailbox.others:
                 if peer.request and self._list_applicants(peer) and peer.status["donor"] is None:
@@ -413,12 +473,16 @@ class Admission:
         """Send a state to the workers that have accepted this one's offer.
 
         Its buffers may change once this returns. If they cannot be read, the workers start again.
+
+        Those that ask to join are first announced to all peers as members, from the collectives in
+        ``ticket`` on.
         """
         mailbox = self._mailbox
         encoded = _encode_ticket(ticket)
         receivers = []
         with mailbox.lock:
             for peer, (number, joins, _) in self._list_accepted():
+                # `state` was captured for one kind of request; the other kind waits for a step.
                 if joins != self.needs_state:
                     continue
                 self._served[peer.rank] = peer.start, number
@@ -442,7 +506,7 @@ class Admission:
                 mailbox.send(peer, "withdraw")
 
     def pause(self) -> bool:
-        """Block until a peer changes, if fewer than ``min_workers`` are present; return whether.
+        """Wait up to a second if fewer than ``min_workers`` are present; return whether to retry.
 
         Members notice a loss at different times. All pause where the furthest does, which would
         otherwise wait for the others in a step, and never serve the joiner that it is nearest to.
@@ -465,11 +529,13 @@ class Admission:
                 peer.is_member and position.last_unpaused_step >= own_step
                 for peer, position in positions.items()
             )
-            # A rank of its node that has returned serves no joiner, and leaves once this goes on.
+            # A rank of this node whose program has returned serves no joiner, so do not wait for
+            # one. That rank leaves once this one goes on.
             is_passed |= any(peer.has_finished for peer in positions if peer.rank in mailbox.unit)
             if present >= needed or is_passed:
                 self.last_unpaused_step = own_step
                 return False
+            # Any change of a peer restarts the timeout, and lets the caller look for joiners.
             if self._seen_version != mailbox.version:
                 self._seen_version = mailbox.version
                 self._paused_at = time.monotonic()

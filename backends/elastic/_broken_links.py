@@ -40,7 +40,11 @@ class BrokenLinks:
         self._lock = threading.Lock()
 
     def announce(self, peer: Peer) -> None:
-        """List a lost peer unless that has been done, together with the others that are lost."""
+        """Write to the store that this worker has lost ``peer``, and which others it has lost.
+
+        A worker in the minority of a partition calls this, so that the majority learns of the loss
+        through :meth:`poll`. Nothing is written if an earlier list included ``peer``.
+        """
         mailbox = self._mailbox
         me = self._mailbox.me
         with self._lock:
@@ -52,7 +56,7 @@ class BrokenLinks:
             for number in itertools.count(self._next_key):  # another worker may take a number first
                 if self._keys.setdefault(self._name(number), entry, 0.0) == entry:
                     break
-            self._listed.update([(peer.rank, peer.start), *((a, b) for a, b in lost)])
+            self._listed.update([(peer.rank, peer.start), *((rank, start) for rank, start in lost)])
 
     def poll(self) -> None:
         """Read the new lists, and give up the silent peers that have listed this worker."""

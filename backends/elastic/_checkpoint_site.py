@@ -85,10 +85,10 @@ class CheckpointSite:
     def ranks(self) -> Sequence[int]:
         """The slots of this worker's command; if that has all, those on its machine."""
         mailbox = self._mailbox
-        own = mailbox.links.address.machine
+        own_machine = mailbox.links.address.machine
         peers = [*mailbox.peers.values()]
         return mailbox.options.slots or [
-            peer.rank for peer in peers if peer.address and peer.address.machine == own
+            peer.rank for peer in peers if peer.address and peer.address.machine == own_machine
         ]
 
     @property
@@ -117,7 +117,7 @@ class CheckpointSite:
         return self._worker.host.get_stop_time() is not None
 
     def pass_step(self, position: int) -> None:
-        """Go on after a step."""
+        """Record that this worker goes on after step ``position``, and how long that step took."""
         now = time.monotonic()
         with self._mailbox.lock:
             self._step_seconds = now - self._passed_at
@@ -133,24 +133,38 @@ class CheckpointSite:
                 self._enter_round(self._round + 1)
 
     def _enter_round(self, number: int) -> None:
-        """Publish the earliest step at which this worker can save; the caller holds the lock."""
+        """Publish the earliest step at which this worker can save; the caller holds the lock.
+
+        A round is one agreement on the step of the next checkpoint: each member publishes its
+        earliest step, and all save at the highest. The margin lets the others hear of it in time.
+        """
         self._round = number
         lead_seconds = min(self._latency, self.options.every / 2)
-        margin = math.ceil(lead_seconds / max(self._step_seconds, 1e-4))
+        margin_steps = math.ceil(lead_seconds / max(self._step_seconds, 1e-4))
         # One more, since the end of the next step may be a moment away.
-        self._mailbox.publish(save=(number, self._passed + 1 + max(margin, 1)))
+        self._mailbox.publish(save=(number, self._passed + 1 + max(margin_steps, 1)))
 
     def _observe(self, peer: Peer) -> None:
-        """Answer a new round, and keep the highest step of any."""
+        """Track the highest step that a member proposes for saving, and answer a new proposal.
+
+        Called with the lock whenever a peer changes. Each agreement on a step, or round, has a
+        number, and this worker publishes its own earliest step once in each.
+        """
         number, position = peer.status.get("save", (0, 0))
         self.save_at = max(self.save_at, position)
         if number > self._round:
             self._round = number
+            # Only a member that has taken a step can tell when it will be able to save.
             if self._passed and self._mailbox.me.has_joined:
                 self._enter_round(number)
 
     def announce_checkpoint(self, run: str, position: int) -> None:
-        """Record in the store that this site holds a checkpoint, in one attempt."""
+        """Record in the store that this site holds a checkpoint, in one attempt.
+
+        Announcements are numbered write-once keys. Another site may take the next number first, so
+        this repeats until the latest one is of this ``run`` and at least at step ``position``.
+        Errors of the store are ignored.
+        """
         with suppress(BackendError):
             while (latest := self._read_announced(0.0)) is None or (
                 latest[0] != run or latest[1] < position
@@ -164,7 +178,12 @@ class CheckpointSite:
         return None
 
     def _read_announced(self, patience: float | None) -> tuple[str, int] | None:
-        """Find the last of the consecutive keys, in a logarithmic number of requests."""
+        """Return the run id and the step of the latest announced checkpoint, or ``None``.
+
+        The keys "checkpoint 0", "checkpoint 1", ... have no gaps, so a galloping search finds the
+        last in a logarithmic number of requests. It advances ``_announced``, the count of known
+        keys. ``patience`` limits the retries of each request [s].
+        """
         keys = self._worker.keys
         stride = 1
         while stride:
@@ -181,7 +200,12 @@ class CheckpointSite:
     # -- stopping --------------------------------------------------------------------------------
 
     def should_stop(self, position: int, *, is_paused: bool) -> bool:
-        """Return whether to stop after this step; if not, the rank goes on unless it is paused."""
+        """Return whether to stop after this step; if not, the rank goes on unless it is paused.
+
+        After a signal, the members that stop together must do so after the same step, so that their
+        checkpoints match. This rank therefore continues until it has reached the furthest of them,
+        if the deadline allows. ``is_paused`` means that it waits for ``min_workers``.
+        """
         mailbox = self._mailbox
         with mailbox.lock:  # or a peer could hear that it stops at a step that it then passes
             if not self.is_stop_requested:
@@ -198,13 +222,16 @@ class CheckpointSite:
         self.has_stopped = True
         self._worker.admission.has_stopped = True
         self._position = position
+        # `detach` waits for these peers, which is of no use if they stop at a later step.
         self._companions = [*companions] if target == position else []
         return True
 
     def _has_time(self, target: int) -> bool:
-        """Return whether the steps up to a position would end well before the deadline."""
+        """Return whether the steps up to ``target`` would end in time to save before shutdown."""
         now = time.monotonic()
+        # The step after `_passed` has just ended, but has not been recorded yet.
         steps_left = target - self._passed - 1
+        # Estimate the duration of a step by the shorter of the last two.
         end = now + steps_left * min(now - self._passed_at, self._step_seconds)
         allowed = _SHARE_FOR_STEPS * self._mailbox.options.shutdown_timeout
         return end < (self._worker.host.get_stop_time() or now) + allowed
@@ -215,6 +242,8 @@ class CheckpointSite:
         That is all of them if all stop. If some go on, only the shards of a worker must agree.
         """
         mailbox = self._mailbox
+        # Their signals may come a little later than this worker's, so the first call asks again for
+        # a while.
         deadline = time.monotonic() + (0.0 if self._has_asked else self._latency)
         self._has_asked = True
         while True:
@@ -244,7 +273,11 @@ class CheckpointSite:
             mailbox.answer(peer, call, *_PeerProgress(self._passed, self.is_stop_requested))
 
     def detach(self) -> None:
-        """Wait until the companions have ended the step too; leave if any member goes on."""
+        """Finish stopping: wait for the peers that stop after the same step, or leave the run.
+
+        If all members have stopped after this step, the links stay open. Otherwise, in a run that
+        survives losses, this worker closes them so that the others go on without it.
+        """
         mailbox = self._mailbox
         position = self._position
         mailbox.publish(stop_at=position, stopped=True)
@@ -264,6 +297,7 @@ class CheckpointSite:
                 if peer.ticket is not None
             )
         if mailbox.survives and not is_together:
-            # Or a collective in the program's `finally` would meet one of the others' next step.
+            # Otherwise a collective in a `finally` block of the program would be matched with one
+            # of the others' next step.
             self._worker.training.has_left = True
             self._worker.departure.leave("departed", "has stopped after a signal")

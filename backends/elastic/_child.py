@@ -153,12 +153,14 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
     launcher = _LauncherConnection(connection, assignment, progress)
     logger.handlers = [launcher]
     logger.propagate = False
+    # The fork server's environment, directory and path may differ from the launcher's.
     os.environ.clear()
     os.environ.update(assignment.env)
     for name in ("NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME") if has_device() else ():
         os.environ.setdefault(name, "lo")  # these libraries connect only the GPUs of this machine
     os.chdir(assignment.cwd)
     sys.path[:] = assignment.path
+    # Tracebacks can then show the source of a program that has no file.
     for name, lines in assignment.source.items():
         linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
     worker = None
@@ -184,6 +186,7 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
         kind = _ENDINGS.get(type(error), "failed" if is_member else "refused")
         failure = describe_failure(error, worker)
         launcher.send("saving")  # first, or the failure would get it killed as it saves
+        # `abandon` closes the links, and describes the run that goes on without this worker.
         launcher.send(kind, failure, worker and worker.abandon(error))
         if worker is not None and is_member:
             worker.close_training(finished=False)
@@ -203,6 +206,7 @@ def run_program(
     has_stopped = False
     try:
         value = _ambient.call(program, worker.comm, args)
+    # The observer has ended the run, which counts as a normal return.
     except StopRun:
         pass
     except _stop.StopRequested:
@@ -210,6 +214,7 @@ def run_program(
     if has_stopped or worker.training.is_unwinding:  # a program may catch the request, and return
         worker.stop()
         return None
+    # A member that is still rejoining was replaying the steps up to a checkpoint.
     if mailbox.me.has_joined and worker.comm.rejoining:
         raise BackendError(
             f"rank {mailbox.me.rank} has ended before the step of the run's checkpoint, so it has "
@@ -233,6 +238,7 @@ def run_program(
         mailbox.recorder.end = time.perf_counter()
     packed = pack_value(value, mailbox.me.rank)
     worker.finish()
+    # In a run that survives losses, unreceived messages are normal and not reported.
     unreceived = [] if mailbox.survives else mailbox.list_unreceived()
     has_left = worker.departure.has_left
     steps = None if has_left else worker.admission.count_steps()
@@ -251,12 +257,19 @@ def run_program(
 
 
 def describe_failure(error: BaseException, worker: Worker | None) -> Failure:
-    """Return a failure; one that only follows from that of another rank has its line as text."""
+    """Return the report of a worker's exception for the launcher.
+
+    An error raised by a wait has a ``line`` that says what this rank waited for. A deadlock is
+    reported as "stalled", and an error caused by a lost peer as "stopped", both with that line as
+    text, so that the launcher can tell them from the root cause.
+    """
     failure = failure_of(error)
     line = vars(error).get("line")
     if worker is None or line is None:
         return failure
     if isinstance(error, DeadlockError):
         return Failure("stalled", None, line)
-    is_effect = error is worker.mailbox.error and any(p.lost for p in worker.mailbox.peers.values())
+    is_effect = error is worker.mailbox.error and any(
+        peer.lost for peer in worker.mailbox.peers.values()
+    )
     return failure._replace(kind="stopped", text=line) if is_effect else failure

@@ -74,7 +74,10 @@ class Conversation:
         return self.in_flight > self._options.queue_bytes
 
     def on_link_state(self, *, is_up: bool) -> None:
-        """Repeat what the link may have lost, once it is up."""
+        """Record whether the link is up, and when it comes up, resend all unconfirmed packets.
+
+        If the conversation has ended, the peer is told so instead, since it may have missed that.
+        """
         self._is_up = is_up
         if self._has_ended:
             self._signal("lost")
@@ -103,7 +106,12 @@ class Conversation:
     def send(
         self, kind: str, args: Sequence[object], message: Message | None
     ) -> list[OutgoingTransfer]:
-        """Send a packet; return its transfers, which the caller takes out of ``in_flight``."""
+        """Number and send a packet, and keep it until the peer confirms it.
+
+        The arrays of a large message are sent separately, on TCP or Unix streams. Those transfers
+        are returned, and the caller subtracts the size of each from ``in_flight`` once it is done.
+        While the link is down, the packet is only queued.
+        """
         if self._has_ended:
             return []
         manifest = None
@@ -145,6 +153,9 @@ class Conversation:
 
     def receive(self, packet: _wire.Packet, nbytes: int) -> list[IncomingTransfer]:
         """Keep a packet for :meth:`take` if it is the next; return the transfers that it awaits.
+
+        Packets must arrive in the order of their numbers. The arrays of a large message come
+        separately, in the transfers that its manifest lists. ``nbytes`` is the size of its frames.
 
         Raises:
             ValueError: Its transfers are malformed.

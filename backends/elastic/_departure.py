@@ -93,7 +93,11 @@ class Departure:
         mailbox.follow_peers(self._observe)
 
     def _observe(self, peer: Peer) -> None:
-        """Keep the steps at which members have finished, or have found the run incomplete."""
+        """Track the steps from which :attr:`is_complete` follows, whenever a member changes.
+
+        ``_last_step`` and ``_first_end`` are the highest and the lowest step after which a member
+        has finished. ``_unfinished_at`` is the highest at which one reported the run incomplete.
+        """
         if peer.ticket is not None:  # a restart replaces the peer, and its status with it
             self._unfinished_at = max(self._unfinished_at, peer.status.get("unfinished_at", -1))
             if peer.has_finished:
@@ -106,8 +110,13 @@ class Departure:
         return not self.has_left and self._last_step > self._unfinished_at
 
     def note_step(self) -> None:
-        """Tell a member that waits that this one is further, in case this one is lost later."""
+        """After a step, publish that the run is incomplete if a member has finished earlier.
+
+        That member waits for the others to finish. If this worker were lost later, it would
+        otherwise take its own last step for the end of the run.
+        """
         if (step := self._first_end) < self._count_steps():
+            # Reset, so that later steps do not publish it again.
             self._first_end = math.inf
             if step > self._unfinished_at:
                 self._mailbox.publish(unfinished_at=int(step))
@@ -130,6 +139,7 @@ class Departure:
         """
         mailbox = self._mailbox
         step = self._count_steps()
+        # After SIGTERM it may have ended early, so it leaves at once if the run allows that.
         if was_terminated and highest is not None:
             self.leave("departed", "has ended its program after SIGTERM", unfinished=True)
             return
@@ -140,6 +150,8 @@ class Departure:
 
         def others_go_on() -> bool:
             """Return whether a member has sent an operation that this one has not begun."""
+            # `early` has the unclaimed messages. A label with a view belongs to a collective, and
+            # one with a number to gossip.
             queues = (queue for peer in self._list_members() for queue in peer.early.values())
             return highest is not None and any(
                 label.view is not None or (label.number is not None and label.number > highest)
@@ -171,6 +183,8 @@ class Departure:
     def leave(self, kind: str, cause: str, *, unfinished: bool = False) -> RemainingRun:
         """Close the links as a crash would, but after all messages, and record why.
 
+        All later communication of this worker raises. The result describes the run that remains.
+
         Args:
             kind: That of the :class:`LogEntry`.
             cause: Its cause.
@@ -186,6 +200,7 @@ class Departure:
                 (peer.rank, peer.start) for peer in self._list_members() if not peer.has_finished
             ]
             unfinished_status = {"unfinished_at": step} if unfinished else {}
+            # Peers must treat this worker as lost, so withdraw an earlier "finished".
             mailbox.broadcast("status", {**me.status, **unfinished_status, "finished": False})
             # To its own threads it has finished, so that no loss ends the process as it saves.
             me.status = {**me.status, "finished": True}
@@ -213,14 +228,17 @@ class SignalLog:
     """Notices SIGTERM whichever handler the program installs, unless it uses asyncio's."""
 
     def __init__(self) -> None:
+        """Have Python write the number of each signal to a socket, which :meth:`read` drains."""
         self._source, self._sink = socket.socketpair()
         self._source.setblocking(False)
         self._sink.setblocking(False)
         self._was_terminated = False
         if threading.current_thread() is threading.main_thread():
             # A process has one such descriptor; an event loop that has set it keeps it.
-            if (other := signal.set_wakeup_fd(self._sink.fileno(), warn_on_full_buffer=False)) >= 0:
-                signal.set_wakeup_fd(other)
+            if (
+                previous_fd := signal.set_wakeup_fd(self._sink.fileno(), warn_on_full_buffer=False)
+            ) >= 0:
+                signal.set_wakeup_fd(previous_fd)
             os.register_at_fork(after_in_child=self._detach)
 
     def _detach(self) -> None:

@@ -77,6 +77,9 @@ def run_collective(
 ) -> Sequence[Any] | None:
     """Return the results of a collective on the devices; ``None`` if ranks share a GPU.
 
+    ``name`` identifies the operation, such as "allreduce(mean)", and ``layout`` describes the
+    arrays in ``buffers``. After ``None``, the caller runs the collective on the host instead.
+
     Raises:
         ContractError: Ranks have passed different arrays, which NCCL would not notice.
     """
@@ -86,15 +89,18 @@ def run_collective(
     if ranks.members not in session.links:
         session.links[ranks.members] = Links(session, ranks)
     links = session.links[ranks.members]
+    # NCCL does not connect all ranks of this group.
     if not links.by_themselves:
         return None
+    # Each rank compares its layout with that of its left neighbor, which covers all ranks.
     channel = (*ops.context, name)
     left = (ops.rank - 1) % n
     ops.post(Message((), layout), (ops.rank + 1) % n, channel)
-    (other,) = ops.wait([ops.expect(left, channel)])
-    same_layout(layout, other.layout, f"rank {ops.rank} and rank {left} in {name}")
+    (from_left,) = ops.wait([ops.expect(left, channel)])
+    same_layout(layout, from_left.layout, f"rank {ops.rank} and rank {left} in {name}")
     # The terms of a mean are divided first, so that half precision does not overflow.
     inputs = Scratch(x.scaled(1.0, n) for x in buffers) if name.endswith("(mean)") else buffers
+    # These run in place on scratch buffers, so copy to leave the caller's arrays unchanged.
     if call.name in ("all_reduce", "broadcast") and inputs is buffers:
         inputs = Scratch(x.copy() for x in buffers)
     results = call.allocate(inputs, n)
@@ -104,5 +110,6 @@ def run_collective(
         for out, x in zip(results, inputs, strict=True)
     ]
     links.collective(f"{name} of {n} ranks", calls).join()
+    # NCCL does not report its traffic, so count the bytes that a ring would send.
     ops.mailbox.count(0, call.count_traffic(sum(x.nbytes for x in buffers), ops.rank, n)[1])
     return results

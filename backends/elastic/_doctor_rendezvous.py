@@ -58,7 +58,12 @@ class DoctorRendezvous:
         return f"{self._number} {what}"
 
     def _take_seat(self) -> None:
-        """Write this site's entry to the first free seat of a meeting that has not begun."""
+        """Write this site's entry to the first free seat of a meeting that has not begun.
+
+        A meeting is one numbered attempt of the sites to find each other, and a seat is a
+        write-once key in it. This sets ``index`` to the seat won, and ``sites`` to the number that
+        the site in seat 0 expects. If a meeting is full, the next one is tried.
+        """
         while True:
             self._number += 1
             if self._keys.get(self._key("begins")) is not None:
@@ -73,14 +78,18 @@ class DoctorRendezvous:
                     break
 
     def list_seats(self) -> list[SiteEntry] | None:
-        """Return all sites, once they have come."""
+        """Return the entries of all sites once they have come, or ``None`` until then.
+
+        The site in the last seat starts the meeting by writing true to the key "begins". A site
+        that gives up writes false, and this one then takes a seat in the next meeting.
+        """
         keys = self._keys
         begins = self._key("begins")
         is_last = self.index + 1 == self.sites
-        verdict = keys.setdefault(begins, True) if is_last else keys.get(begins)
-        if verdict is False:  # a site gave up before the last had come
+        has_begun = keys.setdefault(begins, True) if is_last else keys.get(begins)
+        if has_begun is False:  # a site gave up before the last had come
             self._take_seat()
-        if not verdict:
+        if not has_begun:
             return None
         return [_parse(keys.get(self._key(f"seat {k}"))) for k in range(self.sites)]
 
@@ -97,6 +106,8 @@ class DoctorRendezvous:
         """Let nobody wait for this site, and wait some time [s] until the others have left."""
         deadline = time.monotonic() + patience
         with suppress(BackendError):
+            # Cancel the meeting unless it has begun. Keys are written once, so the message below
+            # counts only if this site has published no result.
             if self._keys.setdefault(self._key("begins"), False, 0.0):
                 self.publish(["its doctor was interrupted; start it again at every site"])
                 self._keys.setdefault(self._key(f"left {self.index}"), True, 0.0)

@@ -136,12 +136,19 @@ class Etcd:
         values = [
             _read_range(response.get("response_range", {})) for response in reply["responses"]
         ]
+        # A failed comparison may only mean that the key exists. The "failure" branch has also read
+        # the first key, which tells whether the run itself is gone.
         if run is not None and not reply.get("succeeded") and values[0] != run:
             raise RunLostError
         return values[-1]
 
     def _post(self, method: str, request: _Json) -> _Json:
-        """Return the first reply of any member; keys are written once, so several may be asked."""
+        """Return the first reply of any member; keys are written once, so several may be asked.
+
+        The members of the etcd cluster are asked in turn, each in a thread. The next is asked as
+        soon as one fails or has had its head start. If none answers, a refusal is raised in
+        preference to an ``OSError`` with all reasons.
+        """
         answers: queue.SimpleQueue[tuple[_Member, _Json | Exception]] = queue.SimpleQueue()
 
         def ask(member: _Member) -> None:
@@ -159,10 +166,12 @@ class Etcd:
         while len(problems) < len({*members}):
             if unasked:
                 start_thread(ask, unasked.pop(0))
-            left = max(0.0, deadline - time.monotonic())
+            seconds_left = max(0.0, deadline - time.monotonic())
             try:
                 # After a refusal, a silent member is not worth the whole timeout.
-                member, answer = answers.get(timeout=head_start if unasked or refusal else left)
+                member, answer = answers.get(
+                    timeout=head_start if unasked or refusal else seconds_left
+                )
             except queue.Empty:
                 if unasked:
                     continue
@@ -198,7 +207,11 @@ class Etcd:
         return str(self._check(status, reply)["token"])
 
     def _check(self, status: int, reply: _Json) -> _Json:
-        """Return a reply, or raise the error that it has."""
+        """Return a successful reply of etcd, or raise its error.
+
+        The error is a plain ``OSError`` if a retry may succeed, and otherwise a ``RefusalError``
+        that names the fix. Every successful reply has a "header".
+        """
         if status == http.client.OK and "header" in reply:
             return reply
         text = _read_error(status, reply)
@@ -247,13 +260,18 @@ class Etcd:
         return http.client.HTTPSConnection(*member, timeout=self._timeout, context=context)
 
     def _explain(self, member: _Member, error: Exception) -> OSError:
-        """Return a refusal if a connection has failed because of its settings."""
+        """Return the exception to raise for a failed connection to a member of the cluster.
+
+        That is a ``RefusalError`` with the fix if the TLS settings are wrong, and otherwise a plain
+        ``OSError``, after which the request may be retried.
+        """
         if isinstance(error, ssl.SSLCertVerificationError):
             return RefusalError(
                 f"the certificate of {member[0]} is refused: {error.verify_message}; set "
                 "ETCDCTL_CACERT to the file of its authority, and join by a name that it lists"
             )
         reason = str(getattr(error, "reason", ""))
+        # A TLS alert comes from the server, which has rejected the client's certificate.
         if "ALERT" in reason and "INTERNAL_ERROR" not in reason:
             return _refuse(
                 f"{reason.lower().replace('_', ' ')}; set ETCDCTL_CERT and ETCDCTL_KEY to a client "
@@ -268,7 +286,11 @@ class Etcd:
         return OSError("its reply is not HTTP" if is_garbled else str(error))
 
     def _speaks_other_protocol(self, member: _Member) -> bool:
-        """Return whether a member has TLS and this client not, or the reverse; sends no secret."""
+        """Return whether a member has TLS and this client not, or the reverse; sends no secret.
+
+        It requests the version with the opposite protocol. A reply or a certificate error shows
+        that the member speaks that one.
+        """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if self._context is None else None
         try:
             with closing(self._connect(member, context)) as connection:

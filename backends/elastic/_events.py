@@ -59,9 +59,14 @@ class EventLog:
         self._stalls: list[tuple[float, float]] = []
 
     def add(self, event: LogEntry, *, logs: bool = True) -> None:
-        """Record an event, unless it is known."""
+        """Record an event unless it is known, and log it if ``logs`` is set.
+
+        All kinds of loss share one key, so only the first report of a worker's loss counts. A
+        regular finish is not recorded.
+        """
         key = event.rank, event.start, "loss" if event.kind in LOSSES else event.kind
-        # All founders raise a question about the checkpoint, which the command prints once.
+        # A `ResumeError` asks the user what to do with a checkpoint. All initial workers raise it,
+        # and the command prints it once, so it is not logged as a loss.
         if key in self._events or event.kind == "finish" or _QUESTION in event.cause:
             return
         self._events[key] = event
@@ -79,7 +84,12 @@ class EventLog:
         self._stalls = _merge([*self._stalls, (start, end)])
 
     def summarize(self, end: float, messages: int, nbytes: int) -> FaultReport:
-        """Return the report of a run that has ended at a wall-clock time [s]."""
+        """Return the report of a run that has ended at a wall-clock time [s].
+
+        Times in the report count from the first join. An outage lasts from a rank's loss or absence
+        until it is back, and a stall is a wait that a failure has caused. Goodput is the fraction
+        of all ranks' time that lies in neither.
+        """
         events = sorted(self._events.values(), key=lambda event: event.time)
         origin = min([event.time for event in events if event.kind == "join"] or [events[0].time])
         outages = list[Outage]()
@@ -92,15 +102,22 @@ class EventLog:
             elif kind in ("rejoin", "join") and rank in open_outages:
                 index = open_outages.pop(rank)
                 outages[index] = outages[index]._replace(stop=time, stop_step=step)
-        stalls = [(a - origin, min(b, end) - origin) for a, b in self._stalls if a < end]
+        stalls = [
+            (since - origin, min(until, end) - origin)
+            for since, until in self._stalls
+            if since < end
+        ]
         duration = end - origin
         wasted = 0.0
+        # A stall counts against every rank; merging avoids counting it again during an outage.
         for rank in range(self._size):
             own_outages = [
                 (outage.start, outage.stop or duration) for outage in outages if outage.rank == rank
             ]
             wasted += sum(
-                min(b, duration) - a for a, b in _merge(own_outages + stalls) if a < duration
+                min(until, duration) - since
+                for since, until in _merge(own_outages + stalls)
+                if since < duration
             )
         return FaultReport(
             tuple(

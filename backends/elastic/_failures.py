@@ -109,14 +109,18 @@ class Arbiter:
         self._ticked_at = now
 
     def _answer_calls(self) -> None:
-        """Keep the workers that cannot reach this member from founding a new generation."""
+        """Keep the workers that cannot reach this member from founding a new generation.
+
+        Runs in a thread. While some slot has no reachable member, it answers the roll calls that
+        waiting workers write to the store, and ends this worker if it has been left out.
+        """
         mailbox = self._mailbox
         calls = RollCall(self._keys, self._generation, self._timeout)
         while not self._is_over:
-            members = sum(
+            reachable_members = sum(
                 peer.is_member and not peer.is_suspect for peer in [*mailbox.peers.values()]
             )
-            if mailbox.me.has_joined and members < mailbox.settings.size:
+            if mailbox.me.has_joined and reachable_members < mailbox.settings.size:
                 with suppress(BackendError):
                     calls.answer()
                     self._check_own_verdict()
@@ -144,7 +148,12 @@ class Arbiter:
     # -- broken links ----------------------------------------------------------------------------
 
     def _observe(self, peer: Peer) -> None:
-        """Start deciding on a newly lost peer, or fail the run if it survives no loss."""
+        """Start deciding on a newly lost peer, or fail the run if it survives no loss.
+
+        Called with the lock whenever a peer changes. Deciding means that a thread obtains a
+        verdict, the store's final record of the loss; the peer ``is_judged`` after that. None is
+        needed if the peer has finished, or if this worker has lost the store (is stranded).
+        """
         mailbox = self._mailbox
         if peer.lost is None or peer.is_judged or peer in self._undecided:
             return
@@ -159,24 +168,33 @@ class Arbiter:
             threading.Thread(target=self._await_verdict, args=(peer, verdict), daemon=True).start()
 
     def _await_verdict(self, peer: Peer, verdict: LogEntry) -> None:
-        """Retry :meth:`_try_verdict` until there is a verdict, or this worker is stranded."""
+        """Retry :meth:`_try_verdict` until there is a verdict, or this worker is stranded.
+
+        Runs in a thread for each lost peer. ``verdict`` is the record of the loss that this worker
+        would write. It is stranded, and gives up all peers, if the store stays unreachable for
+        ``store_timeout`` while it has no majority.
+        """
         mailbox = self._mailbox
         began = time.monotonic()
         waited = 0.0
         try:
             while self.stranded is None:
-                asked = time.monotonic()
+                asked_at = time.monotonic()
                 try:
                     if self._try_verdict(peer, verdict, waited):
                         break
                 except StoreUnreachableError as error:
                     # A majority trains on without the verdict, so it can wait for the store.
-                    if asked - began > mailbox.options.store_timeout and not self._has_majority():
+                    if (
+                        asked_at - began > mailbox.options.store_timeout
+                        and not self._has_majority()
+                    ):
                         self._strand(error)
                     waited = 0.0
-                time.sleep(min(0.005 + (asked - began) / 4, self._timeout / 10))
+                # Poll quickly at first, and less often as the wait grows.
+                time.sleep(min(0.005 + (asked_at - began) / 4, self._timeout / 10))
                 # The majority keeps its head start only if a pause of the store does not count.
-                waited += min(time.monotonic() - asked, self._timeout / 5)
+                waited += min(time.monotonic() - asked_at, self._timeout / 5)
         except BackendError as error:
             mailbox.fail(error)
         with mailbox.lock:
@@ -185,7 +203,12 @@ class Arbiter:
             mailbox.update(peer)
 
     def _try_verdict(self, peer: Peer, verdict: LogEntry, waited: float) -> bool:
-        """Read or write the verdict on a peer, if it is time; return whether there is one."""
+        """Read or write the verdict on a peer, if it is time; return whether there is one.
+
+        A verdict is the store's final record of why a worker has ended; ``verdict`` is the one that
+        this worker proposes. It may write that only after it has ``waited`` long enough [s], which
+        is longer in a minority. If the peer has won the dispute, this worker ends instead.
+        """
         mailbox = self._mailbox
         keys = self._keys
         me = self._mailbox.me
@@ -194,6 +217,7 @@ class Arbiter:
         is_due = waited > self._timeout * (0.25 + self._compute_head_start())
         read_verdict = partial(read_ending, keys, peer.rank, peer.start, 0.0)
         self._check_own_verdict()
+        # On the first attempt, tell a peer that could never be reached to check its address.
         if not waited:
             report_unreachable(mailbox, keys, peer)
         # The majority may not need this worker yet, and would then not enter the dispute.
@@ -213,6 +237,7 @@ class Arbiter:
         self._check_own_verdict()  # if it was left out meanwhile, it must not exclude anybody
         if ending.kind == "finish":  # while this worker could not hear it
             peer.status = {**peer.status, "finished": True}
+        # Members whose own link to that peer still works must give it up too.
         mailbox.broadcast("exclude", peer.rank, peer.start)
         if ending.time >= mailbox.origin or peer.status:  # else it ended before this generation
             self._report(ending)
@@ -227,13 +252,19 @@ class Arbiter:
         pairs = {"dispute": [(me.rank, me.start), (peer.rank, peer.start)]}
         if me.unit and peer.unit and me.unit != peer.unit:
             pairs = {f"{self._generation} dispute of units": [me.unit, peer.unit], **pairs}
+        # Each end writes its own rank, or the first rank of its unit, and the first value stays.
+        # `all` stops at a lost dispute of units, before it would claim that of the ranks.
         return all(
             self._keys.setdefault(f"{name} {sorted(pair)}", pair[0][0], 0.0) == pair[0][0]
             for name, pair in pairs.items()
         )
 
     def _compute_head_start(self) -> float:
-        """Return the head start that this worker gives the other end of a link, in timeouts."""
+        """Return the head start that this worker gives the other end of a link, in timeouts.
+
+        Both ends of a broken link race to exclude the other. The delay lets the majority win: it is
+        0 there, and 1 in a minority. It is longer if this process was recently frozen.
+        """
         self._detect_freeze()
         side = self._partition_side()
         if time.monotonic() - self._thawed_at >= 3 * self._timeout:
@@ -242,7 +273,11 @@ class Arbiter:
         return side.value + (0.25 if side is _Side.MAJORITY else 1.0)
 
     def _is_admitted(self, peer: Peer) -> bool:
-        """Return whether a lost peer is a member, which its link may have broken before it said."""
+        """Return whether a lost peer is a member, even if this worker has not heard so from it.
+
+        The link may have broken before the peer announced its admission, so the other members are
+        asked. A missing answer counts as yes, since a joiner must never exclude a member.
+        """
         mailbox = self._mailbox
         worker = (peer.rank, peer.start)
         if peer.ticket is not None:
@@ -260,7 +295,11 @@ class Arbiter:
             self.leave("was given up, and the run has begun anew")
 
     def _partition_side(self) -> _Side:
-        """Return this worker's side among the members that have no verdict yet."""
+        """Return whether this worker reaches a majority of the members, or only a minority.
+
+        Members whose loss the store has confirmed do not count, and those that have finished count
+        as reached. In an even split, the half with the lowest rank has precedence.
+        """
         with self._mailbox.lock:
             members = sorted(
                 (peer.rank, peer.has_finished or (peer.lost is None and not peer.is_suspect))
@@ -288,6 +327,11 @@ class Arbiter:
     def decide(self, key: Hashable, proposal: Lives | None, minority: bool) -> Lives | None:
         """Write a key unless it has a value, and return its value.
 
+        This is how the members agree on the outcome of a collective: ``proposal`` has the ranks and
+        incarnations for its next attempt, or is ``None`` to commit it. ``minority`` means that this
+        worker has the votes of at most half, so it first awaits the verdicts on all its losses. A
+        worker is stranded once it has needed the store and could not reach it.
+
         Raises:
             MembershipError: The worker is stranded.
         """
@@ -295,6 +339,7 @@ class Arbiter:
         # this proposal, and this worker because of the peer's verdict.
         self.await_verdicts(only_in_minority=not minority)
         if self.stranded is None:
+            # The list tells a stored `None` from a missing key.
             try:
                 (lives,) = self._keys.setdefault(f"{self._generation} {key}", [proposal])
             except StoreUnreachableError as error:
@@ -321,13 +366,18 @@ class Arbiter:
     # -- hangs -----------------------------------------------------------------------------------
 
     def _probe(self, peers: list[Peer], waited: float) -> None:
-        """Ask the peers of a long wait whether their programs still run; heartbeats do not tell."""
+        """Ask the peers of a long wait whether their programs still run; heartbeats do not tell.
+
+        ``waited`` is the duration of the wait [s]. Each peer has at most one open probe, and is
+        given up if that stays unanswered for a timeout.
+        """
         now = time.monotonic()
         for peer in peers if waited >= self._patience else ():
-            receipt, asked = self._probes.get(peer, (None, 0.0))
+            receipt, asked_at = self._probes.get(peer, (None, 0.0))
             if receipt is None or receipt.content is not PENDING:
                 self._probes[peer] = self._mailbox.call(peer, "probe"), now
-            elif now - asked > self._timeout:  # a thread that hangs has the GIL
+            # Its receiving thread cannot answer, as when a hung thread holds the GIL.
+            elif now - asked_at > self._timeout:
                 self._mailbox.mark_lost(peer, f"has made no progress for {waited:.0f} s")
         self._probes = {peer: probe for peer, probe in self._probes.items() if peer.lost is None}
 

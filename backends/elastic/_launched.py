@@ -70,17 +70,20 @@ class LaunchedWorker(WorkerProcess):
     """
 
     def __init__(self, options: ElasticOptions, settings: Settings) -> None:
+        """Find or host the store, and block until this process is a worker of the run."""
         if options.slots is not None:
             raise ArgumentError("slots has no effect in init(), where the launcher sets the rank")
         env = os.environ
         self._options = options
         self._cwd = os.getcwd()
+        # With the directory, this lets `end` start the command again as it was first started.
         self._env = dict(env)
         self._began = time.monotonic()
         self._signals = SignalLog()
         self._restart_state = (
             _RestartState(*json.loads(env.pop(_RUN))) if _RUN in env else _RestartState("", "")
         )
+        # --resume and --restart apply to the first start only, not to restarts after a failure.
         if self._restart_state.name or int(env.get("TORCHELASTIC_RESTART_COUNT") or 0):
             options = options.without_answer()
         self._store = None
@@ -98,6 +101,7 @@ class LaunchedWorker(WorkerProcess):
             )
             location = self._locate_store(size, one_host=one_host)
             token = read_token(location, one_host=one_host)
+            # torchrun's agent may already serve a store at MASTER_ADDR; otherwise rank 0 does.
             is_hosted = not options.join and env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
             if token is not None and is_hosted:
                 check_addresses(options)
@@ -105,6 +109,8 @@ class LaunchedWorker(WorkerProcess):
                 location = place_store(location, options)
             if rank == 0 and location.kind == "tcp" and not is_hosted:
                 self._store = host_store(location)
+            # A process that has replaced itself returns to the same run, whereas each attempt of
+            # torchrun is a new one.
             if self._restart_state.name and location.kind != "directory":
                 location = location._replace(name=self._restart_state.name)
                 if self._store is None:  # else the store is as new as this process
@@ -140,14 +146,19 @@ class LaunchedWorker(WorkerProcess):
                 f"{' and '.join(absent)}; set that, or pass backend=dectool.Elastic(join=...)"
             )
         else:
-            is_own = one_host and env.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
-            host = "127.0.0.1" if is_own else env["MASTER_ADDR"]
+            # If rank 0 hosts the store and all ranks are on this machine, loopback suffices.
+            is_local_store = one_host and env.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+            host = "127.0.0.1" if is_local_store else env["MASTER_ADDR"]
             name = env.get("TORCHELASTIC_RUN_ID", "run")
             location = Location("tcp", ((host, int(env["MASTER_PORT"])),), name)
         return location
 
     def _name_attempt(self, location: Location, rank: int, size: int, timeout: float) -> Location:
-        """Keep apart the attempts of torchrun, which restarts all workers and keeps the store."""
+        """Return the location with a run name that is unique to this attempt of torchrun.
+
+        torchrun restarts all workers after a failure, but the store keeps the keys of the earlier
+        attempt. So the workers meet at ``MASTER_ADDR`` and agree on a new suffix for the name.
+        """
         env = os.environ
         has_store = env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
         if not (has_store or self._options.join):
@@ -182,24 +193,39 @@ class LaunchedWorker(WorkerProcess):
         return self._signals.read()
 
     def end(self, *, restarts: bool) -> NoReturn:
-        """Replace the process by a new start of its command; torchrun would restart all ranks."""
+        """End the process, or with ``restarts`` replace it by a new start of its command.
+
+        ``exec`` keeps the process id; if the process exited, torchrun would restart all ranks.
+        After ``max_restarts`` starts in a row without a rejoin, it exits with status 1.
+        """
         self.close()
         attempts = int(self._env.get(_RESTARTS, "0"))
         if restarts and attempts < self._options.max_restarts:
             logger.warning("rank %d starts again", self._rank)
             os.chdir(self._cwd)
-            # The new image closes the sockets, and only then waits.
-            words = ["-c", f'sleep {min(2**attempts // 2, 30)}; exec "$@"', "sh", sys.executable]
+            # Back off in a shell after `exec`, which closes the sockets, so that peers notice the
+            # loss at once.
+            shell_args = [
+                "-c",
+                f'sleep {min(2**attempts // 2, 30)}; exec "$@"',
+                "sh",
+                sys.executable,
+            ]
             env = {**self._env, _RESTARTS: str(attempts + 1), _RUN: json.dumps(self._restart_state)}
             _kill_children()
-            os.execve("/bin/sh", ["sh", *words, *sys.orig_argv[1:]], env)
+            os.execve("/bin/sh", ["sh", *shell_args, *sys.orig_argv[1:]], env)
         _kill_children()
         os._exit(int(restarts))
 
     def finish(self, error: BaseException | None) -> None:
-        """End this worker's part in the run, after the script's uncaught exception if any."""
+        """End this worker's part in the run, after the script's uncaught exception if any.
+
+        A worker that was stopped by a signal or has returned ends with the other members, and one
+        that has raised may be restarted. If this process hosts the store, it stays for the workers
+        that still need it. The lowest rank of the site then reports the checkpoint.
+        """
         worker = self._worker
-        is_first = self._is_first()
+        logs_for_all = self._is_first()
         end = time.time()
         try:
             if worker is not None and _stop.is_unwinding():
@@ -216,7 +242,7 @@ class LaunchedWorker(WorkerProcess):
                 if worker.departure.has_left:
                     self._keep_store(worker)
                     return
-                if is_first and (report := self._event_log.summarize(end, 0, 0)).outages:
+                if logs_for_all and (report := self._event_log.summarize(end, 0, 0)).outages:
                     logger.warning("%s", report)
                 if self._store is not None:
                     await_endings(worker.keys, size, patience)
@@ -237,14 +263,20 @@ class LaunchedWorker(WorkerProcess):
             logger.warning("%s", text)
 
     def _recover(self, worker: Worker, error: BaseException) -> None:
-        """Start again after an exception, if the other members go on."""
+        """Start again after an exception, if the other members go on.
+
+        It returns without a restart if the run cannot go on or had completed no step, if all other
+        members have raised too, after SIGTERM, or after ``max_restarts`` recent exceptions.
+        """
         remaining = worker.abandon(error)
         worker.close_training(finished=False)
         if remaining is None or not remaining.has_begun or not isinstance(error, Exception):
             return
+        # The others may be about to raise the same exception, which a restart would only repeat.
         deadline = time.monotonic() + GRACE
         while not (has_failed := remaining.has_failed(worker.keys)) and time.monotonic() < deadline:
             time.sleep(0.1)
+        # A process that has run for long enough starts with a clean count.
         earlier_exceptions = (
             0 if time.monotonic() > self._began + RECOVERED else self._restart_state.exceptions
         )
@@ -295,7 +327,8 @@ def _translate_slurm() -> None:
     env = os.environ
     if "RANK" in env or not all(name in env for name in _SLURM.values()):
         return
-    env.update({name: env[theirs] for name, theirs in _SLURM.items()})
+    env.update({name: env[slurm_name] for name, slurm_name in _SLURM.items()})
+    # All tasks derive the same port, which differs between nearby jobs and their steps.
     step = 16 * int(env.get("SLURM_JOB_ID", "0")) + int(env.get("SLURM_STEP_ID", "0"))
     env.setdefault("MASTER_PORT", str(20000 + step % 10000))  # below the ephemeral ports
     if env["GROUP_WORLD_SIZE"] == "1":

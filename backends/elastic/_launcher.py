@@ -139,7 +139,12 @@ class Launcher:
         return not is_complete and any(result.is_interrupted for result in results)
 
     def _keep_store(self) -> None:
-        """Serve the store for as long as the workers of other sites need it."""
+        """Serve the store for as long as the workers of other sites need it.
+
+        Called after this site's workers have ended. After a failure it waits only briefly. If they
+        have finished with all members, it waits for the others to record their endings. If they
+        have left early, it stays while the run goes on.
+        """
         size = self._settings.size
         patience = self._options.collective_timeout
         if self._failures:
@@ -156,6 +161,7 @@ class Launcher:
             del self._restart_at[rank]
             self._start(rank)
         for process in self._processes.values():
+            # A worker's own deadline overrides the site's. "dismissed" prevents a restart.
             if (process.kill_at or self._kill_at or math.inf) <= now:
                 process.ending = process.ending or "dismissed"
                 if process.ending not in (
@@ -163,6 +169,7 @@ class Launcher:
                     "stopped",
                 ):  # its exit handlers may upload results
                     self._server.send_signal(process.handle, signal.SIGKILL)
+        # Wake up for the next restart, and at least twice a second for the deadlines.
         with suppress(queue.Empty):
             self._actions.get(
                 timeout=max(0.0, min([now + 0.5, *self._restart_at.values()]) - now)
@@ -204,13 +211,18 @@ class Launcher:
     def _start(self, rank: int) -> None:
         """Fork a worker for a slot, with a thread that reads its messages."""
         if any(self._read_progress(slot)[1] for slot in self._slots if slot in self._started):
-            # --resume and --restart answer for the start of the command, not for later failures.
+            # A step has been completed. --resume and --restart apply to the start of the command,
+            # not to restarts after later failures.
             self._template = self._template._replace(options=self._options.without_answer())
         self._started.add(rank)
-        # Or a death before it has registered would be recorded for the slot's previous worker.
+        # Reset the slot's progress; start -1 means "not registered yet". Otherwise an early death
+        # would be recorded for the slot's previous worker.
         os.pwrite(self._progress[rank], PROGRESS.pack(-1, 0), 0)
-        ours, theirs = socket.socketpair()
-        process = ChildProcess(rank, Connection(ours.detach()), {}, self._last_observed_step < 0)
+        launcher_end, worker_end = socket.socketpair()
+        # The observer waits for this worker from the start only if it has seen no step yet.
+        process = ChildProcess(
+            rank, Connection(launcher_end.detach()), {}, self._last_observed_step < 0
+        )
         reader = threading.Thread(target=self._forward_messages, args=(process,), daemon=True)
 
         def exited(code: int) -> None:
@@ -219,8 +231,8 @@ class Launcher:
             ).start()
 
         reader.start()
-        with theirs:
-            descriptors = [theirs.fileno(), *self._output]
+        with worker_end:
+            descriptors = [worker_end.fileno(), *self._output]
             files = self._progress[rank], self._template.location.descriptor
             descriptors += [file for file in files if file is not None]
             preload = preload_libraries(*_OF_EVERY_WORKER)
@@ -265,7 +277,11 @@ class Launcher:
                 process.outcome = values[0] if values else None
 
     def _handle_event(self, event: LogEntry) -> None:
-        """Log an event, and act on one that concerns a running worker of this site."""
+        """Log an event, and act on one that concerns a running worker of this site.
+
+        A join or rejoin clears the slot's last exception, and a rejoin resets its back-off. A
+        worker that others have recorded as lost, but that still runs, is frozen and is killed.
+        """
         self._event_log.add(event)
         # An event may be about another site, or about an earlier worker of the slot.
         if event.rank in self._processes and event.start == self._read_progress(event.rank)[0]:
@@ -282,13 +298,20 @@ class Launcher:
     def _handle_exception(
         self, process: ChildProcess, failure: Failure, remaining: RemainingRun | None
     ) -> None:
-        """Prepare the restart of a member that has raised, or stop the site."""
+        """Prepare the restart of a member that has raised, or stop the site.
+
+        ``remaining`` describes the run that goes on without it, and is ``None`` if that cannot. The
+        site also stops if no member had completed a step. Otherwise the exception is logged, once
+        for equal texts, and counts against ``max_restarts``.
+        """
         if remaining is None or not remaining.has_begun:
             self._failures[process.rank] = failure
             # Without the store, the other workers are about to save their checkpoints.
-            saves = isinstance(failure.error, MembershipError)
+            others_will_save = isinstance(failure.error, MembershipError)
             options = self._options
-            self._stop(options.store_timeout + options.shutdown_timeout if saves else GRACE)
+            self._stop(
+                options.store_timeout + options.shutdown_timeout if others_will_save else GRACE
+            )
             return
         if all(failure.text != other.text for other, _ in self._raised.values()):
             logger.error("rank %d has raised an exception:\n%s", process.rank, failure.text.strip())
@@ -304,10 +327,12 @@ class Launcher:
     def _check_exceptions(self) -> None:
         """Stop the site if every member has raised, which a restart would only repeat."""
         raised = dict(self._raised)
+        # Only if every slot of this site that runs or awaits a restart has raised.
         if not raised or not {*self._processes, *self._restart_at} <= raised.keys():
             return
         with suppress(BackendError):
             for _, remaining in raised.values():
+                # The first site that finds all members failed tells the others through this key.
                 key = f"failed {remaining.generation}"
                 if self._keys.get(key, 0.0) or remaining.has_failed(self._keys):
                     self._actions.put(self._fail_site)
@@ -325,7 +350,11 @@ class Launcher:
         return PROGRESS.unpack(os.pread(self._progress[rank], PROGRESS.size, 0))
 
     def _watch_verdicts(self) -> None:
-        """Find workers that are left out and cannot notice, if no sibling tells of it."""
+        """Poll the store for the recorded endings of this site's workers, in a thread.
+
+        A frozen worker cannot notice that the others have left it out, and the site may have no
+        other worker that reports it. :meth:`_handle_event` then kills it.
+        """
         while not self._has_ended.wait(self._options.collective_timeout):
             with suppress(BackendError, OSError):
                 for rank in [*self._processes]:
@@ -335,14 +364,20 @@ class Launcher:
                         self._actions.put(functools.partial(self._handle_event, event))
 
     def _record_exit(self, process: ChildProcess, reader: threading.Thread, code: int) -> None:
-        """Tell the other sites why a worker has died; the store may be slow, so in a thread."""
+        """Tell the other sites why a worker has died; the store may be slow, so in a thread.
+
+        ``code`` is its exit code or negated signal, and ``reader`` the thread that forwards its
+        messages. :meth:`_handle_exit` is queued only after those messages have been handled.
+        """
         event = None
         with suppress(BackendError, OSError):
             start, steps = self._read_progress(process.rank)
+            # A negative start means that it died before it had registered in the store.
             if code and start >= 0 and self._survives:
                 event = LogEntry(
                     process.rank, start, "crash", time.time(), steps, describe_exit(code)
                 )
+                # A peer's record may have been first. Keep its cause, with this machine's time.
                 recorded = self._keys.setdefault(name_ending(process.rank, start), event, 0.0)
                 event = LogEntry(*recorded)._replace(time=event.time)
         reader.join(GRACE)  # a child that has left the worker's group may keep the connection open
@@ -353,7 +388,11 @@ class Launcher:
         self._actions.put(functools.partial(self._handle_exit, process, code, event))
 
     def _handle_exit(self, process: ChildProcess, code: int, event: LogEntry | None) -> None:
-        """Keep the result of a process that has ended, restart its slot, or stop the site."""
+        """Keep the result of a process that has ended, restart its slot, or stop the site.
+
+        ``code`` is its exit code or negated signal, and ``event`` the record of its crash, if any.
+        ``process.ending`` is what it last reported; see ``_child.Ending``.
+        """
         rank = process.rank
         self._dead.append(self._processes.pop(rank))
         process.connection.close()
@@ -362,6 +401,7 @@ class Launcher:
         if event is not None and kind != "dismissed":
             self._event_log.add(event)
         failure = value if isinstance(value, Failure) else Failure("ended", None, str(code))
+        # After a scheduler's warning, one worker that ends early makes the whole site stop.
         is_interrupted = isinstance(value, RankResult) and value.is_interrupted
         if (
             (is_interrupted or kind == "stopped")
@@ -376,6 +416,7 @@ class Launcher:
         elif kind == "stopped":
             self._has_stopped_worker = True
         elif (
+            # The run cannot go on without this worker.
             process.remainder is None
             and kind != "dismissed"
             and (kind == "failed" or not self._survives)
@@ -397,11 +438,18 @@ class Launcher:
         return any(self._read_progress(other)[1] for other in self._processes if other != rank)
 
     def _restart(self, rank: int, kind: Ending | None, code: int, failure: Failure) -> None:
-        """Schedule the next worker of a slot, unless that would be of no use."""
+        """Schedule the next worker of a slot, unless that would be of no use.
+
+        ``kind`` is how the last worker has ended (see ``_child.Ending``), and ``code`` its exit
+        code or negated signal. The delay doubles with each attempt.
+        """
         attempts = self._attempts[rank]
         max_restarts = self._options.max_restarts
+        # A rejoin resets `_attempts`, so a worker that raises after each rejoin is limited by its
+        # count of exceptions.
         if kind == "failed":
             attempts = max(attempts, self._exceptions[rank] - 1)
+        # The run is over, or the store is unreachable and no other worker here is training.
         is_hopeless = kind == "late" or (kind == "cut off" and not self._has_members(rank))
         if self._kill_at is not None or is_hopeless:
             return
@@ -424,9 +472,15 @@ class Launcher:
     # -- results ---------------------------------------------------------------------------------
 
     def _forward_observations(self) -> None:
-        """Pass the steps to the observer that all workers which take part have reached."""
+        """Pass the steps to the observer that all workers which take part have reached.
+
+        Steps are passed in order, each with one record per rank; an empty record stands in for a
+        rank that has none. Records of steps that were already passed, as from a restarted worker,
+        are dropped. With a live observer, each worker waits for the answer whether to stop.
+        """
         observer = self._settings.observer
         live = [*self._processes.values()]
+        # Workers that have ended are kept until their last records have been passed on.
         everyone = live + (dead := [process for process in self._dead if process.records])
         while observer and (
             steps := [min(process.records) for process in everyone if process.records]
@@ -464,6 +518,7 @@ class Launcher:
             for rank, (failure, remaining) in self._raised.items()
             if last_step is None or remaining.step >= last_step
         }
+        # Failures that a restart could have made good count only if no worker has a result.
         failures = (
             self._failures or late_failures or ({} if results else self._recoverable_failures)
         )
@@ -472,13 +527,14 @@ class Launcher:
         if failures or not results:
             errors = (failure.error for failure in failures.values() if failure.error is not None)
             error = error_of(failures, settings.size, {}) or next(errors, None)
+            # A process that died without a report has its exit code as the text of its failure.
             was_killed = all(failure.text == str(-signal.SIGTERM) for failure in failures.values())
             if was_killed and self._is_terminated.is_set():
                 raise RunStoppedError
             raise error or LeftBehindError("no worker of this site has finished the run")
         ranks = range(settings.size)
-        end = max(result.seconds for result in results.values())
-        ended = max(result.ended for result in results.values())
+        longest_seconds = max(result.seconds for result in results.values())
+        ended_at = max(result.ended for result in results.values())
         messages = sum(result.messages for result in results.values())
         nbytes = sum(result.bytes for result in results.values())
         values = dict(
@@ -487,7 +543,7 @@ class Launcher:
         recorders = {rank: result.recorder for rank, result in results.items() if result.recorder}
         return Outcome(
             values=[values.get(rank) for rank in ranks],
-            times=[results[rank].seconds if rank in results else end for rank in ranks],
+            times=[results[rank].seconds if rank in results else longest_seconds for rank in ranks],
             messages=messages,
             bytes=nbytes,
             trace=merged_trace([recorders.get(rank) or TraceRecorder() for rank in ranks])
@@ -495,5 +551,7 @@ class Launcher:
             else None,
             unreceived=[lost for result in results.values() for lost in result.unreceived],
             observer=settings.observer,
-            faults=self._event_log.summarize(ended, messages, nbytes) if self._survives else None,
+            faults=self._event_log.summarize(ended_at, messages, nbytes)
+            if self._survives
+            else None,
         )

@@ -154,18 +154,23 @@ class _LinkChecker:
         self.report = LinkReport(str(location))
 
     def run(self, sites: int) -> None:
-        """Check against the run's workers or the other doctors, whichever are there first."""
+        """Check against the run's workers or the other doctors, whichever are there first.
+
+        A doctor is another site's ``dectool doctor --join``. While the store lists no workers, this
+        one listens and waits for ``sites`` doctors, and keeps looking for a run meanwhile.
+        """
         report = self.report
         location = self._location
         reader, addresses = self._await_store()
         report.store = "no run" if self._hosted is None else "hosted by this command"
         if not addresses:
             with ExitStack() as meeting:
-                own = SiteEntry(
+                own_entry = SiteEntry(
                     self._listen(meeting, encrypts=self._options.encrypt), sites, self._settings
                 )
                 keys = self._open_keys(location._replace(name=f"{location.name}/doctor"))
-                rendezvous = DoctorRendezvous(keys, own)
+                rendezvous = DoctorRendezvous(keys, own_entry)
+                # The host of the store stays a little, so that the others can read the results.
                 meeting.callback(rendezvous.leave, 0.0 if self._hosted is None else 5.0)
                 has_notified = False
                 while not addresses:
@@ -208,6 +213,7 @@ class _LinkChecker:
         """Return the run, and by rank its workers that have not ended."""
         if (reader := find_run(self._keys, self._token)) is None:
             return None, {}
+        # The store of this check ends with it, so a run must not depend on that store.
         if self._hosted is not None:
             raise BackendError(
                 f"a site has begun a run in this command's store at {self._location}, which ends "
@@ -269,22 +275,28 @@ class _LinkChecker:
             self._measure(link, listener)
 
     def _check_doctors(self, rendezvous: DoctorRendezvous, seats: list[SiteEntry]) -> None:
-        """Check the links to the other doctors in turn, and add the fixes that they have found."""
+        """Check the links to the other doctors in turn, and add the fixes that they have found.
+
+        ``seats`` has the entry of each site's ``dectool doctor``, in the order of their turns.
+        """
         fixes = self.report.fixes
         others = {k: seat for k, seat in enumerate(seats) if k != rendezvous.index}
         for seat in others.values():
             self._compare(seat.address.host, seat.settings)
-        ends = [] if fixes else self._connect([([], [seat.address]) for seat in others.values()])
+        # Sites whose settings differ do not try to connect.
+        open_links = (
+            [] if fixes else self._connect([([], [seat.address]) for seat in others.values()])
+        )
         # One site measures at a time, or two transfers would share a link.
-        turn = _TURN * len(others)
+        turn_seconds = _TURN * len(others)
         began = time.monotonic()
-        if ends and rendezvous.index:
-            rendezvous.await_result(rendezvous.index - 1, began + turn * rendezvous.index)
-        for link, listener in ends:
+        if open_links and rendezvous.index:
+            rendezvous.await_result(rendezvous.index - 1, began + turn_seconds * rendezvous.index)
+        for link, listener in open_links:
             self._measure(link, listener)
         rendezvous.publish(fixes)
         for index, seat in others.items():
-            their_fixes = rendezvous.await_result(index, began + turn * (index + 1))
+            their_fixes = rendezvous.await_result(index, began + turn_seconds * (index + 1))
             if their_fixes is None:
                 their_fixes = ["its doctor has not finished; start it again at every site"]
             fixes += [f"on {seat.address.host}: {fix}" for fix in their_fixes]
@@ -292,7 +304,11 @@ class _LinkChecker:
     # -- this end --------------------------------------------------------------------------------
 
     def _listen(self, stack: ExitStack, *, encrypts: bool) -> PeerAddress:
-        """Listen where the first worker of this site would, until ``stack`` closes."""
+        """Listen where the first worker of this site would, until ``stack`` closes.
+
+        Returns the address for other sites, and keeps the server, interface, host and port in
+        attributes and in the report. Unlike a worker, a check has no Unix socket or ZeroMQ key.
+        """
         options = self._options
         report = self.report
         self._bind, self._host = find_own_address(self._location, options)
@@ -310,12 +326,17 @@ class _LinkChecker:
         )
 
     def _listen_on_range(self, stack: ExitStack) -> list[int]:
-        """Listen on the other free ports too, and return all."""
-        own = self._streams.listener
+        """Listen on the other free ports of ``ports=`` too; return them with this check's own.
+
+        Other hosts can then test every port that a worker might use. Without ``ports=``, one
+        arbitrary port is added, since a worker needs two. They close with ``stack``.
+        """
+        main_listener = self._streams.listener
         ports = [self._port]
-        spare = stack.enter_context(closing(Listener(own.credentials, services.STALL)))
-        spare.name = own.name
-        spare.services["knock"] = own.services["knock"]
+        spare = stack.enter_context(closing(Listener(main_listener.credentials, services.STALL)))
+        # Callers verify the listener's name, so the additional ports must answer to the same.
+        spare.name = main_listener.name
+        spare.services["knock"] = main_listener.services["knock"]
         for port in self._options.ports or (0,):
             try:
                 if len(ports) < services.MOST_PORTS:
@@ -348,24 +369,36 @@ class _LinkChecker:
     def _try_ports(
         self, ranks: list[int], addresses: list[PeerAddress]
     ) -> tuple[CheckedLink, Address | None]:
-        """Try a host's ports, and have it try this one's; return the link and an open listener."""
-        own = self._streams.listener
+        """Try a host's ports, and have it try this one's; return the link and an open listener.
+
+        ``ranks`` and ``addresses`` are those of the host's workers. The listener is the first that
+        has served the request to connect back, or ``None`` if none has.
+        """
+        own_listener = self._streams.listener
         listeners = [address.locate_streams(is_near=False) for address in addresses]
-        tries: dict[int, Callable[[], str | None]] = {}
+        attempts_by_port: dict[int, Callable[[], str | None]] = {}
         for address, listener in zip(addresses, listeners, strict=True):
             if address.key is not None and address.tcp is not None:  # a doctor has only one port
-                tries[int(address.tcp.rpartition(":")[2])] = partial(_knock_for_messages, address)
-            tries[listener.port or 0] = partial(services.knock, listener, own.credentials)
-        with ThreadPoolExecutor(len(tries)) as pool:
-            failures = dict(
-                zip(tries, pool.map(lambda attempt: attempt(), tries.values()), strict=True)
+                attempts_by_port[int(address.tcp.rpartition(":")[2])] = partial(
+                    _knock_for_messages, address
+                )
+            attempts_by_port[listener.port or 0] = partial(
+                services.knock, listener, own_listener.credentials
             )
-        link = CheckedLink(addresses[0].host, listeners[0].host, ranks, sorted(tries))
+        with ThreadPoolExecutor(len(attempts_by_port)) as pool:
+            failures = dict(
+                zip(
+                    attempts_by_port,
+                    pool.map(lambda attempt: attempt(), attempts_by_port.values()),
+                    strict=True,
+                )
+            )
+        link = CheckedLink(addresses[0].host, listeners[0].host, ranks, sorted(attempts_by_port))
         link.closed = {port: why for port, why in sorted(failures.items()) if why}
         for listener in (listener for listener in listeners if listener.port not in link.closed):
             with suppress(OSError):
                 link.seen_as, link.closed_back = services.request_call_back(
-                    listener, own, self._host, self.report.ports
+                    listener, own_listener, self._host, self.report.ports
                 )
                 return link, listener
         return link, None
@@ -388,6 +421,7 @@ class _LinkChecker:
             fix = f"open these ports to {link.address} in this site's firewall or NAT"
             if self._options.ports is None:
                 fix = "pass ports= with a range that this site's firewall opens"
+            # All ports fail, and the host sees another address than the announced one: likely NAT.
             if link.seen_as != self._host and len(link.closed_back or ()) == len(self.report.ports):
                 fix = (
                     f"it sees this machine as {link.seen_as}, so pass address={link.seen_as} if "

@@ -188,6 +188,7 @@ def _serve_measurement(
     """Do the callee's part of :func:`measure_link`."""
     connection.deadline = time.monotonic() + STALL
     connection.write_json(own_count)
+    # Echo each `None`, by which the caller measures the latency, until the request comes.
     while (request := connection.read_json(1 << 12)) is None:
         connection.write_json(None)
     back, count, round_trip = request
@@ -206,20 +207,26 @@ def _send_load(
     count: int | None,
     round_trip: float,
 ) -> float:
-    """Send growing transfers, which open the streams and TCP's windows; return the last's rate."""
+    """Send growing transfers, which open the streams and TCP's windows; return the last's rate.
+
+    The transfers go to ``address`` on ``count`` streams, while ``connection`` carries the control
+    messages of :func:`_receive_load`. They grow until one lasts long enough for a stable rate
+    [byte/s], or ``MOST_BYTES`` are used up.
+    """
     block = np.random.default_rng(0).integers(0, 256, FRAME, np.uint8)  # a VPN may compress
     duration = max(_DURATION, 10 * round_trip)
     size = SMALLEST
-    left = MOST_BYTES
+    bytes_left = MOST_BYTES
     # Under a name of its own, so that the receiver keeps these transfers apart from all others.
     with (
-        closing(Listener(credentials, STALL)) as own,
-        closing(Sender(own, address, count)) as sender,
+        closing(Listener(credentials, STALL)) as own_listener,
+        closing(Sender(own_listener, address, count)) as sender,
     ):
-        connection.write_json(own.name)
+        connection.write_json(own_listener.name)
         while True:
             connection.deadline = time.monotonic() + STALL
             transfer = sender.begin(Joined([block] * (size // FRAME) + [block[: size % FRAME]]))
+            # The receiver answers twice: when it is ready, and when all bytes have arrived.
             connection.write_json({"number": transfer.number, "size": size})
             connection.read_json()
             began = time.perf_counter()
@@ -228,12 +235,13 @@ def _send_load(
             seconds = time.perf_counter() - began
             # The way there and the way of the receipt are latency, in which the link is idle.
             rate = size / max(seconds - round_trip, seconds / 2)
-            left -= size
-            is_warm = left + size < MOST_BYTES
-            if (is_warm and seconds > 0.6 * duration) or left < size:
+            bytes_left -= size
+            # The first transfer includes opening the streams, so its duration does not count.
+            is_warm = bytes_left + size < MOST_BYTES
+            if (is_warm and seconds > 0.6 * duration) or bytes_left < size:
                 connection.write_json({"rate": rate})
                 return rate
-            size = min(max(int(rate * duration), size), 8 * size, left)
+            size = min(max(int(rate * duration), size), 8 * size, bytes_left)
 
 
 @final
@@ -248,13 +256,17 @@ class _NullSink:
 
 
 def _receive_load(connection: Connection, streams: StreamServer) -> float:
-    """Do the other part of :func:`_send_load`, and return the same rate."""
-    left = MOST_BYTES
+    """Receive and discard the transfers of :func:`_send_load`; return its rate [byte/s].
+
+    Each transfer is acknowledged twice on ``connection``: when this end is ready, and when all
+    bytes have arrived. The sender's last message has the rate.
+    """
+    bytes_left = MOST_BYTES
     connection.deadline = time.monotonic() + STALL
     with closing(streams.find_inbox(str(connection.read_json(1 << 12)))) as inbox:
         while "rate" not in (request := connection.read_json(1 << 12)):
-            if not (type(size := request["size"]) is int and 0 < size <= left):
-                raise ValueError(f"a transfer of {size!r} bytes, when {left} are left")
+            if not (type(size := request["size"]) is int and 0 < size <= bytes_left):
+                raise ValueError(f"a transfer of {size!r} bytes, when {bytes_left} are left")
             transfer = inbox.claim(request["number"], size)
             arrived = threading.Event()
             transfer.attach(_NullSink())
@@ -262,7 +274,7 @@ def _receive_load(connection: Connection, streams: StreamServer) -> float:
             connection.write_json(None)
             if not arrived.wait(STALL):
                 raise TimeoutError("timed out")
-            left -= size
+            bytes_left -= size
             connection.deadline = time.monotonic() + STALL
             connection.write_json(None)
     return float(request["rate"])

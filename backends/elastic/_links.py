@@ -164,6 +164,7 @@ class Sockets:
         self._context.setsockopt(zmq.LINGER, 0)  # or closing would wait for a dead peer
         self._monitors: dict[zmq.Socket[bytes], Callable[[bool], None]] = {}
         self._links: weakref.WeakSet[PeerSocket] = weakref.WeakSet()
+        # A byte on this pair interrupts the poll of the receiving thread.
         self._wake_read, self._wake_write = socket.socketpair()
         self._thread = threading.Thread(target=self._receive, name="dectool links", daemon=True)
         self._is_closed = False
@@ -173,6 +174,7 @@ class Sockets:
         self._pull.maxmsgsize = FRAME + 64  # CURVE adds 33 bytes
         self._pull.backlog = 1024
         path = str(Path(directory, os.urandom(4).hex()))
+        # ZeroMQ asks the socket at this fixed address whether to accept each client (ZAP).
         self._zap = self._context.socket(zmq.REP)
         self._zap.bind("inproc://zeromq.zap.01")
         process = _identify_machine(), socket.gethostname(), os.getpid()
@@ -244,8 +246,10 @@ class Sockets:
 
     def is_near(self, address: PeerAddress) -> bool:
         """Return whether a worker is reached through its Unix sockets."""
-        is_alone = not (self._has_token and address.tcp)
-        return is_alone or (address.machine == self.address.machine and _is_own_file(address.path))
+        # Without a token or a TCP address, there is no other way. Otherwise the socket file must be
+        # visible here and belong to this user.
+        lacks_tcp = not (self._has_token and address.tcp)
+        return lacks_tcp or (address.machine == self.address.machine and _is_own_file(address.path))
 
     def connect(
         self, address: PeerAddress, timeout: float, changed: Callable[[LinkState], None]
@@ -272,6 +276,7 @@ class Sockets:
             push.curve_publickey = zmq.curve_public(self._secret)
             push.curve_serverkey = address.key.encode()
             endpoint = f"tcp://{address.tcp}"
+        # ZeroMQ reports the link's events on a monitor socket, which the receiving thread reads.
         name = f"inproc://{os.urandom(8).hex()}"
         monitor = self._context.socket(zmq.PAIR)
         push.monitor(name, _UP | _DOWN | _STOPPED)
@@ -317,6 +322,7 @@ class Sockets:
         paths = self.address.path, self.address.locate_streams(is_near=True).host
         if not all(map(os.path.exists, paths)):
             with suppress(OSError, zmq.ZMQError):
+                # These apply only to the next bind; the Unix socket is unencrypted, unlike TCP.
                 self._pull.curve_server = False
                 self._pull.zap_domain = _LOCAL
                 self._listen_locally()
@@ -341,7 +347,12 @@ class Sockets:
         return True
 
     def _authenticate(self) -> None:
-        """Answer a ZAP request (RFC 27); without this, CURVE accepts any client's key."""
+        """Answer a ZAP request (RFC 27); without this, CURVE accepts any client's key.
+
+        A client is accepted (200) if it has the key derived from the run's token, or comes through
+        the Unix socket.
+        """
+        # `rest` begins with the domain; for CURVE it ends with the mechanism and the client's key.
         version, number, *rest = self._zap.recv_multipart()
         expected = z85.decode(zmq.curve_public(self._secret))
         is_known = rest[-2] == b"CURVE" and hmac.compare_digest(rest[-1], expected)
@@ -367,7 +378,11 @@ class _LinkMonitor:
         self._is_probing = False
 
     def report(self, is_up: bool) -> None:
-        """Handle an event of the link; each failed attempt to reconnect is one."""
+        """Handle an event of the link; each failed attempt to reconnect is one.
+
+        A link that goes down first counts as silent. A thread then probes the worker's port, one
+        probe at a time, and reports it as refused if the port is closed.
+        """
         with self._lock:
             if not is_up and self._state is LinkState.REFUSED:
                 return  # ZeroMQ keeps retrying a closed port, which is not silence
@@ -452,14 +467,19 @@ def _close_inherited() -> None:
     socket.setdefaulttimeout(None)  # a timeout would make the parent's sockets non-blocking too
     for name in os.listdir("/dev/fd") if addresses else ():
         with suppress(OSError):
+            # Wrap the descriptor only to read its address; `detach` leaves it open.
             inherited = socket.socket(type=socket.SOCK_STREAM, fileno=int(name))
             try:
                 address = inherited.getsockname()
             finally:
                 inherited.detach()
-            is_workers = address[1] in ports if isinstance(address, tuple) else address in paths
-            if is_workers:
-                with open(os.devnull, "rb") as null:  # ZeroMQ's objects still have the number
+            belongs_to_worker = (
+                address[1] in ports if isinstance(address, tuple) else address in paths
+            )
+            if belongs_to_worker:
+                # Replace it instead of closing it: ZeroMQ's objects still hold the number, which
+                # must not be reused for another file.
+                with open(os.devnull, "rb") as null:
                     os.dup2(null.fileno(), int(name), inheritable=False)
     socket.setdefaulttimeout(default)
 

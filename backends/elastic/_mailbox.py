@@ -67,20 +67,32 @@ class WorkerMailbox(Mesh):
     # -- messages --------------------------------------------------------------------------------
 
     def find(self, rank: int, channel: Channel) -> Peer:
-        """Return the worker at the other end of a channel; a lost one if there is none."""
+        """Return the worker at the other end of a channel; a lost one if there is none.
+
+        The channel of a collective may name the incarnation (``life``) of each rank. If the known
+        worker of ``rank`` is another one, or there is none, the result is a placeholder that is
+        already lost, so sends to it are dropped and receives from it end at once.
+        """
         tag = channel[0]
         peer = self.peers.get(rank)
         life = tag.lives[rank] if type(tag) is Reliable and tag.lives is not None else None
         if peer is not None and life in (None, peer.life):
             return peer
-        if life is not None:  # if its hello is only late, it must not wait for this worker
+        # That incarnation may only be late with its hello. Exclude it, so that it does not wait for
+        # messages that this worker has dropped.
+        if life is not None:
             self.exclude(rank, self.bases[rank] + life)
         return Peer(rank, -1, None, lost="has no worker that takes part")
 
     def post(self, message: Message, dest: int, channel: Channel, *, counted: bool = True) -> None:
-        """Send a message of the program, unless the peer cannot use it."""
+        """Send a message of the program, unless the peer cannot use it.
+
+        ``counted`` adds it to the traffic counters and the trace. The call blocks only while too
+        many bytes are in flight to ``dest``.
+        """
         peer = self.find(dest, channel)
         label = ChannelLabel.of(channel)
+        # A label with a view belongs to a collective, whose messages to itself are not traffic.
         is_internal = peer is self.me and label.view is not None
         if counted and not is_internal:
             self.count(1, message.nbytes)
@@ -100,7 +112,12 @@ class WorkerMailbox(Mesh):
     def _on_data(
         self, peer: Peer, message: Message, key: str, view: str | None, number: int | None
     ) -> None:
-        """Complete the receipt that awaits a message, or keep the message if it is of use."""
+        """Complete the receipt that awaits a message, or keep the message if it is of use.
+
+        ``key`` identifies its channel. ``view`` names the membership under which a collective runs,
+        and ``number`` is that of a neighbor operation. A message of a revoked view, or from before
+        this worker joined, is dropped. Too many unclaimed bytes fail the worker.
+        """
         label = ChannelLabel(key, view, number)
         if self.recorder is not None and type(message) is not StreamedMessage:
             self.recorder.arrived(_wire.decode_channel(label.key), peer.rank)
@@ -151,13 +168,19 @@ class WorkerMailbox(Mesh):
         """Let a receipt wait for a peer, unless its message is already known to be missing."""
         if not self._give_up(peer, receipt):
             peer.awaited.setdefault(receipt.label.key, deque()).append(receipt)
+            # Waiting for a peer that is still catching up is reported as a stall.
             receipt.was_late = not peer.has_joined
 
     def expect_transfer(self, transfer: Transfer, rank: int, channel: Channel) -> WorkerReceipt:
-        """Return a receipt for the end of a transfer to or from a rank, on a channel."""
+        """Return a receipt for the end of a transfer to or from a rank, on a channel.
+
+        The transfer is treated like a call that its own end answers, so the wait also ends if the
+        peer is lost or the collective is revoked.
+        """
         label = ChannelLabel(str(next(self._calls)), ChannelLabel.of(channel).view)
         receipt = WorkerReceipt(rank, channel, label)
-        receipt.convert = lambda values, message: None  # like an answer, it comes after a return
+        # `convert` marks it as an answer, which may come after the peer's program has returned.
+        receipt.convert = lambda values, message: None
         with self.lock:
             self._register(peer := self.find(rank, channel), receipt)
         transfer.call_when_done(lambda: self._on_answer(peer, None, label.key, ()))
@@ -173,7 +196,12 @@ class WorkerMailbox(Mesh):
         convert: Convert = lambda values, message: values,
         is_urgent: bool = False,
     ) -> WorkerReceipt:
-        """Send a request; its handler gets a name for :meth:`answer` before the arguments."""
+        """Send a request to a peer's handler for ``kind``; return the receipt of the answer.
+
+        The handler gets the id of the call before ``args``, and passes it to :meth:`answer`.
+        ``convert`` makes the receipt's content from that answer, and ``channel`` names the wait in
+        error messages. An urgent call is given up as soon as the peer is silent.
+        """
         receipt = WorkerReceipt(peer.rank, channel, ChannelLabel(str(next(self._calls))))
         receipt.convert = convert
         receipt.is_urgent = is_urgent
@@ -200,7 +228,11 @@ class WorkerMailbox(Mesh):
     # -- missing messages ------------------------------------------------------------------------
 
     def revoke(self, view: str) -> None:
-        """End all present and future receives of a view."""
+        """End all present and future receives of a view.
+
+        A view is the set of members under which collectives run. It is revoked when one of them is
+        lost: its receives end with a :class:`Missing`, and its messages are dropped.
+        """
         with self.lock:
             if view in self._revoked:
                 return
@@ -216,10 +248,14 @@ class WorkerMailbox(Mesh):
                 _pop(peer.awaited, key).was_late = not peer.has_finished
 
     def _give_up(self, peer: Peer, receipt: WorkerReceipt) -> bool:
-        """Complete a receipt with :class:`Missing` if its message will not come in time."""
+        """Complete a receipt with :class:`Missing` if its message will not come in time.
+
+        Returns whether it has done so. The caller holds the lock.
+        """
         if (reason := self._explain_absence(peer, receipt)) is None:
             return False
         label = receipt.label
+        # If the peer is silent, this starts the grace period after which it is lost.
         self.mark_needed(peer)
         # A peer that is only slow or silent still sends this gossip, which nobody will claim.
         if label.number is not None and peer.lost is None and peer.listens and self.me.has_joined:
@@ -229,7 +265,12 @@ class WorkerMailbox(Mesh):
         return True
 
     def _explain_absence(self, peer: Peer, receipt: WorkerReceipt) -> str | None:
-        """Return why the message of a receipt will not come, or ``None`` while it may."""
+        """Return why the message of a receipt will not come, or ``None`` while it may.
+
+        The reason is a clause that follows the peer's rank in an error message. The order of the
+        checks matters: collectives, which have a ``view``, wait out a silent peer, while gossip and
+        urgent calls do not. The last checks apply only to the program's other messages.
+        """
         label = receipt.label
         is_answer = receipt.convert is not None
         if label.view in self._revoked:
@@ -258,7 +299,12 @@ class WorkerMailbox(Mesh):
     # -- waiting ---------------------------------------------------------------------------------
 
     def wait(self, receipts: Sequence[WorkerReceipt], timeout: float | None = None) -> list[Any]:
-        """Block until all receipts are complete; return their contents, or raise one of them."""
+        """Block until all receipts are complete; return their contents, or raise one of them.
+
+        A content that is an exception is raised. A wait that a failure or a rejoin has prolonged is
+        reported to ``on_stall``.
+        """
+        # Reversed, so that the earliest receipt is popped from the end.
         pending = [receipt for receipt in reversed(receipts) if receipt.content is PENDING]
         if pending:
             start = time.time()
@@ -282,6 +328,7 @@ class WorkerMailbox(Mesh):
         for content in contents:
             if isinstance(content, BaseException):
                 raise content
+            # If a signal has asked the run to stop, that explains the missing message: unwind.
             if isinstance(content, Missing) and not self.survives:
                 _stop.abandon_wait()
         return contents

@@ -101,7 +101,11 @@ class Mesh:
         ]
 
     def add_peer(self, rank: int, start: int, address: PeerAddress) -> Peer:
-        """Return the latest worker of a slot, after connecting to the given one if that is new."""
+        """Return the latest worker of a slot, after connecting to the given one if that is new.
+
+        ``start`` counts the earlier workers in the slot ``rank``, so a higher one replaces the
+        known worker, which is then lost.
+        """
         with self.lock:
             known = self.peers.get(rank)
             # Both the store and a hello announce a worker, in any order, and perhaps after its
@@ -112,16 +116,18 @@ class Mesh:
             link = self.links.connect(
                 address, self._heartbeat_timeout, partial(self._on_link_state, peer)
             )
-            own = (self.me.rank, self.me.start)
+            own_identity = (self.me.rank, self.me.start)
             on_no_stream = partial(self._on_no_stream, peer)
             peer.conversation = Conversation(
-                own, self.links, address, link, self.options, on_no_stream
+                own_identity, self.links, address, link, self.options, on_no_stream
             )
+            # Once a generation has begun, `life` counts a slot's restarts within it.
             if self.bases:
                 peer.life = start - self.bases[rank]
             self.send(peer, "hello", self.links.address, self.me.status)
             self._replace(peer)
-            self.exclude(rank, -1)  # its exclusion may have arrived before it was known
+            # Apply an exclusion that arrived before this worker was known; -1 adds no new one.
+            self.exclude(rank, -1)
             return peer
 
     def exclude(self, rank: int, start: int) -> None:
@@ -163,7 +169,11 @@ class Mesh:
     # -- outages ---------------------------------------------------------------------------------
 
     def _on_link_state(self, peer: Peer, state: LinkState) -> None:
-        """Track whether a peer is silent; one whose port is closed is lost at once."""
+        """Track whether a peer is silent; one whose port is closed is lost at once.
+
+        A silent peer ``is_suspect``. Each outage starts a thread that gives the peer up if its
+        silence holds this worker up for too long.
+        """
         with self.lock:
             assert peer.conversation is not None  # `add_peer` has had the lock
             is_up = state is LinkState.UP
@@ -192,14 +202,19 @@ class Mesh:
         # Only members have state that is worth waiting out an outage for.
         if peer.awaited or not (self.me.has_joined and peer.has_joined):
             return True
+        # Each blocked thread has a function that returns the receipts that it still lacks.
         waits = self._waiters.values()
         # A wait without receipts is for news of any peer.
         return any(
-            missing is None or peer.rank in {r.source for r in missing()} for missing in waits
+            missing is None or peer.rank in {receipt.source for receipt in missing()}
+            for missing in waits
         )
 
     def _watch_silence(self, peer: Peer, since: float) -> None:
-        """Mark a peer as lost once its silence has held something up for the grace period."""
+        """Mark a peer as lost once its silence has held something up for the grace period.
+
+        Runs in a thread for each outage; ``since`` is the time at which that began.
+        """
         while True:
             with self.lock:
                 # The outage is over; a later one has a thread of its own.
@@ -207,16 +222,17 @@ class Mesh:
                     return
                 if self._is_needed(peer):
                     self.mark_needed(peer)
-                if (left := peer.needed_at + self._grace - time.monotonic()) <= 0:
+                if (seconds_left := peer.needed_at + self._grace - time.monotonic()) <= 0:
                     self.mark_silent_lost(peer)
                     return
-            time.sleep(min(left, self.options.collective_timeout / 20))
+            time.sleep(min(seconds_left, self.options.collective_timeout / 20))
 
     def mark_silent_lost(self, peer: Peer) -> None:
         """Give up a silent peer and the others of its outage, which would each cost a timeout."""
         with self.lock:
             silent = [other for other in self.others if other.is_suspect]
             for other in silent:
+                # Count the grace period of each from the beginning of its silence.
                 other.needed_at = other.changed_at
             for other in silent:
                 if other is peer or other.needed_at + self._grace <= time.monotonic():
@@ -245,14 +261,14 @@ class Mesh:
     def _on_status(self, peer: Peer, message: None, status: Status) -> None:
         """Keep a peer's new status, unless it is from another generation."""
         with self.lock:
-            theirs = status.get("generation")
-            own = self.me.status.get("generation")
-            if theirs is not None and own not in (None, theirs):
+            peer_generation = status.get("generation")
+            own_generation = self.me.status.get("generation")
+            if peer_generation is not None and own_generation not in (None, peer_generation):
                 # View names repeat in each generation, so its packets could revoke one of ours.
                 self.mark_lost(peer, "belongs to another generation")
                 return
-            if theirs is not None:
-                self.generations.add(theirs)
+            if peer_generation is not None:
+                self.generations.add(peer_generation)
             peer.status = Status(**status)
             self.update(peer)
 
@@ -279,13 +295,18 @@ class Mesh:
     # -- packets ---------------------------------------------------------------------------------
 
     def send(self, peer: Peer, kind: str, *args: object, message: Message | None = None) -> None:
-        """Send a packet without blocking, or drop it if the peer is lost."""
+        """Send a packet without blocking, or drop it if the peer is lost.
+
+        The peer's handler for ``kind`` gets ``message`` and ``args``. If the peer is this worker,
+        the handler is called directly.
+        """
         if peer is self.me:
             self.handlers[kind](peer, message, *args)
             return
         with self.lock:
             if peer.conversation is None or peer.lost is not None:
                 return
+            # Arrays pile up for a silent peer, so they start the grace period until its loss.
             if message is not None:
                 self.mark_needed(peer)
             for transfer in peer.conversation.send(kind, args, message):
@@ -296,6 +317,7 @@ class Mesh:
     def _on_transfer_done(self, conversation: Conversation, transfer: OutgoingTransfer) -> None:
         """Take a transfer out of the bytes in flight, and wake a program that waits for room."""
         with self.lock:
+            # Checked before the subtraction; the woken threads run only once the lock is released.
             if conversation.is_full:
                 self.wake_all()
             conversation.in_flight -= transfer.size
@@ -315,12 +337,18 @@ class Mesh:
         """Drop the packets that a peer has counted, and wake a program that waits for room."""
         with self.lock:
             assert peer.conversation is not None
+            # Checked before the queue shrinks; the woken threads run only once the lock is
+            # released.
             if peer.conversation.is_full:
                 self.wake_all()
             peer.conversation.confirm(count)
 
     def deliver(self, frames: Sequence[_wire.Frame]) -> None:
-        """Take the frames of a packet; one that is malformed changes nothing."""
+        """Decode a packet on the receiving thread, and pass it to its handler once it is due.
+
+        Numbered packets are handled in order, each after the transfers of its large arrays have
+        ended. A malformed packet is logged and changes nothing.
+        """
         with self._catch_errors():
             packet = _wire.decode(frames)
             rank, start = packet.sender
@@ -331,7 +359,8 @@ class Mesh:
                 peer = self.peers.get(rank)
                 if not (peer and peer.conversation and peer.start == start) or peer.lost:
                     return  # from a worker that was replaced or lost with packets still queued
-                self.mark_needed(peer)  # it talks, and gets no answer
+                # If the link to it is down, it gets no replies; start the grace period.
+                self.mark_needed(peer)
                 transfers = peer.conversation.receive(packet, sum(map(len, frames)))
             for transfer in transfers:
                 transfer.call_when_done(partial(self._dispatch, peer))
@@ -399,12 +428,15 @@ class Mesh:
         began = time.monotonic()
         has_reported = False
         with self.lock:
+            # `tuple` is the default of `missing`; `None` records a wait for news of any peer.
             self._waiters[waiter] = None if missing is tuple else missing
             try:
-                # A proof comes first: the rank that has it leaves, and that would end this wait.
+                # A proven deadlock takes precedence over `done`: another rank that has the proof
+                # leaves, and its loss would end this wait without the error.
                 while self.stalls.is_proven or not done():
                     self.stalls.check()
                     if is_program:
+                        # A waiting program must not be taken for a hung one.
                         self.active_at = math.inf
                     if self.error is not None:
                         raise self.attach_line(self.error, missing())
@@ -422,6 +454,7 @@ class Mesh:
                         self._on_long_wait(
                             [peer for peer in self.others if peer.rank in sources], waited
                         )
+                    # A wait with its own timeout can end by itself, so it is no part of a deadlock.
                     self.stalls.poll(tuple if has_deadline else missing, waited)
                     self.stalls.check()
                     waiter.wait(min(timeout - waited, 1.0))
@@ -432,7 +465,11 @@ class Mesh:
                     self.active_at = time.monotonic()
 
     def _on_long_wait(self, peers: list[Peer], waited: float) -> None:
-        """Send this worker's count to the awaited peers after a timeout, and call ``on_delay``."""
+        """Tell ``on_delay`` that a wait for ``peers`` has lasted ``waited`` seconds.
+
+        After ``collective_timeout``, each of them is also sent the count of its packets that have
+        arrived. A peer that receives this while its own link is down learns that it is needed.
+        """
         for peer in peers if waited > self.options.collective_timeout else ():
             if peer.conversation is not None:  # which tells it of a link that works only one way
                 peer.conversation.send_count()
@@ -441,13 +478,18 @@ class Mesh:
     def sleep(self, seconds: float) -> None:
         """Sleep until the next change, or for a time; the caller holds the lock."""
         self._waiters[waiter := threading.Condition(self.lock)] = None
+        # A waiting program must not be taken for a hung one.
         self.active_at = math.inf
         waiter.wait(seconds)
         del self._waiters[waiter]
         self.active_at = time.monotonic()
 
     def describe_wait(self, missing: Sequence[WorkerReceipt]) -> str:
-        """Return this rank's line in the report of a deadlock."""
+        """Return this rank's line in the report of a deadlock.
+
+        It says which messages are ``missing``. If their senders have finished after a different
+        number of steps than this rank has taken, a second line names that as the cause.
+        """
         missing = self.stalls.expand(missing)
         sources = {receipt.source for receipt in missing}
         ended = [

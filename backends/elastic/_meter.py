@@ -37,7 +37,11 @@ class RateMeter:
         self._step = -1
 
     def record(self, now: float, step: int, nbytes: int) -> None:
-        """Note the time [s], the run's step and the bytes sent so far."""
+        """Note the time [s], the run's step and the bytes sent so far.
+
+        Called after each step; a repeated ``step`` is ignored. The steps that end a round of
+        communication are kept, as far back as needed to cover ``_WINDOW``.
+        """
         if step == self._step:
             return
         first = self._first
@@ -60,16 +64,24 @@ class RateMeter:
         return None if self._last is None else max(0.0, now - self._last.time)
 
     def measure_rates(self, now: float) -> tuple[float, float] | tuple[None, None]:
-        """Return steps per second and bytes per second, once there has been a step."""
+        """Return steps per second and bytes per second, once there has been a step.
+
+        The rates cover whole rounds of communication. If the next round is overdue, the interval
+        extends to ``now``, so that the rates of a stalled worker fall.
+        """
         rounds = [*self._rounds]
         last = self._last
         if last is None or not last.steps:
             return None, None
         start = rounds[0]
         end = rounds[-1]
-        longest = max((b.time - a.time for a, b in itertools.pairwise(rounds)), default=0.0)
-        if now - end.time >= longest:  # the next round is overdue
-            start = end if now - end.time > max(_WINDOW, 2 * longest) else start
+        longest_round = max(
+            (later.time - earlier.time for earlier, later in itertools.pairwise(rounds)),
+            default=0.0,
+        )
+        if now - end.time >= longest_round:  # the next round is overdue
+            # After a long silence, the earlier rounds no longer count.
+            start = end if now - end.time > max(_WINDOW, 2 * longest_round) else start
             end = last._replace(time=now)
         if (seconds := end.time - start.time) <= 0:
             return None, None

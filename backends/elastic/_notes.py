@@ -31,13 +31,19 @@ class Notes:
         mailbox.handlers["note"] = self._on_request
 
     def write(self, key: str, data: bytes) -> None:
-        """Keep a value; the earliest ones, of a script's set-up, matter most."""
+        """Keep a value for ranks that rejoin, unless the key has one or the memory is used up.
+
+        Nothing is evicted, since the earliest values, from a script's set-up, matter most.
+        """
         if key not in self._kept and self._free_bytes > 0:
             self._free_bytes -= len(data) + 256
             self._kept[key] = data
 
     def read(self, key: str) -> bytes | None:
-        """Return a value that a member has kept, or ``None``."""
+        """Return a value that a member has kept, or ``None``.
+
+        Peers are asked one after another. The value is then kept here too, for later joiners.
+        """
         mailbox = self._mailbox
         for peer in mailbox.others:
             call = mailbox.call(peer, "note", key, convert=lambda values, message: message)

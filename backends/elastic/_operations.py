@@ -57,7 +57,8 @@ class ElasticClock(WallClock):
     def __init__(self, worker: Worker) -> None:
         super().__init__(worker.mailbox.settings, worker.mailbox.me.rank)
         self._worker = worker
-        # A reading is too small if the process is interrupted in it.
+        # The offset between the two clocks. An interruption between the two readings makes it too
+        # small, so take the largest of three.
         offset = max(time.perf_counter() - time.time() for _ in range(3))
         self.start = offset + min(time.time(), worker.mailbox.origin)
 
@@ -125,7 +126,8 @@ class ElasticOperations(StreamingOperations):
         mailbox = self.mailbox
         receipts = cast("Sequence[WorkerReceipt]", pending)
         contents = mailbox.wait(receipts)
-        # Without a policy, a missing message is a deadlock, or follows from the error of a loss.
+        # In a run that tolerates no missing messages, one means a deadlock, unless the loss of a
+        # peer has already set an error.
         if not self.loses and (absent := [r for r in receipts if type(r.content) is Missing]):
             text = deadlock([mailbox.describe_wait(absent)], mailbox.settings.size)
             raise mailbox.attach_line(mailbox.error or DeadlockError(text), absent)
@@ -145,18 +147,22 @@ class ElasticOperations(StreamingOperations):
         return cast(WorkerReceipt, pending).content is not PENDING
 
     def background(self, work: Callable[[Self], object]) -> Pending:
-        """Run a blocking operation in a thread."""
-        twin, number = self.twin()
+        """Run a blocking operation in a thread.
+
+        ``work`` gets a copy of these operations with channels of its own, so that its messages
+        cannot be confused with later ones. The receipt completes with its result or exception.
+        """
+        background_ops, number = self.twin()
         mailbox = self.mailbox
         running = self.worker.running
-        twin.in_background = True
+        background_ops.in_background = True
         if mailbox.recorder is not None:
             work = mailbox.recorder.timed_work(work, f"operation {number}")
         receipt = WorkerReceipt(self.me, ("a non-blocking operation",))
 
         def run() -> None:
             try:
-                result = work(twin)
+                result = work(background_ops)
             except BaseException as error:
                 result = error
             with mailbox.lock:
@@ -190,6 +196,7 @@ class ElasticOperations(StreamingOperations):
         missing: Missing | None = None
         if not transfer.is_done:
             (missing,) = self.wait([mailbox.expect_transfer(transfer, rank, channel)])
+        # The trace matches arrivals by the channel in the form that it has after the wire.
         if mailbox.recorder is not None and type(transfer) is IncomingTransfer:
             mailbox.recorder.arrived(decode_channel(encode_channel(channel)), rank)
         return missing
@@ -199,7 +206,12 @@ class ElasticOperations(StreamingOperations):
     def pack_collective(
         self, x: object, dtypes: Collection[str], rows: int = 0
     ) -> tuple[tuple[Buffer, ...], Layout]:
-        """Leave arrays on their device, if the group is on one machine and cannot lose a rank."""
+        """Flatten ``x`` for a collective, and leave it on its GPU if NCCL can serve the group.
+
+        NCCL can neither lose a rank nor take one back. So the group must be on one machine, and
+        either fail together or be in a run that survives no loss. Only arrays of ``dtypes`` stay;
+        all else goes to the host. ``rows`` is the number of leading axes to keep.
+        """
         session = self.worker.devices
         mailbox = self.mailbox
         if not (session.direct and session.native) or self.size == 1 or self.rejoining:
@@ -217,6 +229,7 @@ class ElasticOperations(StreamingOperations):
         """Start a collective; on devices from this thread, which keeps NCCL's calls in order."""
         if not are_on_device(buffers):
             return super().start_collective(work, buffers)
+        # Run it now, on a copy of these operations with its own channels; the receipt is complete.
         receipt = WorkerReceipt(self.me, self.context)
         receipt.content = work(self.twin()[0], cast("Sequence[Buffer]", buffers))
         return receipt
@@ -224,48 +237,61 @@ class ElasticOperations(StreamingOperations):
     def allreduce(
         self, buffers: Sequence[Buffer], layout: Layout, op: str, algorithm: str
     ) -> Sequence[Buffer]:
-        """Return the reduction over all ranks."""
+        """Return the reduction over all ranks.
+
+        Buffers on a GPU use NCCL if ``algorithm`` is "auto" and NCCL connects all ranks. Otherwise
+        they are copied to the host, and reduced by messages.
+        """
         call = DeviceCollective("all_reduce")
         name = f"allreduce({op})"
-        done = None
+        device_result = None
         if are_on_device(buffers):
-            done = (
+            device_result = (
                 run_collective(self, call, name, buffers, layout) if algorithm == "auto" else None
             )
-            buffers = done or all_of_host(buffers)
-        return done or super().allreduce(buffers, layout, op, algorithm)
+            buffers = device_result or all_of_host(buffers)
+        return device_result or super().allreduce(buffers, layout, op, algorithm)
 
     def broadcast(self, buffers: Sequence[Buffer], layout: Layout, root: int) -> Sequence[Buffer]:
-        """Return the value of rank ``root``."""
+        """Return the value of rank ``root``.
+
+        Buffers on a GPU use NCCL if it connects all ranks, and otherwise go through the host.
+        """
         call = DeviceCollective("broadcast", root=root)
         name = f"broadcast(root={root})"
-        done = None
+        device_result = None
         if are_on_device(buffers):
-            done = run_collective(self, call, name, buffers, layout)
-            buffers = done or all_of_host(buffers)
-        return done or super().broadcast(buffers, layout, root)
+            device_result = run_collective(self, call, name, buffers, layout)
+            buffers = device_result or all_of_host(buffers)
+        return device_result or super().broadcast(buffers, layout, root)
 
     def allgather(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
-        """Return one row per rank, with its value."""
-        done = None
+        """Return one row per rank, with its value.
+
+        Buffers on a GPU use NCCL if it connects all ranks, and otherwise go through the host.
+        """
+        device_result = None
         if are_on_device(buffers):
-            done = run_collective(
+            device_result = run_collective(
                 self, DeviceCollective("all_gather"), "allgather", buffers, layout
             )
-            buffers = done or all_of_host(buffers)
-        return done or super().allgather(buffers, layout)
+            buffers = device_result or all_of_host(buffers)
+        return device_result or super().allgather(buffers, layout)
 
     def reduce_scatter(
         self, buffers: Sequence[Buffer], layout: Layout, op: str
     ) -> Sequence[Buffer]:
-        """Return the reduction of all ranks' rows for this one."""
+        """Return the reduction of all ranks' rows for this one.
+
+        Buffers on a GPU use NCCL if it connects all ranks, and otherwise go through the host.
+        """
         call = DeviceCollective("reduce_scatter")
         name = f"reduce_scatter({op})"
-        done = None
+        device_result = None
         if are_on_device(buffers):
-            done = run_collective(self, call, name, buffers, layout)
-            buffers = done or all_of_host(buffers)
-        return done or super().reduce_scatter(buffers, layout, op)
+            device_result = run_collective(self, call, name, buffers, layout)
+            buffers = device_result or all_of_host(buffers)
+        return device_result or super().reduce_scatter(buffers, layout, op)
 
     def synchronize_devices(self) -> None:
         """Wait for the program's work on its device; raise if a transfer has failed."""
@@ -313,9 +339,11 @@ class FallibleOperations(ElasticOperations, Fallible):
 
     def enter(self, step: int) -> int:
         """Begin a step; return it, or the step at which a restarted rank continues."""
+        # Once a distributed optimizer exists, its steps number the operations instead.
         if self._admission.trained >= 0 or step == self._admission.step:
             return step
         if self.rejoining:
+            # A joiner first settles its lost links, since one of them may mean that it must leave.
             self._arbiter.await_verdicts()
         step = self._admission.enter(step)
         if not self.rejoining:
@@ -324,14 +352,23 @@ class FallibleOperations(ElasticOperations, Fallible):
         return step
 
     def advance(self, steps: int) -> None:
-        """Count optimizer steps; dry ones after the first do not sleep."""
+        """Add ``steps`` to the count of optimizer steps, unless this rank is still rejoining.
+
+        The first call has ``steps=0``, and changes the count from -1 (no optimizer) to 0. The later
+        steps of a rejoining rank are dry: they have no effect, and its clock skips sleeps.
+        """
         admission = self._admission
         admission.trained = max(admission.trained, 0) + (0 if self.rejoining else steps)
         self.worker.is_replaying = self.rejoining and steps > 0
         self.worker.note_progress()
 
     def numbered(self, operation: str, peer: int | None = None) -> tuple[Channel, int]:
-        """Return a channel that ends in the number of the call, and that number."""
+        """Return a channel that ends in the number of the call, and that number.
+
+        Neighbor operations are matched by number, and the numbers start anew from a base after each
+        optimizer step. A rank that has rejoined thus agrees with the others without knowing how
+        many calls they have made. With ``peer``, only the calls of that pair are counted.
+        """
         admission = self._admission
         base = first_number(self._admission.trained)
         # A non-blocking operation keeps the numbers of the step in which it was started.
@@ -341,6 +378,7 @@ class FallibleOperations(ElasticOperations, Fallible):
         # Before its first step, a restarted rank uses numbers that match nobody's.
         start = -STEP if self.rejoining else max(self.first, self._base, self.mailbox.me.floor)
         channel, number = self.count_call(operation, peer, lambda _: int(start))
+        # Joiners ask for the highest number begun, to know which gossip they have missed.
         if operation != "background":
             with self.mailbox.lock:
                 admission.highest = max(admission.highest, number)
@@ -363,27 +401,37 @@ class FallibleOperations(ElasticOperations, Fallible):
 
     def roster(self, context: Channel, after: int, number: int) -> dict[int, int]:
         """Return the latest incarnation of each rank with a first collective in (after, number]."""
+        # The first incarnations (0) have no entry in `tickets`; they count as starting at -1.
         lives = dict.fromkeys(range(self.size), 0) if after < -1 else {}
         with self.mailbox.lock:
             for rank in range(self.size):
                 for start, ticket in self._admission.tickets.get(self.world(rank), ()):
                     if after < ticket.start(context) <= number:
+                        # `start` counts all earlier workers of the slot, an incarnation only this
+                        # generation's.
                         lives[rank] = start - self.mailbox.bases[self.world(rank)]
         return lives
 
     def decide(self, key: Hashable, proposal: Lives | None, minority: bool) -> Lives | None:
-        """Write a key unless it has a value, and return its value."""
+        """Write a key unless it has a value, and return its value.
+
+        The members agree on a collective this way. ``key`` ends in the number of the attempt, and
+        ``proposal`` has the ranks and incarnations for the next one, or is ``None`` to commit.
+        ``minority`` means that this rank has the votes of at most half of the members.
+        """
         began = time.time()
         attempt = cast("tuple[Channel, int, int]", key)[-1]
         if attempt > 1 and proposal is not None and not minority:
-            # Two others may have lost only each other; a proposal with both cannot succeed.
+            # Two others may have lost only each other, and a proposal with both cannot succeed.
+            # Back off, so that one of theirs is written first.
             time.sleep(self.mailbox.options.collective_timeout / 20 * (attempt - 1))
         try:
             return self._arbiter.decide(key, proposal, minority)
         except MembershipError:
             if self.training.loop is None:
                 raise
-            # It ends the step alone, so that its state is consistent when `pause` raises.
+            # The store is unreachable. End the step alone (commit, or retry as the only member), so
+            # that the state is consistent when `pause` raises the error.
             return proposal and ((self.rank, self.mailbox.me.life),)
         finally:
             self.mailbox.on_stall(began, time.time())
@@ -455,12 +503,17 @@ class FallibleOperations(ElasticOperations, Fallible):
         self.mailbox.on_stall(self._capture_began, time.time())
 
     def pause(self) -> bool:
-        """Block while this rank may be cut off, or fewer than ``min_workers`` are present."""
+        """Block while this rank may be cut off, or fewer than ``min_workers`` are present.
+
+        Returns whether it has waited for ``min_workers``, in which case the caller asks again.
+        Raises ``MembershipError`` if the store was needed and could not be reached.
+        """
         began = time.time()
         self._arbiter.await_verdicts(only_in_minority=True)
         if self._arbiter.stranded is not None:
             raise self._arbiter.stranded
         has_paused = self._admission.pause()
+        # A noticeable wait for the store to confirm a loss counts as a stall too.
         if has_paused or time.time() > began + 0.05:
             self.mailbox.on_stall(began, time.time())
         return has_paused

@@ -108,9 +108,11 @@ def parse_join(text: str) -> Location:
         default = 2379 if kind == "etcd" else 0
         servers = tuple((part.hostname or "", part.port or default) for part in parts)
     except ValueError:
+        # An empty host fails the check below, which has the error message.
         servers = (("", 0),)
     is_valid = bool(name) if kind == "etcd" else kind == "tcp" and len(servers) == 1
     if not (is_valid and all(host and port for host, port in servers)) or "@" in hosts:
+        # Keep a user name and password out of the message.
         shown = re.sub(r"^([\w+]+://)?.*@", r"\1...@", text, flags=re.DOTALL)
         login = "; a login belongs in ETCDCTL_USER and ETCDCTL_PASSWORD" if "@" in text else ""
         raise ArgumentError(
@@ -209,6 +211,9 @@ def check_addresses(options: ElasticOptions) -> tuple[str | None, str | None]:
 def find_own_address(location: Location, options: ElasticOptions) -> tuple[str, str]:
     """Return the interface to listen on, and the host that peers connect to.
 
+    The options ``bind`` and ``address`` set the two. What they leave open follows from the route to
+    the store.
+
     Raises:
         ArgumentError: As for :func:`check_addresses`, or no server of the store has a route.
     """
@@ -267,7 +272,11 @@ def _resolve_option(name: str, host: str | None) -> str | None:
 
 
 def _find_route(hosts: list[str]) -> tuple[str, str]:
-    """Return the interface that leads to any of the hosts, and this machine's name on it."""
+    """Return the interface that leads to any of the hosts, and this machine's name on it.
+
+    A route through a real interface is preferred. Loopback is the fallback, after a host that
+    resolves to all interfaces; that host is then also the name for peers.
+    """
     local_routes = list[tuple[str, str]]()
     problem = ""
     for host in hosts:
@@ -277,13 +286,13 @@ def _find_route(hosts: list[str]) -> tuple[str, str]:
                 continue
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
                 probe.connect((address, 9))  # only looks up the route; nothing is sent
-                own: str = probe.getsockname()[0]
+                own_address: str = probe.getsockname()[0]
         except OSError as error:
             problem = f"{host!r} ({error.strerror})"
             continue
-        if not is_loopback(own):
-            return own, own
-        local_routes.append((own, own))
+        if not is_loopback(own_address):
+            return own_address, own_address
+        local_routes.append((own_address, own_address))
     if not local_routes:
         raise ArgumentError(
             f"cannot find a route to {problem}; pass a host with an IPv4 address in join=, or the "

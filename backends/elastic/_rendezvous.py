@@ -91,7 +91,7 @@ def agree_on_run(keys: Keys, settings: Settings, *, encrypt: bool = True) -> Non
         BackendError: They differ.
     """
     graph = settings.schedule or settings.topology
-    mine = {
+    description = {
         "dectool": sys.modules["dectool"].__version__,
         "protocol": PROTOCOL,
         "encrypt": encrypt,
@@ -102,8 +102,11 @@ def agree_on_run(keys: Keys, settings: Settings, *, encrypt: bool = True) -> Non
         "ranks_per_node": settings.local_size,
         "topology": None if graph is None else graph.name,
     }
-    mine["topology weights"] = None if graph is None else _hash_weights(graph)
-    _compare(keys, mine, keys.setdefault(RUN, {**mine, "nonce": os.urandom(16).hex()}))
+    description["topology weights"] = None if graph is None else _hash_weights(graph)
+    # The nonce makes this key unique to the run; all other keys are signed together with it.
+    _compare(
+        keys, description, keys.setdefault(RUN, {**description, "nonce": os.urandom(16).hex()})
+    )
 
 
 def agree_on_topology(keys: Keys, generation: int, graph: Topology | Schedule) -> None:
@@ -117,6 +120,7 @@ def _hash_weights(graph: Topology | Schedule) -> str:
     steps = [graph]
     digest = hashlib.sha256()
     if isinstance(graph, Schedule):
+        # One period, but at most 64 steps; 8 steps of a schedule that has no period.
         steps = [graph.at(k) for k in range(min(graph.period or 8, 64))]
     for step in cast("list[Topology]", steps):
         # Weights from an optimization differ in their last digits between machines. Adding 0.0
@@ -137,7 +141,11 @@ def _compare(keys: Keys, mine: Mapping[str, object], theirs: Mapping[str, object
 
 
 def read_latest(keys: Keys, rank: int, known: int = -1) -> tuple[int, PeerAddress | None]:
-    """Return the number and the address of a slot's latest worker after a known one, if any."""
+    """Return the number and the address of a slot's latest worker after a known one, if any.
+
+    The workers of a slot are numbered from 0 in the store. If none follows ``known``, the result is
+    ``known`` and ``None``.
+    """
     address = None
     while (fields := keys.get(f"worker {rank} {known + 1}")) is not None:
         known += 1
@@ -180,6 +188,7 @@ def serve_remaining(keys: Keys, size: int, patience: float, cancelled: threading
                 has_told = True
             if cancelled.wait(0.5):
                 return
+        # The workers still write their endings after the run is recorded as finished.
         if keys.get("finished"):
             await_endings(keys, size, patience)
 
@@ -187,18 +196,21 @@ def serve_remaining(keys: Keys, size: int, patience: float, cancelled: threading
 def register(mailbox: WorkerMailbox, keys: Keys) -> None:
     """Take this worker's slot.
 
+    It writes its address under the slot's next number, which becomes ``mailbox.me.start``. That
+    requires that the previous worker, if any, has ended or does not answer.
+
     Raises:
         BackendError: A live worker has it.
     """
     me = mailbox.me
-    own = mailbox.links.address
+    own_address = mailbox.links.address
     start, address = read_latest(keys, me.rank)
     if address is None or read_ending(keys, me.rank, start) or not _is_alive(mailbox, address):
         me.start = start + 1
-        me.address = own
+        me.address = own_address
         # Two sites may claim the slot at once; the loser reads the address of the winner.
-        address = PeerAddress(*keys.setdefault(f"worker {me.rank} {me.start}", own))
-    if address != own:
+        address = PeerAddress(*keys.setdefault(f"worker {me.rank} {me.start}", own_address))
+    if address != own_address:
         raise BackendError(
             f"rank {me.rank} is already taken by process {address.pid} on {address.host}; give "
             "each site its own slots, such as --slots 0-7 and --slots 8-15"
@@ -230,9 +242,14 @@ def report_unreachable(mailbox: WorkerMailbox, keys: Keys, peer: Peer) -> bool:
 
 
 def _check_reachable(mailbox: WorkerMailbox, keys: Keys, leave: Callable[[str], NoReturn]) -> None:
-    """Raise if a worker cannot reach this one, and the reverse link rules out an outage.
+    """Act on a peer's report, in the store, that it cannot connect to this worker.
 
     An address that has worked gets a second attempt, since that worker may have been frozen.
+
+    If the link to that peer has never been down, there is no outage, so this worker's address or
+    firewall is wrong and a ``BackendError`` is raised. An address that has worked before gets a
+    second attempt through ``leave``, which restarts this worker, since the peer may have been
+    frozen.
     """
     me = mailbox.me
     own = mailbox.links.address
@@ -253,6 +270,7 @@ def _check_reachable(mailbox: WorkerMailbox, keys: Keys, leave: Callable[[str], 
             if other.address and other.address.machine != own.machine
         ]
         has_worked = me.start > 0 or any(other.status for other in remote)
+        # There is no second attempt if the slot's previous worker was reported too.
         if has_worked and keys.get(_name_unreachable(me.rank, me.start - 1)) is None:
             leave(f"cannot be reached by rank {peer.rank}")
         raise BackendError(
@@ -273,13 +291,17 @@ def enter_generation(
     It calls ``leave`` if it needs new links, which only the next worker of its slot can have.
     ``find_announced`` returns the id and the step of the run's latest checkpoint at any site.
 
+    A generation is one start of the program on all workers, and its founders are its first members.
+    If the latest one in the store has no live member, the waiting workers propose the next: once
+    all slots have come, or after a grace period once enough of them have.
+
     Raises:
         RunFinishedError: The run is over.
         TransientError: Too few workers have come within the timeout.
     """
     settings = mailbox.settings
     began = time.monotonic()
-    told: set[str] = set()
+    logged_reasons: set[str] = set()
     latest: Generation | None = None
     roll_call: RollCall | None = None
     reported: set[Peer] = set()
@@ -311,17 +333,18 @@ def enter_generation(
         if any(map(mailbox.is_back, unreachable)):
             leave("can reach a worker again that it has lost")
         # A worker that is lost but has no ending may be a member behind a partition.
-        is_vacant = not unreachable or roll_call is None or roll_call.is_unanswered()
+        has_no_hidden_members = not unreachable or roll_call is None or roll_call.is_unanswered()
         # The default excludes a worker whose hello, and so whose status, is still missing.
         waiting = [
             mailbox.me,
             *(peer for peer in mailbox.others if peer.status.get("generation", 0) is None),
         ]
         ranks = sorted(peer.rank for peer in waiting)
-        is_late = waited > _GRACE * mailbox.options.collective_timeout
-        needed = _count_needed(settings, number) if is_late else settings.size
+        is_grace_over = waited > _GRACE * mailbox.options.collective_timeout
+        needed = _count_needed(settings, number) if is_grace_over else settings.size
         reason = ""
         may_lose_progress = not any(peer.status.get("can_resume") for peer in waiting)
+        # Do not begin without the absent slots if only their sites hold the run's checkpoint.
         is_partial = needed <= len(ranks) < settings.size
         if is_partial and may_lose_progress and (announced := find_announced()) is not None:
             needed = settings.size
@@ -329,7 +352,7 @@ def enter_generation(
                 f"; no site that has come holds the run's checkpoint of step {announced[1]:,}, "
                 "and only --restart goes on without it"
             )
-        if is_vacant and len(ranks) >= needed:
+        if has_no_hidden_members and len(ranks) >= needed:
             keys.setdefault(f"generation {number}", _propose(mailbox, number, ranks))
             continue  # which reads the key back, since another proposal may have been first
         absent = listing([rank for rank in range(settings.size) if rank not in ranks])
@@ -340,8 +363,8 @@ def enter_generation(
                 "these slots, and check the links between them with `dectool doctor --join`"
                 f"{reason}"
             )
-        if waited > 10.0 and reason not in told and mailbox.me.rank == ranks[0]:
-            told.add(reason)
+        if waited > 10.0 and reason not in logged_reasons and mailbox.me.rank == ranks[0]:
+            logged_reasons.add(reason)
             logger.warning("%s to %s; still waiting%s", text, keys.location, reason)
         with mailbox.lock:
             if mailbox.version == version:  # else a peer has changed while the store answered
@@ -351,14 +374,20 @@ def enter_generation(
 
 
 def _await_hellos(mailbox: WorkerMailbox, keys: Keys, leave: Callable[[str], NoReturn]) -> None:
-    """Block until all peers have said hello or are lost, which takes a link in each direction."""
+    """Block until all peers have said hello or are lost, which takes a link in each direction.
+
+    A hello is a peer's first packet, and sets its status. Meanwhile, the store is checked for a
+    report that a peer cannot connect to this worker.
+    """
     deadline = time.monotonic() + mailbox.settings.timeout
     while True:
         with mailbox.lock:
             if all(peer.status for peer in mailbox.others):
                 return
             if time.monotonic() > deadline or mailbox.error is not None:
-                mailbox.block(lambda: False, timeout=0.0)  # which raises
+                # A wait that expires at once raises the mailbox's error, or the usual one of a
+                # timeout.
+                mailbox.block(lambda: False, timeout=0.0)
             mailbox.sleep(mailbox.options.collective_timeout / 20)
             if all(peer.status for peer in mailbox.others):
                 return
@@ -388,6 +417,10 @@ def _has_members(mailbox: WorkerMailbox, generation: Generation) -> bool:
 
 
 def _check_not_finished(mailbox: WorkerMailbox, keys: Keys) -> None:
+    """Raise a ``RunFinishedError`` if the store or a peer shows that the run has finished.
+
+    A peer that was stopped by a signal does not count, since such a run may be resumed.
+    """
     ended = [peer for peer in mailbox.others if peer.has_finished]
     if any(not peer.status.get("stopped") for peer in ended) or keys.get("finished"):
         raise RunFinishedError(
@@ -396,7 +429,11 @@ def _check_not_finished(mailbox: WorkerMailbox, keys: Keys) -> None:
 
 
 def _count_needed(settings: Settings, generation: int) -> int:
-    """Return the fewest workers that may found a generation once the grace period is over."""
+    """Return the fewest workers that may found a generation once the grace period is over.
+
+    A generation is one start of the program on all workers; ``generation`` is its number. Unless
+    ``min_workers`` is set, the first needs all slots, and later ones a majority.
+    """
     if settings.missing == "error":
         return settings.size
     if settings.min_workers > 1:
@@ -406,7 +443,11 @@ def _count_needed(settings: Settings, generation: int) -> int:
 
 
 def _propose(mailbox: WorkerMailbox, number: int, founders: list[int]) -> Generation:
-    """Return a generation of these founders, with the starts and machines known here."""
+    """Return a generation of these founders, with the starts and machines known here.
+
+    ``bases`` gets for each slot the ``start`` of the worker that counts as incarnation (life) 0.
+    Consecutive ranks on one machine form a node, and a slot without a worker is its own.
+    """
     bases = []
     machines = list[str | int]()
     for rank in range(mailbox.settings.size):
@@ -420,7 +461,10 @@ def _propose(mailbox: WorkerMailbox, number: int, founders: list[int]) -> Genera
 
 
 def _adopt(mailbox: WorkerMailbox, keys: Keys, generation: Generation) -> None:
-    """Enter a generation: number the peers' lives, and make its founders members."""
+    """Enter a generation: number the peers' lives, and make its founders members.
+
+    A peer's life is its incarnation within the generation, and is 0 for a founder.
+    """
     if len(mailbox.peers) < mailbox.settings.size or any(
         generation.bases[rank] > peer.start for rank, peer in [*mailbox.peers.items()]
     ):
@@ -432,6 +476,8 @@ def _adopt(mailbox: WorkerMailbox, keys: Keys, generation: Generation) -> None:
         for rank, peer in mailbox.peers.items():
             peer.life = peer.start - generation.bases[rank]
             if peer.life == 0 and rank in generation.founders:
+                # A founder takes part from the first collective and the first neighbor operation
+                # on.
                 peer.ticket = Ticket(-1)
                 peer.floor = 0
         mailbox.publish(generation=generation.number)

@@ -40,7 +40,12 @@ class RollCall:
         return f"{kind} {self.generation} {self._number}"
 
     def is_unanswered(self) -> bool:
-        """Call the members unless a call is open; return whether that one has been for long."""
+        """Return whether the members have left a roll call unanswered for several intervals.
+
+        Waiting workers call this repeatedly before they start the run anew. It writes a call to the
+        store unless one is open. An answer shows that a member is alive, and the wait then begins
+        again with the next call.
+        """
         asked_at = time.monotonic()  # before the read, or a slow store would pass for silence
         while self._keys.get(self._name("present")):
             self._number += 1

@@ -86,5 +86,6 @@ def find_run(keys: Keys, token: str | None) -> RunReader | None:
             f"the run at {keys.location} has dectool {run.get('dectool')} with protocol "
             f"{run.get('protocol')}, but this machine has protocol {PROTOCOL}; install the same"
         )
+    # From here on, `keys` verifies signatures against this run.
     keys.location = keys.location._replace(run=signed)
     return RunReader(keys, run, token)

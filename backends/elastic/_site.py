@@ -67,6 +67,7 @@ def run_site(
     slots = options.slots or tuple(range(settings.size))
     _check_slots(slots, settings, options)
     job = pack_job(program, args, settings._replace(observer=None))
+    # Checkpoints of format 1 are named after this hash of the program and its arguments.
     if options.command is not None:
         key = hashlib.sha256(dumps((program, args))).hexdigest()
         options = options._replace(command=options.command._replace(format1_key=key))
@@ -79,6 +80,7 @@ def run_site(
         if options.command is not None and options.checkpoints.resume == "auto":
             run_directory.check_command(options.command, settings.size)  # before the program runs
         directory = stack.enter_context(create_private_directory())
+        # A run on one machine keeps its keys in a file, and needs no server.
         if not options.join:
             stack.callback(os.close, descriptor := open_key_file(directory))
             location = Location("directory", (), directory, descriptor=descriptor)
@@ -100,8 +102,11 @@ def run_site(
             env={**ONE_THREAD, **os.environ, **settings.env},
         )
         output = stack.enter_context(forward_output())
-        files = {rank: stack.enter_context(TemporaryFile(dir=directory)).fileno() for rank in slots}
-        launcher = Launcher(files, settings, template, server, keys, output)
+        # Each slot's worker records its progress in a file, which the launcher reads if it dies.
+        progress_files = {
+            rank: stack.enter_context(TemporaryFile(dir=directory)).fileno() for rank in slots
+        }
+        launcher = Launcher(progress_files, settings, template, server, keys, output)
         stack.callback(
             _report_checkpoint,
             run_directory,
@@ -135,7 +140,11 @@ def run_site(
 def _report_checkpoint(
     directory: RunDirectory, launcher: Launcher, slots: Sequence[int], size: int, is_command: bool
 ) -> None:
-    """Say what the site's workers have saved; remove the directory of a run that is not needed."""
+    """Say what the site's workers have saved; remove the directory of a run that is not needed.
+
+    ``size`` is the number of slots at all sites, and ``is_command`` whether the caller is ``dectool
+    run``. The directory is removed only if it has no checkpoint.
+    """
     exists = directory.path.is_dir()
     with suppress(OSError, DataError):
         stopped_at = launcher.stop_requested_at
@@ -144,6 +153,7 @@ def _report_checkpoint(
         was_stopped = stopped_at is not None and (exists or is_command)
         if text := directory.describe_ending(since, was_stopped=was_stopped):
             logger.warning("%s", text)
+        # Only if this site has all slots, and no other process holds the lock of any.
         if exists and len(slots) == size and all(map(directory.lock, slots)):
             directory.remove_if_unused()
     directory.unlock()
@@ -169,6 +179,7 @@ def _open_store(
             f"address={location.servers[0][0]} if it is behind NAT"
         )
     try:
+        # A short first attempt, only to warn before the long wait in `agree_on_run`.
         keys.get(RUN, 2.0)
     except StoreUnreachableError as error:
         logger.warning("%s; trying for %g s", error, options.store_timeout)

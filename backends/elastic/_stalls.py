@@ -63,9 +63,11 @@ class StallWatch:
             waited: The duration of the wait [s].
         """
         self._waits[threading.current_thread()] = missing
+        # Only a long wait of the program's own thread starts or advances the proof of a deadlock.
         if waited < PATIENCE / 2 or self._has_raised or not is_programs_thread():
             return
         if (state := self._observe()) is not None:
+            # Kept for the error message of `check`.
             self._awaited = self.expand(missing())
             self._probe.poll(state)
 
@@ -89,7 +91,11 @@ class StallWatch:
             raise error
 
     def expand(self, missing: Sequence[WorkerReceipt]) -> Sequence[WorkerReceipt]:
-        """Return the messages behind a wait that is only for non-blocking operations."""
+        """Return the messages behind a wait that is only for non-blocking operations.
+
+        The receipt of such an operation has this rank as its source, which says nothing in a
+        report. It is replaced by what the threads of this worker await from other ranks.
+        """
         me = self._mesh.me.rank
         if not missing or any(receipt.source != me for receipt in missing):
             return missing
@@ -97,7 +103,10 @@ class StallWatch:
         return [receipt for wait in waits for receipt in wait() if receipt.source != me] or missing
 
     def _observe(self) -> IdleState | None:
-        """Return the state of the worker, unless anything but a new message could wake it."""
+        """Return the state of the worker, unless anything but a new message could wake it.
+
+        The deadlock probe uses this state; ``None`` means that the worker is not provably idle.
+        """
         mesh = self._mesh
         steps = count_steps()
         peers = [peer for peer in mesh.peers.values() if peer.lost is None]
@@ -105,8 +114,10 @@ class StallWatch:
         peers = [peer for peer in peers if not peer.has_finished]
         if steps is None or mesh.me not in peers:
             return None
+        # A rejoin, or the timeout of a silent peer, could still end the wait.
         if any(peer.phase is not WorkerPhase.TRAINING or peer.is_suspect for peer in peers):
             return None
+        # A non-blocking operation whose thread is not waiting can still make progress.
         if any(t.name == OPERATION and t not in self._waits for t in threading.enumerate()):
             return None
         members = sorted(peer.rank for peer in peers)

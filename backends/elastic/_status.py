@@ -95,6 +95,9 @@ def serve_status(worker: Worker, connection: Connection, hello: object) -> None:
     """Describe a worker, also one that is still being constructed.
 
     It takes no lock, so that it neither waits for the program nor makes that wait.
+
+    It writes two JSON messages, which :func:`_query_slot` reads: first the state and the peers that
+    it does not hear, then the send rate and the site's ranks and newest checkpoint.
     """
     now = time.monotonic()
     mailbox = worker.mailbox
@@ -113,6 +116,7 @@ def serve_status(worker: Worker, connection: Connection, hello: object) -> None:
     connection.write_json([about, silent])
     # The rest takes time, or a file system that may hang; a caller can do without it.
     site = None
+    # `comm` is the last attribute that the worker's constructor sets.
     operations = worker.comm._operations if hasattr(worker, "comm") else None
     if operations is not None and not mailbox.survives:  # such a run counts no steps
         before = mailbox.bytes
@@ -155,6 +159,7 @@ def read_status(options: ElasticOptions, timeout: float) -> RunStatus:
                 f"on that host behind NAT, add --backend elastic:address={location.servers[0][0]}"
             )
         raise BackendError(f"{error}; {fix}; a slow store needs a longer --timeout") from None
+    # A silent peer is worth reporting only if that very worker is still in the run.
     present = {
         (slot.rank, slot.restarts)
         for slot, _, _ in answers
@@ -168,6 +173,7 @@ def read_status(options: ElasticOptions, timeout: float) -> RunStatus:
         (checkpoint for _, _, checkpoint in answers if checkpoint),
         key=lambda checkpoint: checkpoint.step or 0,
     )
+    # In ascending order of steps, so the newest checkpoint of each site remains.
     newest = {tuple(checkpoint.ranks): checkpoint for checkpoint in checkpoints}
     state = "finished" if has_finished else _summarize(slots)
     return RunStatus(str(location), state, slots, [newest[ranks] for ranks in sorted(newest)])

@@ -111,7 +111,8 @@ class _TCPStoreClient:
     def __init__(self, location: Location, timeout: float) -> None:
         ((host, port),) = location.servers
         host = host if location.interface is None else reach_locally(location.interface)
-        # PyTorch's client would retry by itself, and print a stack trace each time.
+        # Fail at once if nothing listens. PyTorch's client would retry by itself, and print a stack
+        # trace each time.
         socket.create_connection((host, port), timeout).close()
         self._store = _import_tcp_store()(host, port, timeout=timedelta(seconds=timeout + _LOOKUP))
         self._store.set_timeout(timedelta(seconds=timeout))
@@ -119,7 +120,11 @@ class _TCPStoreClient:
         self._is_checked = False
 
     def access(self, key: str, value: bytes | None, run: bytes | None) -> bytes | None:
-        """Do :meth:`_Client.access`; the run is checked once for each connection."""
+        """Write a value, if one is given and the key has none; return the key's value.
+
+        Raises ``RunLostError`` if ``run`` is given and is not the value of the store's first key,
+        as after a restart of the server. That is checked once for each connection.
+        """
         if run is not None and not self._is_checked:  # the keys last as long as the connection
             if self.access(RUN, None, None) != run:
                 raise RunLostError
@@ -170,6 +175,7 @@ class Keys:
         text = json.dumps(value).encode()
         signed = self._access(key, self._sign(key, text) + text, patience)
         stored = self._verify(key, signed)
+        # The run's first key enters all later signatures, and shows if the store was emptied.
         if key == RUN:
             self.location = self.location._replace(run=signed)
         return stored
@@ -193,7 +199,11 @@ class Keys:
         return json.loads(signed[64:])
 
     def _access(self, key: str, value: bytes | None, patience: float | None) -> bytes | None:
-        """Do :meth:`_Client.access`, and retry on new connections for ``patience`` seconds."""
+        """Do :meth:`_Client.access`, and retry on new connections for ``patience`` seconds.
+
+        Returns the signed value, or ``None`` for a missing key. It makes at least one attempt, and
+        raises ``StoreUnreachableError`` when the time is up.
+        """
         patience = self._patience if patience is None else patience
         deadline = time.monotonic() + patience
         pause = 0.02
@@ -215,7 +225,9 @@ class Keys:
                 if time.monotonic() + pause >= deadline:
                     raise StoreUnreachableError(text) from None
             else:
-                if value is not None:  # a full etcd still answers reads
+                # A write shows that a refusal is over; a read does not, since a full etcd still
+                # answers reads.
+                if value is not None:
                     self._refusal = ""
                 return signed
             time.sleep(pause)

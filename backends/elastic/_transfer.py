@@ -57,7 +57,11 @@ def send_pieces(mailbox: WorkerMailbox, receivers: Sequence[Peer], state: Messag
 
 
 def _cut(buffers: Sequence[Buffer]) -> Iterator[Message]:
-    """Yield consecutive slices of the buffers; small ones share a piece."""
+    """Yield consecutive slices of the buffers; small ones share a piece.
+
+    A piece is a message of at most ``PIECE`` bytes. A ``Phantom`` has a shape but no data, and is
+    skipped.
+    """
     parts = list[Buffer]()
     free_bytes = PIECE
     for buffer in buffers:
@@ -102,7 +106,10 @@ class StateAssembler:
         return not self._unfilled
 
     def add(self, piece: Message) -> None:
-        """Copy the next piece to its place."""
+        """Copy the next piece to its place.
+
+        ``_unfilled`` has views of the parts of the buffers that are still empty, in order.
+        """
         for part in map(np.asarray, piece.buffers):
             # It stays in the queue until it is full, since another thread asks for completion.
             target = self._unfilled[0]

@@ -57,7 +57,12 @@ class WindowServer:
     def _serve(
         self, peer: Peer, message: Message, call: str, key: str, number: int | None, *request: Any
     ) -> None:
-        """Apply a request to the window ``key``; a lock is answered when it is granted."""
+        """Apply a request to the window ``key``; a lock is answered when it is granted.
+
+        ``number`` tells the window from a later one of the same name, and ``None`` matches any.
+        Every successful answer has one value, which is the time of the content for a read and
+        otherwise a placeholder. An answer without values means that the window was freed.
+        """
         mailbox = self._mailbox
         store = self.open.get(key)
         if store is None or number not in (None, store.number):
@@ -71,8 +76,8 @@ class WindowServer:
                 mailbox.answer(peer, call, 0.0)
                 mailbox.wake_all()
             case ["read"]:
-                content = look(store.own)
-                mailbox.answer(peer, call, content.time, message=Message(content.buffers, None))
+                snapshot = look(store.own)
+                mailbox.answer(peer, call, snapshot.time, message=Message(snapshot.buffers, None))
             case ["lock"]:
                 with mailbox.lock:
                     store.queue.append((peer, call))
@@ -84,7 +89,10 @@ class WindowServer:
                     mailbox.answer(peer, call, 0.0)
 
     def _dequeue(self, store: MessageStore, peer: Peer) -> None:
-        """Remove a worker from the queue of a mutex, whose first entry is the holder."""
+        """Remove a worker from the queue of a mutex, whose first entry is the holder.
+
+        If it held the mutex, the next worker gets it, through the answer to its lock request.
+        """
         held = bool(store.queue) and store.queue[0][0] is peer
         store.queue = deque(entry for entry in store.queue if entry[0] is not peer)
         if held and store.queue:
@@ -160,7 +168,11 @@ class MessageStore(Store):
     def _request(
         self, rank: int, kind: str, *args: object, message: Message | None = None
     ) -> WorkerReceipt:
-        """Send a request to a rank's part of the window; return the receipt of its answer."""
+        """Send a request to a rank's part of the window; return the receipt of its answer.
+
+        ``kind`` is "write", "read" or "lock". If the rank cannot serve requests, nothing is sent
+        and the receipt already holds a :class:`Missing`.
+        """
         mailbox = self._mailbox
         peer = self._find(rank)
         start = time.perf_counter()
@@ -168,15 +180,17 @@ class MessageStore(Store):
         if (absent := self._explain_absence(rank)) is not None:
             (receipt := WorkerReceipt(peer.rank, channel)).content = absent
             return receipt
-        sent = None if message is None else message.nbytes
+        sent_bytes = None if message is None else message.nbytes
 
         def convert(values: list[float], answer: Message | None) -> Snapshot | WindowError | None:
             """Return the result of an answer; one without values comes from a freed window."""
             if not values:
                 text = f"window {self._channel[-1]!r} was freed by rank {peer.rank}"
                 return WindowError(text) if kind in ("read", "lock") else None
-            if mailbox.recorder is not None and sent is not None:
-                mailbox.recorder.record_transfer(mailbox.me.rank, peer.rank, sent, start, channel)
+            if mailbox.recorder is not None and sent_bytes is not None:
+                mailbox.recorder.record_transfer(
+                    mailbox.me.rank, peer.rank, sent_bytes, start, channel
+                )
             if mailbox.recorder is not None and answer is not None:
                 ends = peer.rank, mailbox.me.rank
                 mailbox.recorder.record_transfer(*ends, answer.nbytes, start, channel)
@@ -197,10 +211,16 @@ class MessageStore(Store):
     def send(
         self, message: Message, shares: Sequence[tuple[int, Remote]], extra: int
     ) -> list[Pending]:
-        """Send the value to each destination; each receipt completes once it is applied."""
+        """Send the value to each destination; each receipt completes once it is applied.
+
+        ``shares`` pairs each destination with the operation to apply there, and ``extra`` is the
+        number of bytes to count for each besides those of the message.
+        """
         self._mailbox.count(len(shares), len(shares) * (message.nbytes + extra))
-        is_live = message.buffers is self.own.buffers  # which neighbors may add to meanwhile
+        # Neighbors may add to this rank's own cell meanwhile, so `look` copies it under its lock.
+        is_live = message.buffers is self.own.buffers
         snapshot = Message(look(self.own).buffers if is_live else message.buffers, None)
+        # A write to this rank itself bypasses serialization, so it is given copies.
         if any(dest == self._ops.rank for dest, _ in shares):
             snapshot = Message(own(snapshot.buffers), None)
         return [
@@ -215,7 +235,11 @@ class MessageStore(Store):
         return [self._request(source, "read") for source in sources]
 
     def wait(self, done: Callable[[], bool], sources: Sequence[int]) -> Missing | None:
-        """Block until ``done()``, or until one of the sources is gone or has finished."""
+        """Block until ``done()``, or until one of the sources is gone or has finished.
+
+        Returns ``None`` if it is done, and otherwise the :class:`Missing` of such a source.
+        """
+        # No message completes these. They name the awaited ranks, and `is_over` fills them in.
         receipts = [WorkerReceipt(self._ops.world(source), self._channel) for source in sources]
 
         def is_over() -> bool:
@@ -264,5 +288,7 @@ class MessageStore(Store):
         with self._mailbox.lock:
             if self._service.open.get(self._key) is self:
                 del self._service.open[self._key]
+            # The first entry holds the mutex. An answer without values says that the window is
+            # freed.
             for peer, call in [*self.queue][1:]:
                 self._mailbox.answer(peer, call)

@@ -85,7 +85,11 @@ class AnnouncedMessage(Message):
 
 
 def encode(packet: Packet) -> list[Frame]:
-    """Return the frames of a packet, which may be views of its buffers."""
+    """Return the frames of a packet, which may be views of its buffers.
+
+    The first bytes are the length of a JSON header, which the header and the bytes of the arrays
+    follow. With a manifest, the arrays are sent on separate streams and only described here.
+    """
     message = packet.message
     arrays = []
     description = None
@@ -121,11 +125,17 @@ def decode(frames: Sequence[Frame]) -> Packet:
 
 
 def _check_depth(header: bytearray) -> bytearray:
-    """Return a header unless it is nested too deeply; Python 3.14 would parse megabytes of it."""
+    """Return a header unless it is nested too deeply; Python 3.14 would parse megabytes of it.
+
+    The depth is the running count of opening minus closing brackets. A header of at most
+    ``_DEEPEST`` bytes cannot exceed the limit.
+    """
     if len(header) > _DEEPEST:
         text = np.frombuffer(header, np.uint8) | 0x20  # which turns square brackets into braces
-        steps = (text == ord("{")).view(np.int8) - (text == ord("}")).view(np.int8)
-        if np.cumsum(steps, dtype=np.int16).max() > _DEEPEST:  # it is exceeded before it wraps
+        depth_changes = (text == ord("{")).view(np.int8) - (text == ord("}")).view(np.int8)
+        if (
+            np.cumsum(depth_changes, dtype=np.int16).max() > _DEEPEST
+        ):  # it is exceeded before it wraps
             raise RecursionError
     return header
 
@@ -141,8 +151,9 @@ def _decode(reader: _FrameReader) -> Packet:
     sequence, layout, specs = description or (0, None, [])
     if [*map(type, (rank, start, kind, args, sequence, number))] != [int, int, str, list, int, int]:
         raise TypeError("a field of the header has another type")
-    pairs = [*map(parse_buffer, specs)]
+    shapes_and_dtypes = [*map(parse_buffer, specs)]
     parsed_layout = None if layout is None else _decode_layout(layout)
+    # The arrays of a large message arrive separately, in the transfers that the manifest lists.
     if encoded_manifest is not None:
         numbers = [*map(operator.index, encoded_manifest[0])]
         manifest = TransferManifest(numbers, is_streamed=bool(encoded_manifest[1]))
@@ -150,12 +161,15 @@ def _decode(reader: _FrameReader) -> Packet:
             (rank, start),
             kind,
             args,
-            AnnouncedMessage(pairs, parsed_layout, sequence),
+            AnnouncedMessage(shapes_and_dtypes, parsed_layout, sequence),
             number,
             manifest,
         )
+    # Check the size before allocating. A phantom has an item size as its dtype, and no bytes.
     size = sum(
-        math.prod(shape) * dtype.itemsize for shape, dtype in pairs if isinstance(dtype, np.dtype)
+        math.prod(shape) * dtype.itemsize
+        for shape, dtype in shapes_and_dtypes
+        if isinstance(dtype, np.dtype)
     )
     if size != reader.left:
         raise ValueError(f"the header announces {size} bytes, and {reader.left} follow")
@@ -163,7 +177,7 @@ def _decode(reader: _FrameReader) -> Packet:
         Phantom(shape, dtype)
         if isinstance(dtype, int)
         else reader.fill(empty_message(shape, dtype))
-        for shape, dtype in pairs
+        for shape, dtype in shapes_and_dtypes
     )
     message = Message(buffers, parsed_layout, sequence) if description else None
     return Packet((rank, start), kind, args, message, number)
@@ -221,6 +235,8 @@ def _parse_dtype(code: str) -> np.dtype[np.generic]:
     """Return a numeric dtype; bytes from the wire must never become pointers to objects."""
     if code in _DTYPES:
         return np.dtype(code)
+    # Any other code must name a type of ml_dtypes, such as bfloat16. The module is not imported for
+    # a packet, and a `KeyError` marks the packet as malformed.
     kind = vars(sys.modules["ml_dtypes"])[code]
     if not (isinstance(kind, type) and issubclass(kind, np.generic)):
         raise TypeError(f"dtype {code!r}")
@@ -228,6 +244,7 @@ def _parse_dtype(code: str) -> np.dtype[np.generic]:
 
 
 def _check_shape(shape: object) -> tuple[int, ...]:
+    """Return a list of sizes as a tuple; raise ``ValueError`` unless it is a valid shape."""
     if type(shape) is list:  # the size of a phantom may be a NumPy integer
         shape = [int(n) if isinstance(n, np.integer) else n for n in shape]
     if type(shape) is not list or not all(type(n) is int and 0 <= n < 1 << 62 for n in shape):
@@ -269,10 +286,18 @@ def _build_layout(described: Any) -> Layout:
 
 
 def _describe_container(kind: object) -> list[object]:
-    """Describe the type of a container in a structure, or hollow buckets."""
+    """Return as JSON a part of a layout's structure that JSON cannot represent itself.
+
+    That is the type of a container, or a ``Buckets`` object, of which only the shapes and layouts
+    are sent. Subclasses other than named tuples become their built-in base. Anything else is a dict
+    key that could only be pickled, and raises ``ArgumentTypeError``.
+    """
     if isinstance(kind, Buckets):
-        each = [[b._buffer.itemsize, b._buffer.shape, _describe_layout(b.layout)] for b in kind]
-        about = kind._structure, kind.bucket_bytes, [b.indices for b in kind]
+        each = [
+            [bucket._buffer.itemsize, bucket._buffer.shape, _describe_layout(bucket.layout)]
+            for bucket in kind
+        ]
+        about = kind._structure, kind.bucket_bytes, [bucket.indices for bucket in kind]
         return ["buckets", to_json(about, _describe_container), each]
     if not (isinstance(kind, type) and issubclass(kind, (dict, list, tuple))):
         raise ArgumentTypeError(
@@ -285,14 +310,18 @@ def _describe_container(kind: object) -> list[object]:
 
 
 def _build_container(described: Any) -> object:
-    """Invert :func:`_describe_container`."""
+    """Return the container type, or the ``Buckets``, that :func:`_describe_container` described."""
     match described:
         case ["buckets", about, each]:
+            # Bypass the constructor, since there are no arrays: each bucket gets a shape without
+            # data.
             buckets = object.__new__(Buckets)
             buckets._structure, buckets.bucket_bytes, indices = from_json(about, _build_container)
             buckets._buckets = [
-                Bucket(Phantom(_check_shape(shape), itemsize), _build_layout(layout), own)
-                for (itemsize, shape, layout), own in zip(each, indices, strict=True)
+                Bucket(
+                    Phantom(_check_shape(shape), itemsize), _build_layout(layout), bucket_indices
+                )
+                for (itemsize, shape, layout), bucket_indices in zip(each, indices, strict=True)
             ]
             return buckets
         case ["namedtuple", module, name, fields]:

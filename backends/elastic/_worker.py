@@ -121,6 +121,7 @@ class Worker:
         self.keys = keys = Keys(location, token, options.collective_timeout, options.store_timeout)
         _rendezvous.agree_on_run(keys, settings, encrypt=options.encrypt)
         self.mailbox = mailbox = WorkerMailbox(rank, options, settings)
+        # No generation yet: peers count this worker as waiting to start the run or to join it.
         mailbox.me.status = {"generation": None}
         self.admission = admission = Admission(mailbox)
         admission.leave = self._leave
@@ -146,6 +147,7 @@ class Worker:
         self.meter = RateMeter()
         mailbox.links.streams.listener.services["status"] = partial(serve_status, self)
         offer_link_services(mailbox.links.streams, options.streams)
+        # Peers may call this worker once it has registered, so the handlers above come first.
         mailbox.links.start()
         try:
             _rendezvous.register(mailbox, keys)
@@ -182,6 +184,7 @@ class Worker:
         sizes = self.generation.node_sizes
         local_size = settings.local_size
         if local_size is None:
+            # Machines with different numbers of workers have no common node size.
             local_size = sizes[0] if len(set(sizes)) == 1 else 1
             settings = settings._replace(node_sizes=tuple(sizes))
         kind = FallibleOperations if self.mailbox.survives else ElasticOperations
@@ -197,8 +200,13 @@ class Worker:
         return None if self._origin is None else time.time() - self._origin
 
     def _find_origin(self) -> float:
-        """Return when the generation began by this machine's clock, which others may not share."""
+        """Return when the generation began by this machine's clock, which others may not share.
+
+        A restarted worker asks the members for the age of the generation, which needs no common
+        clock. Otherwise the founding time in the store is used if it is plausible, or else now.
+        """
         mailbox = self.mailbox
+        # Empty for a founder, whose `life` is 0.
         members = [peer for peer in mailbox.others if peer.ticket is not None and mailbox.me.life]
         for peer in members:
             (answer,) = mailbox.wait([mailbox.call(peer, "age", is_urgent=True)])
@@ -210,18 +218,24 @@ class Worker:
         return founded if 0.0 <= now - founded < _FOUNDING else now
 
     def _report_loss(self, event: LogEntry) -> None:
-        """Report a verdict at the time at which this worker saw the loss, if it did."""
+        """Report a recorded loss, with the time at which this worker saw it, if it did.
+
+        The time in ``event`` may be from another machine's clock, so the result is limited to the
+        interval from the beginning of the generation until now.
+        """
         now = time.time()
         me = self.mailbox.me
         fallback = now if (event.rank, event.start) == (me.rank, me.start) else event.time
-        seen = self._lost_at.get((event.rank, event.start), fallback)
-        self.host.report(event._replace(time=min(max(seen, self.mailbox.origin), now)))
+        seen_at = self._lost_at.get((event.rank, event.start), fallback)
+        self.host.report(event._replace(time=min(max(seen_at, self.mailbox.origin), now)))
 
     def _follow_peers(self) -> None:
         """Report the founders, and from now on the restarts and rejoins at all sites."""
         mailbox = self.mailbox
         generation = self.generation
+        # By rank: the start of the latest worker seen, and whether it had joined.
         seen = dict[int, tuple[int, bool]]()
+        # Only a founder, whose `life` is 0, reports the slots that were empty at the beginning.
         for rank in range(mailbox.settings.size) if mailbox.me.life == 0 else ():
             if rank not in generation.founders:
                 cause = "was absent when the run began"
@@ -237,6 +251,7 @@ class Worker:
                 self._lost_at.setdefault((peer.rank, peer.start), time.time())
             if peer.lost or peer.address is None or seen.get(peer.rank) == state:
                 return
+            # A worker that had already rejoined when this one first saw its slot is not reported.
             is_news = peer.rank in seen or not peer.has_joined
             seen[peer.rank] = state
             cause = f"process {peer.address.pid} on {peer.address.host}"
@@ -259,7 +274,7 @@ class Worker:
         _rendezvous.agree_on_topology(self.keys, self.generation.number, graph)
 
     def note_progress(self) -> None:
-        """Note the end of a step."""
+        """After a step, update the hang detection, the launcher's record and the rate meter."""
         mailbox = self.mailbox
         steps = self.admission.count_steps()
         mailbox.active_at = now = time.monotonic()
@@ -284,11 +299,14 @@ class Worker:
         if not self._has_returned:
             self._has_returned = True
             self.devices.finish()
+            # Non-blocking operations that are still running must end first.
             mailbox.block(lambda: not self.running or mailbox.error, lambda: [*self.running])
             if self.arbiter.stranded is not None:
                 raise self.arbiter.stranded
             # A function that does not train may return early on purpose, and still serve windows.
             trains = self.admission.trained >= 0 or _ambient.script is not None
+            # With the number of its last neighbor operation, it leaves if the others go beyond
+            # that.
             highest = self.admission.highest if trains and mailbox.survives else None
             # A program that has handled the signal itself may have ended before its last step.
             is_cut_short = self.host.was_terminated() and not self.site.is_stop_requested
@@ -318,7 +336,12 @@ class Worker:
         self.close_training(finished=False)
 
     def abandon(self, error: BaseException) -> RemainingRun | None:
-        """Let the others go on without a worker that has raised; ``None`` if they cannot."""
+        """Let the others go on without a worker that has raised; ``None`` if they cannot.
+
+        It closes the links and records the exception in the store. The result describes the run
+        that remains, from which the caller decides on a restart. It is also ``None`` if this worker
+        has lost the store, or has already left.
+        """
         if not self.mailbox.survives or self.arbiter.stranded or self.departure.has_left:
             return None
         cause = f"has raised {error!r}"[:200]
