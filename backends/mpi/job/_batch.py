@@ -50,10 +50,12 @@ def starts_here(n: int) -> bool:
     if job is None:
         return False
     has_launcher = shutil.which(job.command) is not None
+    # A job on one node needs the scheduler only to reach that node from outside the allocation.
     if len(job.slots) == 1:
         return job.place is not None or not has_launcher
     if has_launcher:
         return False
+    # A process outside the allocation (`place` is None) assumes the slots of the first node.
     local_slots = job.slots[job.place or 0]
     if n <= local_slots:
         return True
@@ -82,6 +84,7 @@ def allocation(variables: Mapping[str, str]) -> Allocation | None:
     ):
         if identity in variables:
             # Without a list of nodes, this machine is the only one known.
+            # Both schedulers list a node once for each of its slots.
             counts = Counter(names or [socket.gethostname()])
             nodes = list(counts)
             place = next((k for k, node in enumerate(nodes) if _is_here(node)), None)
@@ -91,7 +94,10 @@ def allocation(variables: Mapping[str, str]) -> Allocation | None:
 
 
 def _slurm(variables: Mapping[str, str], number: str) -> Allocation:
-    """Return the allocation of the Slurm job ``number``, from its environment variables."""
+    """Return the allocation of the Slurm job ``number``, from its environment variables.
+
+    Inside a job step on one node, such as a shell of ``srun --pty``, only this machine counts.
+    """
     names = variables.get("SLURM_JOB_NODELIST", variables.get("SLURM_NODELIST", ""))
     count = int(variables.get("SLURM_JOB_NUM_NODES", variables.get("SLURM_NNODES", "1")))
     tasks = variables.get("SLURM_TASKS_PER_NODE", "")
@@ -107,6 +113,7 @@ def _slurm(variables: Mapping[str, str], number: str) -> Allocation:
         for match in re.finditer(r"(\d+)(?:\(x(\d+)\))?", tasks)
         for _ in range(int(match[2] or 1))
     ]
+    # There must be one entry per node; a node without a task count gets one slot.
     slots = (slots + [1] * count)[:count]
     is_in_allocation = "SLURMD_NODENAME" in variables or any(map(_is_here, names.split(",")))
     place = min(int(variables.get("SLURM_NODEID", "0")), count - 1) if is_in_allocation else None
@@ -114,6 +121,7 @@ def _slurm(variables: Mapping[str, str], number: str) -> Allocation:
 
 
 def _read_node_file(file: str | None) -> list[str]:
+    """Return the host names in a PBS node file; none if it is unset or unreadable."""
     try:
         return Path(file).read_text().split() if file else []
     except OSError:

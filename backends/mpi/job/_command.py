@@ -109,14 +109,15 @@ def command(
     words = [mpiexec(), "-n", str(n)]
     max_in_flight = _IN_FLIGHT
     if hosts:
-        agent = _resolve_launcher(hosts, launcher)
+        remote_shell = _resolve_launcher(hosts, launcher)
         vendor = _vendor(words[0])
         if vendor == "MPICH":
-            words += _mpich_host_options(hosts, agent[0])
-            if agent[1:]:
-                variables["HYDRA_LAUNCHER_EXTRA_ARGS"] = " ".join(agent[1:])
+            words += _mpich_host_options(hosts, remote_shell[0])
+            if remote_shell[1:]:
+                variables["HYDRA_LAUNCHER_EXTRA_ARGS"] = " ".join(remote_shell[1:])
         else:
-            words += _open_mpi_host_options(vendor, hosts, agent)
+            words += _open_mpi_host_options(vendor, hosts, remote_shell)
+            # Under a scheduler, Open MPI would use its command in place of the remote shell.
             if launcher or shutil.which("srun") is None:
                 words += _IGNORE_SCHEDULER[vendor]
             max_in_flight = _IN_FLIGHT_TO_HOSTS
@@ -186,11 +187,12 @@ def check_hosts(names: Sequence[str], launcher: Sequence[str]) -> str:
 
 
 def _resolve_launcher(hosts: Sequence[Host], launcher: Sequence[str]) -> list[str]:
-    """Return the launcher with the absolute path that ``mpiexec`` needs."""
+    """Return the remote shell command, with the absolute path that ``mpiexec`` needs."""
     words = list(launcher or _SSH)
     path = shutil.which(words[0])
     if path is not None:
         return [str(Path(path).absolute()), *words[1:]]
+    # A missing ssh does not matter if no rank runs on another host.
     if not launcher and all(host.name == "localhost" for host in hosts):
         return words
     raise ArgumentError(
@@ -200,15 +202,19 @@ def _resolve_launcher(hosts: Sequence[Host], launcher: Sequence[str]) -> list[st
 
 
 def _mpich_host_options(hosts: Sequence[Host], agent: str) -> list[str]:
+    """Return MPICH's options that start ranks on ``hosts`` with the remote shell ``agent``."""
     words = ["-launcher", "ssh", "-launcher-exec", agent, "-hosts", ",".join(map(str, hosts))]
     address = _own_address([host.name for host in hosts])
     return words if address is None else ["-localhost", address, *words]
 
 
 def _open_mpi_host_options(vendor: str, hosts: Sequence[Host], agent: Sequence[str]) -> list[str]:
+    """Return Open MPI's options that start ranks on ``hosts`` with the remote shell ``agent``."""
     words = ["--host", ",".join(map(str, hosts)), "--map-by", "slot:oversubscribe"]
-    named = ["--mca", "plm_rsh_agent"] if vendor == "Open MPI 4" else ["--prtemca", "plm_ssh_agent"]
-    return [*words, *named, " ".join(agent)]
+    agent_option = (
+        ["--mca", "plm_rsh_agent"] if vendor == "Open MPI 4" else ["--prtemca", "plm_ssh_agent"]
+    )
+    return [*words, *agent_option, " ".join(agent)]
 
 
 def _export_options(variables: Mapping[str, str], extra_env: Mapping[str, str]) -> list[str]:

@@ -117,6 +117,9 @@ def execute(
 ) -> Outcome | None:
     """Run a program as one rank; collective over ``world``.
 
+    It builds this rank's engine (the event loop for its messages), runs the program, waits until
+    all ranks have ended, and releases the run's resources.
+
     Args:
         job: Returns program, arguments and settings.
         options: Timeouts [s], and the number of ranks per node if it was given.
@@ -154,6 +157,7 @@ def execute(
         rendezvous,
     )
     engine.devices = session
+    # Some thread must call MPI while the program computes, or pending sends would stall.
     if len(local_ranks) < world.size and threads_may_call():
         engine.progress_thread = ProgressThread(engine.create_sibling(world.Dup()), engine)
     elif threads_may_call():
@@ -163,6 +167,8 @@ def execute(
     local_size = options.local_size or nodes.common_size
     settings: Settings | None = None
     outcome: RankOutcome | None = None
+    # Becomes true once all ranks have ended. Until then, peers may still use this rank's
+    # communicators and device memory, so the cleanup does not free those.
     settled = False
     try:
         try:
@@ -220,7 +226,11 @@ def _run(
     node: Sequence[int],
     records: StepRecorder,
 ) -> RankOutcome:
-    """Run the program, complete what it has left pending, and return this rank's outcome."""
+    """Run the program, complete what it has left pending, and return this rank's outcome.
+
+    ``node`` has the world ranks on this rank's node. The reported time ends with the program's work
+    on its device; it excludes background operations and window requests that remain.
+    """
     rank = engine.comm.rank
     clock = MPIClock(engine, settings, records)
     comm = Communicator(MPIOperations(engine, clock, local_size=local_size), settings)
@@ -230,10 +240,11 @@ def _run(
     began = time.perf_counter()
     try:
         value = _ambient.call(program, comm, args)
+    # The observer has ended the run early, which is not a failure.
     except StopRun:
         value = None
     engine.devices.finish()
-    spent = comm.now()
+    seconds = comm.now()
     if engine.recorder is not None:
         engine.recorder.start = began
         engine.recorder.end = time.perf_counter()
@@ -244,7 +255,7 @@ def _run(
     messages, nbytes = engine.sent
     return RankOutcome(
         value=packed,
-        seconds=spent,
+        seconds=seconds,
         messages=messages,
         bytes=nbytes,
         unreceived=(),  # known only once all ranks have ended
@@ -263,20 +274,22 @@ def _common_start(engine: MPIEngine, node: Sequence[int]) -> float:
     """
     rank = engine.comm.rank
     others = range(1, engine.comm.size)
-    mine = time.perf_counter()
+    entered_at = time.perf_counter()
     if rank:
-        post_object(engine, mine, 0, _START)
+        post_object(engine, entered_at, 0, _START)
         readings = receive_objects(engine, [0], _START)[0]
     else:
-        readings = [mine, *receive_objects(engine, others, _START)]
+        readings = [entered_at, *receive_objects(engine, others, _START)]
         for other in others:
             post_object(engine, readings, other, _START)
+    # Time 0 is when the last rank of this node entered the call.
     return float(max(readings[member] for member in node))
 
 
 def _merge_outcomes(outcomes: Sequence[RankOutcome], settings: Settings) -> Outcome:
     """Combine the outcomes of all ranks, and replay their records to the observer."""
     observer = settings.observer
+    # A live observer has already received its records during the run.
     if observer is not None and not observer.live:
         for records in zip(*(outcome.records for outcome in outcomes), strict=True):
             if observer.collect(observation(records)):
@@ -288,6 +301,7 @@ def _merge_outcomes(outcomes: Sequence[RankOutcome], settings: Settings) -> Outc
         messages=sum(outcome.messages for outcome in outcomes),
         bytes=sum(outcome.bytes for outcome in outcomes),
         trace=merged_trace(recorders) if recorders else None,
+        # NCCL transfers on which two ranks disagree take precedence over unreceived host messages.
         unreceived=mismatches([outcome.checksums for outcome in outcomes])
         or [lost for outcome in outcomes for lost in outcome.unreceived],
         observer=observer,
@@ -329,10 +343,11 @@ def _find_nodes(world: MPI.Intracomm) -> _NodeLayout:
         node = world.Split_type(MPI.COMM_TYPE_SHARED)
         ranks = node.allgather(world.rank)
         everyone = world.allgather((len(ranks), min(ranks), has_device()))
+        # A node is identified by its leader, the lowest rank on it.
         sizes, leaders, devices = zip(*everyone, strict=True)
-        runs = tuple(len(list(run)) for _, run in itertools.groupby(leaders))
+        run_lengths = tuple(len(list(run)) for _, run in itertools.groupby(leaders))
         layout = _NodeLayout(
-            node, ranks, sizes[0] if len(set(sizes)) == 1 else 1, runs, all(devices)
+            node, ranks, sizes[0] if len(set(sizes)) == 1 else 1, run_lengths, all(devices)
         )
         world.Set_attr(_node_key(), layout)
     return layout

@@ -38,7 +38,11 @@ def fingerprint(value: Any, modules: Container[str] = ()) -> str:
 
 
 def _summary(value: Any, modules: Container[str], budget: list[int], depth: int) -> str:
-    """Return the fingerprint of a value; ``budget[0]`` counts the items that may still be read."""
+    """Return the text of :func:`fingerprint` for a value at nesting level ``depth``.
+
+    ``budget`` is a one-element list, shared by all recursive calls, with the number of container
+    items that may still be read. It and the limit on depth bound the work on large or cyclic data.
+    """
 
     def summarize(item: Any) -> str:
         return _summary(item, modules, budget, depth + 1)
@@ -64,6 +68,7 @@ def _summary(value: Any, modules: Container[str], budget: list[int], depth: int)
     budget[0] -= len(value)
     if budget[0] < 0 or depth > 20:
         return f"<{len(value)} items>"
+    # Dicts and sets are sorted, since their order may differ between processes.
     if isinstance(value, dict):
         return (
             "{"

@@ -92,6 +92,7 @@ class Guard:
         self._channel = channel
         self._jobs = bytearray()
         self._outgoing = bytearray()
+        # Each rank gets an equal share of the job's limit on the output rate.
         self._seconds_per_byte = told_size() / _OUTPUT_RATE
         self._next_print_at = 0.0
         self._reads_jobs = rank == 0
@@ -100,6 +101,8 @@ class Guard:
         self._exit_code: int | None = None
         for pipe in (0, channel, jobs, *inputs):
             os.set_blocking(pipe, False)
+        # The handlers do nothing: Python writes each signal's number to this pipe, so the event
+        # loop handles signals like any other input. The caller has blocked them until now.
         self._signal_pipe, signal_sink = os.pipe()
         for pipe in (self._signal_pipe, signal_sink):
             os.set_blocking(pipe, False)
@@ -109,12 +112,20 @@ class Guard:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
 
     def watch(self) -> NoReturn:
-        """Run the event loop until the rank has returned or the job is terminated; then exit."""
+        """Run the event loop until the rank has returned or the job is terminated; then exit.
+
+        The loop forwards the rank's output to the driver and the driver's jobs to the rank. It
+        first sends a "here" frame with the rank's process ID, its host, and the number of bytes
+        that the driver may send ahead ("room").
+        """
         # A launcher's writes may fill only half of each page of the pipe.
         about = {"pid": self._child, "host": socket.gethostname(), "room": widen(0) // 2}
         self._send_frame("here", json.dumps(about).encode())
+        # The rank may have exited already.
         self._reap_child()
         while self._exit_code is None or not self._is_exiting or self._outgoing:
+            # While the driver is slow, the rank's pipes are not read, which bounds the buffered
+            # output.
             is_full = len(self._outgoing) > _BUFFER_BYTES
             throttled_for = self._next_print_at - time.monotonic()
             readable = [
@@ -172,14 +183,19 @@ class Guard:
         self._outgoing += packets(self._rank, GUARD, encode_frame(kind, content))
 
     def _forward_pipe(self, pipe: int) -> None:
-        """Forward the content of a pipe; output printed before a frame goes first."""
+        """Read once from a pipe of the rank, and queue the data for the driver.
+
+        Pending stdout and stderr go ahead of a report frame, so that the driver shows what was
+        printed before, say, an error. A pipe at EOF is no longer watched.
+        """
         data = read_some(pipe)
         stream = self._inputs.get(pipe)
         if data and stream == REPORT:
-            for text in (OUT, ERR):
-                if self._pipes[text] in self._inputs:
-                    self._forward_pipe(self._pipes[text])
+            for text_stream in (OUT, ERR):
+                if self._pipes[text_stream] in self._inputs:
+                    self._forward_pipe(self._pipes[text_stream])
         if data and stream in (OUT, ERR):
+            # Rate limit: postpone the next read of printed output in proportion to this one's size.
             since = max(self._next_print_at, time.monotonic())
             self._next_print_at = since + len(data) * self._seconds_per_byte
         if data and stream is not None:
@@ -188,7 +204,10 @@ class Guard:
             self._inputs.pop(pipe, None)
 
     def _read_job(self) -> None:
-        """Read a chunk of a job and acknowledge it; the driver never sends more than fits."""
+        """Read a chunk of a job and acknowledge it; the driver never sends more than fits.
+
+        The "read" frame lets the driver send that many more bytes. At EOF, reading stops.
+        """
         data = read_some(0)
         if data:
             self._jobs += data
@@ -197,14 +216,19 @@ class Guard:
             self._reads_jobs = False
 
     def _handle_signals(self) -> None:
-        """Forward pending signals to the rank; after SIGTERM, start the timer for SIGKILL."""
+        """Handle the signals that this supervisor has received: stop the rank, or note its exit.
+
+        SIGTERM and the relay (a signal that ``mpiexec`` forwards in place of SIGTERM) both send the
+        rank SIGTERM, once, and start the timer for SIGKILL. The relay first requests a stack trace.
+        Only a real SIGTERM also makes the supervisor exit after the rank.
+        """
         for number in os.read(self._signal_pipe, CHUNK):
             if number == self._relay and self._exit_code is None:
                 os.kill(self._child, SHOW_STACK)
             if number in (signal.SIGTERM, self._relay):
                 self._is_exiting = self._is_exiting or number == signal.SIGTERM
                 if self._exit_code is None and self._kill_at == math.inf:
-                    # After the driver's deadline, in case the driver is gone.
+                    # The driver kills the rank earlier; this timer is for when the driver is gone.
                     self._kill_at = time.monotonic() + STOP_TIMEOUT + GRACE
                     os.kill(self._child, signal.SIGTERM)
         self._reap_child()

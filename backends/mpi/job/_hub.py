@@ -85,6 +85,8 @@ class Hub:
             is_last = False
             while not is_last:
                 self._values[hello["rank"]], is_last = connection.read_json()
+                # The barrier's action copies all members' values to `_result` before any thread
+                # resumes.
                 self._barrier.wait()
                 connection.write_json(self._result)
         except (OSError, threading.BrokenBarrierError):
@@ -99,6 +101,7 @@ class Hub:
 
     def close(self) -> None:
         """Wait until every member has been sent the result of its last all-gather, and end."""
+        # Each member's thread releases the semaphore once, when it ends.
         for _ in self._values:
             self._members_gone.acquire()
         self._has_ended.set()

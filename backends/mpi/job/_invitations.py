@@ -20,7 +20,10 @@ _POLL = 0.1
 
 
 def share_by_pmi(descriptor: int, own: Invitation | None, deadline: float) -> Invitation:
-    """Return the invitation of the one task that has it, through Slurm's own PMI; collective.
+    """Distribute the hub's address and secret through Slurm's PMI key-value store; collective.
+
+    ``descriptor`` is the PMI socket. ``own`` is the invitation (address and secret) on the task
+    that hosts the hub, and ``None`` on the others. All tasks return that invitation.
 
     Raises:
         TimeoutError: The reading of ``time.monotonic`` has passed the deadline.
@@ -28,6 +31,8 @@ def share_by_pmi(descriptor: int, own: Invitation | None, deadline: float) -> In
     with socket.socket(fileno=descriptor) as manager, manager.makefile() as answers:
 
         def ask(request: str) -> dict[str, str]:
+            """Send a PMI request, and return the fields of the answer."""
+            # A timeout of 0 would make the socket non-blocking, and a huge one would overflow.
             manager.settimeout(min(max(deadline - time.monotonic(), 1e-3), 1e7))
             manager.sendall(f"cmd={request}\n".encode())
             return parse_line(answers.readline())
@@ -43,9 +48,10 @@ def share_by_pmi(descriptor: int, own: Invitation | None, deadline: float) -> In
 
 
 def list_files(step: str, *, is_one_node: bool) -> list[Path]:
-    """Return the files that may hold the invitation of a step.
+    """Return the files through which the tasks of a Slurm step may learn their hub's address.
 
-    Nothing tells which directories the nodes share, so it is in all that usually are.
+    It is unknown which directories the nodes share, so there is one file in each directory that is
+    usually shared. Tasks on a single node also share the temporary directory.
     """
     folders = [cache_folder(), Path.cwd()]
     if is_one_node:
@@ -59,6 +65,7 @@ def publish_in_files(files: list[Path], invitation: Invitation) -> Iterator[None
     for file in files:
         with suppress(OSError):  # one writable directory is enough
             file.parent.mkdir(parents=True, exist_ok=True)
+            # mkstemp creates the file with mode 0600, and the rename hides partial content.
             descriptor, draft = tempfile.mkstemp(dir=file.parent, prefix=file.name)
             with open(descriptor, "w", encoding="utf-8") as stream:
                 stream.write(str(invitation))
@@ -82,6 +89,7 @@ def await_in_files(files: list[Path], deadline: float) -> Invitation:
             with suppress(OSError, ValueError):
                 # NFS remembers that a file is missing until its directory is opened again.
                 os.close(os.open(file.parent, os.O_RDONLY))
+                # O_NONBLOCK keeps a FIFO with this name from blocking the call.
                 with open(os.open(file, os.O_RDONLY | os.O_NONBLOCK), encoding="utf-8") as stream:
                     # Another user's file would lead the rank to that user's processes.
                     status = os.fstat(stream.fileno())

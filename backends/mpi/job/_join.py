@@ -63,7 +63,11 @@ def join(
 def _join(
     program: Callable[..., Any], args: Sequence[Any], settings: Settings, *, seeds: bool
 ) -> Outcome:
-    """Do the work of :func:`join`."""
+    """Run this rank's part of :func:`join`, and then share the outcome or failure with all ranks.
+
+    If the ranks cannot all end the run, because some do not stop or the wait for them stalls, no
+    further collective is possible, and the whole job is aborted.
+    """
     from mpi4py import MPI
 
     world = MPI.COMM_WORLD
@@ -83,9 +87,11 @@ def _join(
     own_failures: list[Failure] = []
 
     def note_failure(error: BaseException) -> None:
+        """Keep this rank's exception for the all-gather; a request to stop is not an error."""
         is_stop = isinstance(error, _stop.StopRequested)
         own_failures.append(Failure("unwound", None, "") if is_stop else failure_of(error))
 
+    # A helper process prints this text if the rank dies before `release` or `silence`.
     reporter = DeathReporter(
         f"[{world.rank}] rank {world.rank} of {world.size} on {MPI.Get_processor_name()} "
         "terminated during a run: it was killed, crashed, or exited without returning",
@@ -117,6 +123,7 @@ def _join(
     failure = error_of({rank: each for rank, each in failures.items() if each}, world.size, hosts)
     if failure is not None:
         raise failure
+    # No entry is an error, so these ranks were asked to stop ("unwound").
     if any(failures.values()):
         raise RunStoppedError
     # The observer may hold functions of a script, which pickle cannot send.

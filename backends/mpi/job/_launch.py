@@ -47,6 +47,7 @@ def run_mpi(
     require("mpi4py", extra="mpi", purpose="backend 'mpi'")
     require("cloudpickle", extra="mpi", purpose="backend 'mpi'")
     check_outermost()
+    # Under torchrun or srun, these calls make this process a rank, so `inside_job` is then true.
     _torchrun.bootstrap(settings.timeout)
     if not hosts:
         _srun.bootstrap(settings.timeout, settings.size)
@@ -81,6 +82,7 @@ def join_world(program: Callable[..., Any], settings: Settings) -> Outcome:
     _torchrun.bootstrap(settings.timeout)
     _srun.bootstrap(settings.timeout)
     check_slurm_step()
+    # A script chooses its GPU itself, so all GPUs stay visible.
     os.environ.update(SHOW_ALL)
     load_mpi(script=True)
     from mpi4py import MPI
@@ -94,6 +96,7 @@ def end_job() -> NoReturn:
 
     sys.stdout.flush()
     sys.stderr.flush()
+    # mpiexec and torchrun end the other ranks when this one exits; srun needs an abort.
     if MPI.COMM_WORLD.size > 1 and not launcher_ends_job():
         abort_job(MPI.COMM_WORLD)
     os._exit(1)  # without finalizing MPI, which would wait for the others

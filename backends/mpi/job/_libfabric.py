@@ -83,6 +83,9 @@ def find_clash() -> str | None:
 def load_mpi(*, script: bool = False) -> None:
     """Import ``mpi4py.MPI``, which initializes MPI.
 
+    If MPI is the MPICH wheel, it may be loaded from an isolated copy, whose bundled libfabric
+    has another name and so cannot conflict with the cluster's.
+
     Args:
         script: Whether the process may load any plugin later. Otherwise the wheel is isolated only
             on a machine with a GPU or another libfabric.
@@ -97,6 +100,7 @@ def load_mpi(*, script: bool = False) -> None:
     try:
         importlib.import_module("mpi4py.MPI")
     except (ImportError, RuntimeError) as error:
+        # The loader names a missing symbol version of libfabric, such as FABRIC_1.8.
         if "FABRIC_" not in str(error):
             raise
         raise BackendError(
@@ -111,7 +115,11 @@ def load_mpi(*, script: bool = False) -> None:
 
 
 def _isolate(wheel: Path) -> Path | None:
-    """Return a patched copy of the wheel's libraries, cached if possible; ``None`` on failure."""
+    """Return a patched copy of the wheel's libraries, cached if possible; ``None`` on failure.
+
+    In the copy, libfabric has a private name. The cache is keyed by the path, size and modification
+    time of libmpi, and is filled by an atomic rename, since ranks start concurrently.
+    """
     with suppress(OSError):
         status = (wheel / _LIBMPI).stat()
         key = hashlib.sha256(f"{wheel} {status.st_size} {status.st_mtime_ns}".encode()).hexdigest()
@@ -139,6 +147,7 @@ def _remove(folder: str, owner: int) -> None:
 
 def _copy(wheel: Path, folder: Path) -> None:
     """Copy the libraries that refer to libfabric, patching in its private name; link the rest."""
+    # The NUL bytes restrict the match to a whole entry of an ELF string table.
     old, new = (f"\0{name}\0".encode() for name in (NAME, PRIVATE_NAME))
     for path in (
         wheel / _LIBMPI,

@@ -84,7 +84,9 @@ def find_loaded() -> dict[str, Any]:
 
 
 def changes(known: set[QualifiedName]) -> dict[QualifiedName, Any]:
-    """Return the values in modules that differ from their files.
+    """Return the settings and functions in the user's modules that differ from their source files.
+
+    Ranks import those files, so the driver sends them what has changed since its own import.
 
     Args:
         known: Names sent to these ranks before, which are always sent again; updated in place.
@@ -131,19 +133,24 @@ def fingerprints(names: Collection[str], modules: Container[str]) -> dict[Qualif
 def warn_of_differences(
     theirs: Mapping[QualifiedName, str], sent: Container[QualifiedName]
 ) -> None:
-    """Warn of computed settings that have other values on rank 0, given its fingerprints."""
+    """Warn of module-level values that differ between the driver and rank 0.
+
+    ``theirs`` has the fingerprints (text summaries) of rank 0's values. Names in ``sent`` are
+    skipped, since the driver has sent its own values for them.
+    """
     modules = dict(_own_modules())
     differing = []
-    for qualified_name, mine in fingerprints(
-        {p[0] for p in theirs} & modules.keys(), modules
+    for qualified_name, local in fingerprints(
+        {name[0] for name in theirs} & modules.keys(), modules
     ).items():
-        other = theirs.get(qualified_name, mine)
-        if mine and other and other != mine and qualified_name not in sent:
+        remote = theirs.get(qualified_name, local)
+        # An empty fingerprint marks a value that is expected to differ, such as a process ID.
+        if local and remote and remote != local and qualified_name not in sent:
             module = modules[qualified_name[0]]
             # If the value here matches the file, rank 0 has changed its own in an earlier run.
-            if not _is_as_in_file(module, qualified_name[1:], mine, modules):
+            if not _is_as_in_file(module, qualified_name[1:], local, modules):
                 differing.append(
-                    f"{'.'.join(qualified_name)} ({mine:.60} here, {other:.60} on rank 0)"
+                    f"{'.'.join(qualified_name)} ({local:.60} here, {remote:.60} on rank 0)"
                 )
     if differing:
         warnings.warn(
@@ -180,7 +187,10 @@ def apply(sent: Sequence[bytes]) -> None:
 
 
 def _assign(owner: Any, name: str, value: Any, scope: dict[str, Any]) -> None:
-    """Set an attribute; containers are updated in place, since other modules may refer to them."""
+    """Set an attribute; containers are updated in place, since other modules may refer to them.
+
+    ``scope`` has the globals of the module, for a function that is rebuilt from its code.
+    """
     current = vars(owner).get(name)
     if isinstance(value, _FunctionSpec):
         code = unmarshal_code(value.code, "parent or child")
@@ -202,7 +212,11 @@ def _assign(owner: Any, name: str, value: Any, scope: dict[str, Any]) -> None:
 
 
 def _own_modules() -> Iterator[tuple[str, ModuleType]]:
-    """Yield modules that belong neither to Python nor to an installed package."""
+    """Yield the name and module of each imported source file of the user.
+
+    All other modules, such as Python's, installed packages, dectool and ``__main__``, are added to
+    ``_installed_modules`` and skipped in later calls.
+    """
     for name, module in list(sys.modules.items()):
         # Inspecting every module would take ten times as long, as most are not in the CPU cache.
         if _installed_modules.get(name) is module:
@@ -241,18 +255,25 @@ def _differs(
     *,
     was_sent: bool,
 ) -> bool:
-    """Return whether a value differs from the file, or was sent to the ranks before."""
+    """Return whether the driver must send a module's value to ranks that import its source file.
+
+    That is so for functions and plain data that differ from the parsed ``file``, and for those sent
+    in an earlier run (``was_sent``), since the ranks no longer hold the file's value.
+    """
     if isinstance(value, FunctionType):
         if qualified_name in file.functions:
             return was_sent or value.__code__ not in file.codes
         if len(qualified_name) > 1 and value.__module__ in ("collections", "enum"):
             return was_sent  # a generated method, such as a named tuple's _replace
+        # A name that the file never mentions was added later, unless it is a special method, which
+        # decorators such as dataclass generate.
         return was_sent or not (
             qualified_name[-1] in file.names or qualified_name[-1].startswith("__")
         )
     try:
         current = _canonicalize(value)
     except TypeError:
+        # Only small, plain data are treated as settings.
         return False
     if was_sent:
         return True
@@ -261,11 +282,17 @@ def _differs(
             return bool(
                 repr(_canonicalize(_evaluate(file.values[qualified_name], module))) != repr(current)
             )
+    # The file gives no constant to compare with. If it mentions the name, each rank computes the
+    # value itself; otherwise the value was added after the import.
     return qualified_name[-1] not in file.names
 
 
 def _prepare_to_send(value: Any, module_name: str) -> Any:
-    """Return a value, or the spec of a function that must get the globals of the rank's module."""
+    """Return a value, or the spec of a function that must get the globals of the rank's module.
+
+    A function of the module itself is sent as code, and the rank rebuilds it in its own copy of the
+    module. A closure cannot be rebuilt from its code, so it is pickled like any other value.
+    """
     is_own_function = isinstance(value, FunctionType) and value.__module__ == module_name
     if not is_own_function or value.__closure__:
         return value
@@ -275,6 +302,8 @@ def _prepare_to_send(value: Any, module_name: str) -> Any:
 
 def _canonicalize(value: Any, budget: list[int] | None = None) -> Any:
     """Return plain data in a canonical form, so that equal data have an equal ``repr``.
+
+    ``budget`` is a one-element list, shared by the recursive calls, with the number of items left.
 
     Raises:
         TypeError: The value is not plain data, or larger than :data:`_MAX_ITEMS`.
@@ -305,6 +334,10 @@ def _is_record(kind: type) -> bool:
 def _evaluate(expression: ast.expr, module: ModuleType) -> Any:
     """Return the value of an expression that creates plain data.
 
+    The expression comes from the module's source. It may refer only to classes, and call only
+    ``SimpleNamespace`` and dataclasses without ``__post_init__``, so that evaluating it again does
+    not repeat a computation or a side effect.
+
     Raises:
         TypeError: It calls anything but plain classes.
     """
@@ -332,7 +365,11 @@ def _read_source(name: str) -> _ParsedSource | None:
 
 @lru_cache(maxsize=4096)
 def _parse(name: str, mtime_ns: int, size: int) -> _ParsedSource:
-    """Parse a source file; its modification time and size only key the cache."""
+    """Find the constants, names and functions of a source file, to compare them with its module.
+
+    A constant is a name that is assigned exactly once, with an expression of plain data
+    (``_PURE``). The modification time and size only key the cache.
+    """
     tree = ast.parse(Path(name).read_bytes())
     values: dict[QualifiedName, ast.expr] = {}
     computed_or_reassigned: set[QualifiedName] = set()
@@ -341,6 +378,7 @@ def _parse(name: str, mtime_ns: int, size: int) -> _ParsedSource:
         for target in targets:
             if isinstance(target, ast.Name):
                 qualified_name = (*outer, target.id)
+                # A name that already has a value is being assigned a second time.
                 computed_or_reassigned |= {qualified_name} & values.keys()
                 is_pure = statement.value is not None and all(
                     isinstance(node, _PURE) for node in ast.walk(statement.value)

@@ -47,7 +47,11 @@ class Frame(NamedTuple):
 
 
 def packets(rank: int, stream: int, data: bytes) -> bytes:
-    """Encode a chunk of a stream as packets."""
+    """Encode a chunk of a rank's output stream as packets for the pipe that all ranks share.
+
+    Each packet is padded to ``PIPE_BUF`` bytes, so that it is written atomically, and ends with a
+    newline, because Open MPI buffers incomplete lines.
+    """
     pieces = (data[at : at + _PAYLOAD] for at in range(0, len(data), _PAYLOAD))
     return b"".join(
         (_HEADER.pack(_MAGIC, rank, stream, len(piece)) + piece).ljust(_PACKET - 1, b"\0") + b"\n"
@@ -71,23 +75,28 @@ class PacketParser:
         self.other = bytearray()
 
     def feed(self, data: bytes) -> Iterator[tuple[int, int, bytes]]:
-        """Parse further output; yield rank, stream and content of each packet."""
+        """Parse further output; yield rank, stream and content of each packet.
+
+        Text of the launcher between packets goes to ``other``. An incomplete packet is kept for the
+        next call.
+        """
         data = self._rest + data
-        at = 0
-        while at < len(data):
-            if not data.startswith(_MAGIC[: len(data) - at], at):
-                start = data.find(_MAGIC[:1], at + 1)
+        position = 0
+        while position < len(data):
+            # The data may end in the middle of the magic bytes, so a prefix of them also matches.
+            if not data.startswith(_MAGIC[: len(data) - position], position):
+                start = data.find(_MAGIC[:1], position + 1)
                 end = len(data) if start < 0 else start
-                self.other += data[at:end]
-                at = end
-            elif len(data) - at < _PACKET:
+                self.other += data[position:end]
+                position = end
+            elif len(data) - position < _PACKET:
                 break
             else:
-                _, rank, stream, size = _HEADER.unpack_from(data, at)
-                begin = at + _HEADER.size
+                _, rank, stream, size = _HEADER.unpack_from(data, position)
+                begin = position + _HEADER.size
                 yield rank, stream, data[begin : begin + size]
-                at += _PACKET
-        self._rest = data[at:]
+                position += _PACKET
+        self._rest = data[position:]
 
 
 def encode_frame(kind: str, content: bytes = b"") -> bytes:

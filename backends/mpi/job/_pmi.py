@@ -55,6 +55,9 @@ def is_initialized() -> bool:
 def start_server(main: Callable[..., None], job: str, rank: int, size: int, *args: object) -> None:
     """Start this rank's server, and make MPI ask it instead of the launcher.
 
+    The server is a child process that speaks PMI-1, the protocol by which MPICH exchanges addresses
+    at startup. This process's environment is changed so that MPICH finds the socket to it.
+
     Args:
         main: A module-level function, which the child calls with the rank's socket, ``rank``,
             ``size`` and ``args``. It should call :func:`answer_requests`.
@@ -63,21 +66,22 @@ def start_server(main: Callable[..., None], job: str, rank: int, size: int, *arg
         size: The number of ranks.
         *args: Literals.
     """
-    ours, theirs = socket.socketpair()
+    rank_end, server_end = socket.socketpair()
     name = f"{main.__module__}:{main.__name__}"
     if start_method() == "spawn":
-        theirs.set_inheritable(True)
-        command = build_command(_run_server, name, theirs.fileno(), rank, size, *args)
+        server_end.set_inheritable(True)
+        command = build_command(_run_server, name, server_end.fileno(), rank, size, *args)
         os.posix_spawn(sys.executable, command, os.environ)
     else:
+        # Python warns of a fork in a process with threads.
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
             child = os.fork()
         if not child:
-            ours.close()
-            _run_server(name, theirs.fileno(), rank, size, *args)
-    theirs.close()
+            rank_end.close()
+            _run_server(name, server_end.fileno(), rank, size, *args)
+    server_end.close()
     hide_launcher("PMI_", "PMIX_")
-    os.environ.update(PMI_FD=str(ours.detach()), PMI_RANK=str(rank), PMI_SIZE=str(size))
+    os.environ.update(PMI_FD=str(rank_end.detach()), PMI_RANK=str(rank), PMI_SIZE=str(size))
     os.environ[SERVED] = job
 
 
@@ -90,11 +94,13 @@ def hide_launcher(*prefixes: str) -> None:
 def _run_server(main: str, descriptor: int, *args: object) -> NoReturn:
     """Call "module:function" with the rank's socket, and exit the process."""
     try:
+        # The rank may handle Ctrl-C, and then still needs its server to finalize MPI.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         pkgutil.resolve_name(main)(socket.socket(fileno=descriptor), *args)
     except Exception:
         traceback.print_exc()
     finally:
+        # A forked child must not run the rank's exit handlers.
         os._exit(0)
 
 
@@ -130,7 +136,11 @@ def describe_nodes(nodes: Sequence[int]) -> str:
 
 
 def answer_requests(connection: socket.socket, exchange: KeyValueExchange) -> bool:
-    """Answer a rank until it leaves; return whether it did so in order, by finalizing MPI."""
+    """Answer a rank's PMI-1 requests until it leaves; return whether it did so by finalizing MPI.
+
+    ``exchange`` shares values and barriers with the servers of the other ranks. The result is false
+    if the rank aborts or closes the connection.
+    """
     answers = {
         "init": "response_to_init pmi_version=1 pmi_subversion=1 rc=0",
         "get_maxes": "maxes rc=0 kvsname_max=256 keylen_max=64 vallen_max=1024",

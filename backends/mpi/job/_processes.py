@@ -113,6 +113,7 @@ class Processes:
         """
         job = pack_job(program, args, settings)
         options = RankOptions(settings.stall_timeout, settings.timeout, settings.local_size)
+        # Ranks import the user's modules from their files, so changes made since are sent along.
         changed = pack(changes(self._changed))
         spec = JobSpec(
             paths=list(sys.path),
@@ -123,6 +124,7 @@ class Processes:
             job=job,
         )
         content = pickle.dumps(spec)
+        # During the run, the supervisor handles stop signals by passing them on to the ranks.
         self._supervisor = Supervisor(
             self._send_signal, self._give_up_stop, self.close, STOP_TIMEOUT
         )
@@ -148,6 +150,7 @@ class Processes:
         now = find_loaded()
         if any(name in now and now[name] is not spec for name, spec in self._loaded.items()):
             return True
+        # Modules imported since the last check are watched for reloads from now on.
         self._loaded = now
         return False
 
@@ -156,7 +159,12 @@ class Processes:
         self._is_cancelled = True
 
     def _send_signal(self, number: int) -> None:
-        """Send SIGTERM or a scheduler's warning to all ranks."""
+        """Send SIGTERM or a scheduler's warning to all ranks.
+
+        A warning, such as SIGUSR1 before a time limit, goes directly to the ranks if all are local.
+        Otherwise ``mpiexec`` forwards SIGUSR1 or the relay, a signal that reaches each rank as
+        SIGTERM. If some ranks have not started yet, the waiting thread is told to kill the job.
+        """
         if len(self._pids) < self.n:  # no program has begun, and mpiexec may not forward signals
             self._supervisor.stop()
             self._is_overdue = True
@@ -172,6 +180,7 @@ class Processes:
     def _list_local_ranks(self) -> list[int]:
         """Return the ranks that are known to run on this machine."""
         here = socket.gethostname()
+        # With explicit hosts, an equal host name does not prove that a process ID is valid here.
         hosts = {} if self._planned_hosts else dict(self._hosts)
         return [rank for rank, host in hosts.items() if host == here]
 
@@ -185,7 +194,11 @@ class Processes:
         self._is_overdue = True
 
     def _await(self, run: _ActiveRun) -> Outcome | BaseException:
-        """Print output until the job has completed, failed on all ranks, or run out of time."""
+        """Print output until the job has completed, failed on all ranks, or run out of time.
+
+        Returns the outcome, or the exception for the caller to raise. Unless all ranks have
+        reported the end of the run (``run.settled``), the job is killed first.
+        """
         began = time.monotonic()
         while len(run.settled) < run.size:
             if self._is_cancelled:
@@ -201,8 +214,10 @@ class Processes:
                 self._supervisor.stop()
             # A rank that fails first must not cut short another's save.
             is_saving = self._supervisor.is_stopping and run.running
-            is_late = self._is_overdue or (now > run.limit and not is_saving)
-            if (exited and messages is None) or is_late:
+            # `run.limit` is set by the first failure, and `_is_overdue` when a stop takes too long.
+            is_past_deadline = self._is_overdue or (now > run.limit and not is_saving)
+            # `None` means that nothing was read, so the output of mpiexec is drained.
+            if (exited and messages is None) or is_past_deadline:
                 break
             if CANNOT_START in self._streams.launcher_text:
                 break
@@ -233,40 +248,53 @@ class Processes:
                 print(f"[mpiexec] {line}", file=sys.stderr, flush=True)
 
     def _handle_frames(self, messages: Iterable[RankFrame], run: _ActiveRun | None) -> None:
-        """Handle the frames of ranks and guards."""
+        """Handle the control messages (frames) of ranks and of their supervisor processes (guards).
+
+        Frames about the processes are handled here, and those about a run by ``run``, which is
+        ``None`` while the job shuts down.
+        """
         for kind, rank, content in messages:
             if kind == "ended":
                 self._exited.add(rank)
-            if kind == "here":
+            if kind == "here":  # a guard has started
                 about = json.loads(content)
                 self._pids[rank] = about["pid"]
                 self._hosts[rank] = about["host"]
+                # Jobs are sent to rank 0, whose pipe size is the initial credit for flow control.
                 if rank == 0:
                     self._streams.allow(min(about["room"], self._max_in_flight))
-            elif kind == "ready":
+            elif kind == "ready":  # a rank has initialized MPI
                 self._ready.add(rank)
             elif kind == "settings":
                 warn_of_differences(unpickle(content, "parent or child"), self._changed)
-            elif kind == "read":
+            elif kind == "read":  # rank 0's guard has consumed this many bytes
                 self._streams.allow(int(content))
             elif run is not None and kind == "shared":
+                # The outcome is in shared memory. After "missed", rank 0 sends it through the pipe.
                 run.outcome = map_result(content)
                 self._streams.send("missed" if run.outcome is None else "taken")
             elif run is not None:
                 run.handle_frame(kind, rank, content)
 
     def _request_stacks(self, run: _ActiveRun) -> None:
-        """Request stack traces from unresponsive ranks, to report where they are busy."""
-        silent = run.running
-        started = sorted(silent & self._ready)
+        """Request stack traces from unresponsive ranks, to report where they are busy.
+
+        After one rank has raised, each started rank that has neither finished nor failed gets a
+        "busy" entry in ``run.failures``. The signal that requests the stack also asks the rank to
+        stop.
+        """
+        unresponsive = run.running
+        started = sorted(unresponsive & self._ready)
+        # Without a failure there is no report, and a dead process ("ended") already explains it.
         if not run.failures or any(failure.kind == "ended" for failure in run.failures.values()):
             return
         self._streams.stacks.clear()
         self._process.send_signal(sigterm_relay())
         deadline = time.monotonic() + (_STACK_TIMEOUT if started else 0.0)
+        # A stack may come in pieces, so reading continues until a poll finds no more data.
         is_quiet = False
         while time.monotonic() < deadline and not (
-            is_quiet and silent <= self._streams.stacks.keys()
+            is_quiet and unresponsive <= self._streams.stacks.keys()
         ):
             messages = self._streams.pump(_STACK_POLL)
             is_quiet = messages is None
@@ -345,7 +373,11 @@ class Processes:
             self._output.close()
 
     def _await_end(self, seconds: float, *, show: bool) -> None:
-        """Wait for mpiexec to exit, draining its output so that it does not block."""
+        """Wait for mpiexec to exit, draining its output so that it does not block.
+
+        The wait lasts at most ``seconds``, and ``show`` is whether to print the output. An overdue
+        stop ends it early, except when :meth:`kill`, which has cleared ``alive``, is the caller.
+        """
         limit = time.monotonic() + seconds
         while time.monotonic() < limit and not (self.alive and self._is_overdue):
             exited = self._process.poll() is not None
@@ -383,7 +415,12 @@ class _ActiveRun:
         return set(range(self.size)) - self.settled - self.failures.keys()
 
     def handle_frame(self, kind: str, rank: int, content: bytes) -> None:
-        """Handle a frame of a rank or its guard."""
+        """Update the state of the run with a control message of a rank or its supervisor process.
+
+        "settled": the rank has left the run. "stopped": it was asked to stop. "done": the pickled
+        outcome. "step": progress. "error": it has raised. "ended": its process has exited, with
+        this code. The last two set the deadline until which the driver waits for the other ranks.
+        """
         if kind == "settled":
             self.settled.add(rank)
         elif kind == "stopped":

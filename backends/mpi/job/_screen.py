@@ -38,7 +38,11 @@ class OutputPrinter:
         self._labeled = False
 
     def show(self, label: Label, content: bytes) -> None:
-        """Print output of a rank; unfinished lines are kept for the next call."""
+        """Print output of a rank; unfinished lines are kept for the next call.
+
+        ``label`` is the rank and the stream. Text with a carriage return, as from a progress bar,
+        and text that continues such a line, is printed at once.
+        """
         if label not in self._decoders:
             self._decoders[label] = codecs.getincrementaldecoder("utf-8")("replace")
         text = self._partial_lines.pop(label, "") + self._decoders[label].decode(content)
@@ -69,26 +73,32 @@ class OutputPrinter:
             self._unfinished_line = None
 
     def _rewrite(self, label: Label, text: str) -> None:
-        """Print text with carriage returns, repeating the rank's number after each."""
-        first = text.partition("\n")[0]
+        """Print text with carriage returns, repeating the rank's number after each.
+
+        ``_unfinished_line`` is the (rank, stream) whose line the cursor is on, if any, and
+        ``_labeled`` is whether the prefix was printed since the last carriage return or newline.
+        """
+        first_line = text.partition("\n")[0]
         if self._unfinished_line != label:
-            if not first.startswith("\r") and (self._labeled or "\r" not in first):
+            # A progress bar may overwrite another rank's line; other text starts a new line.
+            if not first_line.startswith("\r") and (self._labeled or "\r" not in first_line):
                 self._end_line()
             self._labeled = False
-        name = f"[{label[0]}] "
+        prefix = f"[{label[0]}] "
         shown = []
         is_at_line_start = self._unfinished_line != label
         for piece in _BREAKS.split(text):
             if piece in ("\r", "\n"):
+                # An empty line also gets its prefix.
                 if piece == "\n" and is_at_line_start:
-                    shown.append(name)
+                    shown.append(prefix)
                 shown.append(piece)
                 self._labeled = False
                 is_at_line_start = piece == "\n"
             elif piece:
                 if not self._labeled:
                     # A line of blanks erases the previous one, including its rank number.
-                    shown.append(name if piece.strip(" ") else " " * len(name))
+                    shown.append(prefix if piece.strip(" ") else " " * len(prefix))
                 shown.append(piece)
                 self._labeled = True
                 is_at_line_start = False

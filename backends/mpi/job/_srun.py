@@ -41,6 +41,9 @@ _WARN_AFTER = 60.0
 def bootstrap(timeout: float, size: int | None = None) -> None:
     """Make a task of ``srun`` a rank of an MPI job; do nothing in any other process.
 
+    Only the MPICH wheel needs this, since it does not work with Slurm's process managers (PMI and
+    PMIx). It gets a PMI server of its own, unless MPI or such a server is already running.
+
     Args:
         timeout: Time to wait for the other tasks [s].
         size: The requested number of ranks. If it differs from the number of tasks, and Slurm has
@@ -59,6 +62,7 @@ def bootstrap(timeout: float, size: int | None = None) -> None:
     if tasks == 1:  # MPI needs no process manager
         _pmi.hide_launcher("PMI_", "PMIX_")
     elif inside_job() or (size in (None, tasks) and not is_in_srun_shell()):
+        # All tasks derive the same name for their step, by which they find each other.
         step = hashlib.sha256(repr([*map(env.get, _STEP)]).encode()).hexdigest()[:16]
         manager = int(env["PMI_FD"]) if "PMI_FD" in env else None
         _pmi.start_server(_serve, step, int(env["SLURM_PROCID"]), tasks, step, manager, timeout)
@@ -67,7 +71,11 @@ def bootstrap(timeout: float, size: int | None = None) -> None:
 def _serve(
     connection: socket.socket, rank: int, size: int, step: str, manager: int | None, timeout: float
 ) -> None:
-    """Answer a rank's MPI; kill the rank if another fails, since ``srun`` would let it wait."""
+    """Serve a rank's PMI requests; kill it if another rank fails, since ``srun`` would not.
+
+    It runs in a child process of the rank. ``step`` identifies the Slurm step, and ``manager`` is
+    the descriptor of Slurm's own PMI socket, if there is one.
+    """
     parent = os.getppid()
     is_terminating = threading.Event()
     # Slurm signals every process of a step, and ranks that save a checkpoint still need MPI.
@@ -86,10 +94,12 @@ def _serve(
         deadline = time.monotonic() + STOP_TIMEOUT
         while is_terminating.is_set() and os.getppid() == parent and time.monotonic() < deadline:
             time.sleep(0.1)
+        # A different parent means that the rank has already exited.
         if os.getppid() == parent:
             os.kill(parent, signal.SIGKILL)
 
     def watch() -> None:
+        """End the rank if the hub closes before MPI is finalized, as it does if a rank fails."""
         exchange.client.await_end()
         if not exchange.is_finalizing:
             end_rank()
@@ -98,6 +108,7 @@ def _serve(
     with suppress(OSError):  # another rank has failed
         if _pmi.answer_requests(connection, exchange):
             return
+    # This rank has not finalized MPI. Leaving the hub makes the other servers end their ranks.
     exchange.client.close()
     end_rank()
 
@@ -119,18 +130,21 @@ class _HubExchange:
         self._unsent: dict[str, str] = {}
         is_one_node = os.environ.get("SLURM_STEP_NUM_NODES") == "1"
         self._hub = Hub(LOOPBACK if is_one_node else _find_interface(), size) if rank == 0 else None
-        own = None if self._hub is None else self._hub.invitation
+        own_invitation = None if self._hub is None else self._hub.invitation
         files = _invitations.list_files(step, is_one_node=is_one_node)
+        # Rank 0 passes the hub's address and secret (the invitation) through Slurm's PMI if there
+        # is one, and else through files, which it removes once all ranks have connected.
         with ExitStack() as stack:
             if manager is not None:
-                invitation = _invitations.share_by_pmi(manager, own, deadline)
-            elif own is not None:
-                stack.enter_context(_invitations.publish_in_files(files, own))
-                invitation = own
+                invitation = _invitations.share_by_pmi(manager, own_invitation, deadline)
+            elif own_invitation is not None:
+                stack.enter_context(_invitations.publish_in_files(files, own_invitation))
+                invitation = own_invitation
             else:
                 invitation = _await_invitation(files, rank, deadline)
             self.client = HubClient(invitation, rank)
             nodes = self.client.allgather(os.environ.get("SLURM_NODEID"), deadline=deadline)
+        # Nodes are numbered in the order of their first ranks.
         indices = {node: index for index, node in enumerate(dict.fromkeys(nodes))}
         self.nodes = [indices[node] for node in nodes]
 
@@ -155,6 +169,7 @@ class _HubExchange:
 
 
 def _find_interface() -> str:
+    """Return the address on which the hub listens: that of this host's name, or else all."""
     try:
         return resolve_interface(socket.gethostname())
     except OSError:  # other nodes may still resolve the name

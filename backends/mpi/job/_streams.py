@@ -102,24 +102,28 @@ class FrameStreams:
         if not read:
             return None
         data = os.read(self._output, _BUFFER_BYTES)
+        # An empty read is EOF: mpiexec has closed its standard error.
         self._is_open = bool(data)
         messages: list[RankFrame] = []
-        shown: dict[tuple[int, int], bytes] = {}
+        printed: dict[tuple[int, int], bytes] = {}
         for rank, stream, content in self._packets.feed(data):
             if stream in (OUT, ERR):
-                shown[rank, stream] = shown.get((rank, stream), b"") + content
+                printed[rank, stream] = printed.get((rank, stream), b"") + content
             elif stream == STACK:
                 self.stacks[rank] = self.stacks.get(rank, b"") + content
             else:
                 frames = self._frames.setdefault((rank, stream), FrameParser())
                 messages += [RankFrame(f.kind, rank, f.content) for f in frames.feed(content)]
         if show:
-            for label, text in shown.items():
+            for label, text in printed.items():
                 self._printer.show(label, text)
         return messages if data else None
 
     def _write(self) -> None:
-        """Write as much of the queued frames as the credit and the pipe allow."""
+        """Write as much of the queued frames as the credit and the pipe allow.
+
+        The credit is the number of bytes for which rank 0 has announced buffer space.
+        """
         piece = self._outgoing[: min(self._credit, CHUNK)]
         size = len(piece)
         try:
@@ -128,6 +132,7 @@ class FrameStreams:
             # mpiexec has ended, which the caller of pump notices.
             self._outgoing.clear()
             return
+        # `write_some` has removed the written bytes from `piece`.
         self._credit -= size - len(piece)
         del self._outgoing[: size - len(piece)]
 

@@ -35,6 +35,9 @@ def under_torchrun() -> bool:
 def bootstrap(timeout: float, *, from_variables: bool = False) -> None:
     """Make a process of torchrun a rank of an MPI job; do nothing in any other process.
 
+    torchrun offers no process manager interface (PMI), which MPICH needs at startup. So a child
+    process serves it, and exchanges addresses with the other ranks through torchrun's TCP store.
+
     Args:
         timeout: Time to wait for the other workers [s].
         from_variables: Whether to accept torchrun's variables even if torchrun did not set them.
@@ -45,6 +48,7 @@ def bootstrap(timeout: float, *, from_variables: bool = False) -> None:
     global _server
     env = os.environ
     job = env.get("TORCHELASTIC_RUN_ID", "none")
+    # `SERVED` names the job if an earlier call has already started the server.
     if not (from_variables or under_torchrun()) or env.get(_pmi.SERVED) == job:
         return
     if _pmi.is_initialized():
@@ -63,11 +67,13 @@ def bootstrap(timeout: float, *, from_variables: bool = False) -> None:
     size = int(env["WORLD_SIZE"])
     address = env["MASTER_ADDR"], int(env["MASTER_PORT"])
     _pmi.start_server(_serve, job, rank, size, address, min(timeout, _LONGEST.total_seconds()))
+    # Unless torchrun's agent hosts the store, rank 0 must; the global keeps it alive.
     if rank == 0 and env.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
         try:
             _server = serve_tcp_store(resolve_interface(address[0]), address[1])
         except OSError:  # the script's init_process_group serves it already, or NAT is in the way
             _server = TCPStore(*address, is_master=True, wait_for_workers=False, multi_tenant=True)
+    # These are the variables by which MPICH's own launcher describes the ranks of a node.
     if under_torchrun():
         env.update(MPI_LOCALNRANKS=env["LOCAL_WORLD_SIZE"], MPI_LOCALRANKID=env["LOCAL_RANK"])
 
@@ -96,7 +102,8 @@ def _serve(
         )
         os.kill(os.getppid(), signal.SIGTERM)  # the worker waits inside MPI
         return
-    # PyTorch logs a C++ stack if the store ends with rank 0, which the last barrier expects.
+    # The store may exit with rank 0 during the last barrier. That is harmless, but PyTorch logs a
+    # C++ stack for it, so descriptor 2 is silenced while Python keeps a copy for its own errors.
     sys.stderr = os.fdopen(os.dup(2), "w", buffering=1)
     os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
     store.set_timeout(_LONGEST)  # the last barrier is at exit, whenever each script gets there

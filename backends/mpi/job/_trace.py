@@ -14,7 +14,10 @@ _ROUND_TRIPS = 8
 
 
 def start_recording(engine: MPIEngine, node: Sequence[int]) -> None:
-    """Attach a recorder to the engines of this rank; collective."""
+    """Start this rank's trace, and measure its clock's offset from rank 0's; collective.
+
+    The program and the progress thread share one recorder. ``node`` has the ranks on this node.
+    """
     recorder = engine.recorder = TraceRecorder()
     if engine.progress_thread is not None:
         engine.progress_thread.engine.recorder = recorder
@@ -25,6 +28,9 @@ def _clock_offset(engine: MPIEngine, node: Sequence[int]) -> float:
     """Return the clock of rank 0 minus this host's [s], by Cristian's algorithm.
 
     The error is at most half of the shortest round trip.
+
+    The call is collective. ``node`` has the ranks on this host. The lowest of them, the leader,
+    times round trips to rank 0 and passes the offset on to the others.
     """
     rank = engine.comm.rank
     leader = min(node)
@@ -45,6 +51,7 @@ def _clock_offset(engine: MPIEngine, node: Sequence[int]) -> float:
             (remote,) = receive_objects(engine, [0], _CLOCK)
             after = perf_counter()
             samples.append((after - before, remote - (before + after) / 2))
+    # Samples are (round-trip time, offset), so this takes the fastest. Rank 0 has none.
     _, offset = min(samples, default=(0.0, 0.0))
     for other in set(node) - {rank}:
         post_object(engine, offset, other, _CLOCK)

@@ -41,6 +41,7 @@ def inside_job() -> bool:
         return False
     if any(name in os.environ for name in _OF_MPIEXEC):
         return True
+    # Without the address of a PMIx server, MPI could not connect to the other ranks.
     if present == ["PMIX_RANK"] and not any(n.startswith("PMIX_SERVER_URI") for n in os.environ):
         return False
     in_step = "SLURM_STEP_ID" in os.environ or "SLURM_STEPID" in os.environ
@@ -110,8 +111,8 @@ def environment(more: Mapping[str, str]) -> dict[str, str]:
     The default is one BLAS thread per rank. Variables that identify this process as a rank of
     another job are removed.
     """
-    own = {name: value for name, value in os.environ.items() if not _OF_A_RANK.match(name)}
-    variables = {**defaults(), **own, **more}
+    inherited = {name: value for name, value in os.environ.items() if not _OF_A_RANK.match(name)}
+    variables = {**defaults(), **inherited, **more}
     if variables.get("PYTHONPATH"):
         # Relative paths would be wrong: ranks start in another directory.
         folders = variables["PYTHONPATH"].split(os.pathsep)

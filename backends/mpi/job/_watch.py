@@ -46,12 +46,13 @@ class DeathReporter:
     under ``srun`` the reporter also aborts the job, through the process manager's socket.
 
     Args:
-        words: The report, written to the standard error.
+        report: The report, written to the standard error.
         token: Identifies the run; the same on all ranks.
     """
 
     def __init__(self, report: str, token: str) -> None:
         folder = Path(tempfile.gettempdir()) / f"dectool-{token}"
+        # If the launcher would not end the job, the script writes an abort request to this socket.
         manager = None if launcher_ends_job() else os.environ.get("PMI_FD")
         self._process = subprocess.Popen(
             ["/bin/sh", "-c", _REPORT_SCRIPT, report, str(folder)],
@@ -67,6 +68,7 @@ class DeathReporter:
     def silence(self) -> None:
         """Silence the reporters of all ranks: the cause of the job's end was reported already."""
         assert self._process.stdin is not None
+        # On any word but "released", the script prints nothing and creates the silencing directory.
         self._process.stdin.write(b"aborts\n")
         self._process.stdin.flush()
 

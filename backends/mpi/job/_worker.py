@@ -61,6 +61,9 @@ _SEGMENT = "/dev/shm/mpich_shm_"
 def main(channel: int) -> NoReturn:
     """Fork the rank, supervise it, and exit after it has exited.
 
+    This process becomes the guard: it forwards the rank's output and reports its exit to the
+    driver. The child redirects its output to pipes, initializes MPI and runs jobs.
+
     Args:
         channel: Descriptor for packets: the original standard error, which nothing else may use.
     """
@@ -69,19 +72,21 @@ def main(channel: int) -> NoReturn:
     jobs, job_pipe = os.pipe()
     # On Ctrl-C the driver ends the job.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    # Signals stay pending until each of the two processes has installed its handlers.
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     end_with_parent(os.getppid())
     guard = os.getpid()
     child = os.fork()
     if child == 0:
         end_with_parent(guard)
-        for inner in (channel, job_pipe, *(read for read, _ in pipes.values())):
-            os.close(inner)
+        for guard_end in (channel, job_pipe, *(read for read, _ in pipes.values())):
+            os.close(guard_end)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         for stream, number in ((OUT, 1), (ERR, 2)):
             os.dup2(pipes[stream][1], number)
             os.close(pipes[stream][1])
-        # Launchers signal the whole process group, and the relay is meant for the guard.
+        # Launchers signal the whole process group. The rank ignores the relay, the signal that
+        # stands in for SIGTERM, because the guard translates it.
         for number in _stop.WARNINGS:
             signal.signal(number, signal.SIG_DFL)
         signal.signal(find_relay(), signal.SIG_IGN)
@@ -95,8 +100,8 @@ def main(channel: int) -> NoReturn:
         # finalizes MPI. MPICH then disconnects from mpiexec in a C exit handler; otherwise mpiexec
         # would assume a crash and kill the other ranks.
         sys.exit(0)
-    for outer in (jobs, *(write for _, write in pipes.values())):
-        os.close(outer)
+    for rank_end in (jobs, *(write for _, write in pipes.values())):
+        os.close(rank_end)
     inputs = {read: stream for stream, (read, _) in pipes.items()}
     Guard(rank, child, inputs, job_pipe, channel).watch()
 
@@ -134,12 +139,17 @@ class _RankProcess:
             if not size:
                 break
             group = self._group(size)
+            # An earlier job may have replaced the signal handlers.
             _stop.install_handlers()
             self._run(broadcast(group, packed), group)
             _stop.reset()
 
     def _await_job(self) -> tuple[int, memoryview | None]:
-        """Return the next job's number of ranks (0 to exit) and, on rank 0, its content."""
+        """Return the next job's number of ranks (0 to exit) and, on rank 0, its content.
+
+        Rank 0 reads the job from the driver and sends its size to the ranks that take part; the
+        others keep waiting. The size 0 goes to all ranks.
+        """
         if self._rank == 0:
             frame = self._read_frame()
             size = SIZE.unpack_from(frame.content)[0] if frame.kind == "job" else 0
@@ -173,9 +183,11 @@ class _RankProcess:
     def _run(self, packed: Any, world: MPI.Intracomm) -> None:
         """Run a pickled :class:`JobSpec` on ``world``, and report the outcome or the failure."""
         spec: JobSpec = unpickle(packed, "parent or child")
+        # Tracebacks can then show the lines of a program that has no file, as in a notebook.
         for name, lines in spec.sources.items():
             linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
         sys.path[:] = [path for path in spec.paths if path not in sys.path] + sys.path
+        # Only rank 0 reports its module-level values, which the driver compares with its own.
         unreported = set(spec.modules if self._rank == 0 else ())
 
         def report_settings() -> None:
@@ -210,6 +222,7 @@ class _RankProcess:
             return
         sys.stdout.flush()
         sys.stderr.flush()
+        # This tells the driver that the rank has left the run and can take another job.
         self._send_frame("settled")
 
     def _send_outcome(self, content: bytes) -> None:
@@ -218,6 +231,7 @@ class _RankProcess:
             with share_result(content) as place:
                 if place is not None:
                     self._send_frame("shared", place)
+                    # The memory must exist until the driver answers whether it could map it.
                     if self._read_frame().kind == "taken":
                         return
         self._send_frame("done", content)
