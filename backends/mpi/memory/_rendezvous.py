@@ -83,30 +83,41 @@ class Rendezvous:
         start: int,
         cores: int,
     ) -> None:
+        # This reference keeps the descriptor open through which other ranks map the memory.
         self._own = own
         self.place = {rank: position for position, rank in enumerate(ranks)}
         crowded = len(ranks) > cores
         self.patience = CROWDED_PATIENCE if crowded else PATIENCE
         self.native = native.Rendezvous(tuple(maps), me, crowded)
+        # A time so far in the past that the first poll starts a new wait.
         self._polling_since = self._last_poll_at = -FORGETS
+        # Each rank has two data buffers of ROOM bytes, which it writes alternately.
         self.buffers = [
             [np.frombuffer(each, np.uint8, ROOM, start + number * ROOM) for number in range(2)]
             for each in maps
         ]
 
     def meeting(self, context: Channel, members: Sequence[int]) -> int:
-        """Return a communicator's index; -1 if it spans nodes or 256 are already registered."""
+        """Register a communicator for collectives in shared memory, and return its index.
+
+        ``context`` is the prefix of its channels, and ``members`` has its world ranks. The result
+        is -1 if it spans nodes or 256 communicators are already registered.
+        """
         if not self.place.keys() >= set(members):
             return -1
         key = digest((context, list(members)), 8)
         places = tuple(self.place[member] for member in members)
+        # All members derive the same key, which the C extension requires to be nonzero.
         number: int = self.native.meeting(int.from_bytes(key, "little") or 1, places)
         return number
 
     def give_way_between_calls(self) -> None:
-        """Abandon slots in which others wait, if the program has polled too long without success.
+        """Release ranks that await this one in a collective, if it has polled too long elsewhere.
 
-        A program may poll a request for completion and never block.
+        A program may poll a request for completion and never block. Unsuccessful polls less than
+        ``FORGETS`` seconds apart count as one wait. Once that exceeds ``GIVES_WAY`` seconds, the
+        shared-memory collectives that others have entered fall back to MPI, which avoids a
+        deadlock.
         """
         now = time.monotonic()
         if self._last_poll_at + FORGETS < now:
@@ -121,6 +132,9 @@ def open_rendezvous(
 ) -> Rendezvous | None:
     """Create the rendezvous of a node, ``None`` if its ranks share no memory; collective.
 
+    The rendezvous is the shared memory for blocking collectives: each rank allocates a segment and
+    maps those of all others. If that fails on any rank, all return ``None``.
+
     Args:
         node: The communicator of the node.
         ranks: The world ranks of its members.
@@ -128,19 +142,19 @@ def open_rendezvous(
     """
     if not 1 < len(ranks) <= MOST_RANKS:
         return None
-    own: SharedMemory | None = None
-    start = 0
+    own_memory: SharedMemory | None = None
+    buffers_offset = 0
     if native is not None:
         with suppress(OSError):
-            size, start = native.memory(len(ranks), ROOM)
-            own = SharedMemory(size)
-    places = node.allgather(None if own is None else own.place)
+            size, buffers_offset = native.memory(len(ranks), ROOM)
+            own_memory = SharedMemory(size)
+    handles = node.allgather(None if own_memory is None else own_memory.place)
     maps: list[Any] | None = None
-    if None not in places:
+    if None not in handles:
         with suppress(OSError):
-            maps = [attach(MemoryHandle(*each)) for each in places]
+            maps = [attach(MemoryHandle(*each)) for each in handles]
     if not all(node.allgather(maps is not None)):
         return None
-    assert own is not None
+    assert own_memory is not None
     assert maps is not None
-    return Rendezvous(ranks, node.rank, own, maps, start, cores or usable_cores())
+    return Rendezvous(ranks, node.rank, own_memory, maps, buffers_offset, cores or usable_cores())

@@ -42,13 +42,19 @@ class Shareable(mmap.mmap):
         if self._shared is None:
             shared = SharedMemory(len(self))
             np.frombuffer(shared.map, np.uint8)[:] = np.frombuffer(self, np.uint8)
+            # Mapping the copy over the array's own pages keeps all existing views valid.
             shared.move_to(self._address, mmap.MAP_SHARED)
             self._shared = shared
+            # Registered arrays are made private again before a fork.
             _SHARED[self._address] = self
         return self._shared.place
 
     def withdraw(self) -> None:
-        """Make the array private (copy-on-write), unless other processes are using it."""
+        """Make the array private (copy-on-write), unless other processes are using it.
+
+        It is called before a fork, so that the child sees a snapshot. ``lent`` is locked for as
+        long as other processes use the array.
+        """
         if not self.lent.acquire(blocking=False):
             return
         try:
@@ -60,6 +66,8 @@ class Shareable(mmap.mmap):
 
     def counterpart(self, rank: int, place: MemoryHandle) -> Any:
         """Return the memory of another rank's array, which stays mapped as long as this one.
+
+        The mapping is cached by rank, and renewed if that rank offers another location (``place``).
 
         Raises:
             OSError: The memory cannot be mapped.
@@ -73,7 +81,10 @@ _SHARED: weakref.WeakValueDictionary[int, Shareable] = weakref.WeakValueDictiona
 
 
 def shareable_like(array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
-    """Like ``np.zeros_like``, but on Linux the result's ``base`` is a :class:`Shareable`."""
+    """Like ``np.zeros_like``, but on Linux the result's ``base`` is a :class:`Shareable`.
+
+    Such an array can later move into shared memory without changing its address.
+    """
     if sys.platform != "linux":
         return np.zeros_like(array)
     pages = Shareable(-1, array.nbytes, mmap.MAP_PRIVATE)

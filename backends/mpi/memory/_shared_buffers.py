@@ -66,7 +66,11 @@ class SlotDescription(NamedTuple):
     kinds: tuple[int, ...] | None
 
     def room(self, buffers: Sequence[Any]) -> int:
-        """Return the space that buffers and description take in a slot [byte]."""
+        """Return the space that buffers and description take in a slot [byte].
+
+        Each buffer is allowed ``ALIGNED`` bytes of padding.
+        """
+        # The common case avoids the cost of a generator.
         if len(buffers) == 1:
             return int(buffers[0].nbytes) + _wire.ALIGNED + len(self.packed)
         return sum(int(buffer.nbytes) + _wire.ALIGNED for buffer in buffers) + len(self.packed)
@@ -76,7 +80,12 @@ _DESCRIBED: dict[int, tuple[Layout, SlotDescription]] = {}
 
 
 def describe(layout: Layout, buffers: Sequence[Any]) -> SlotDescription:
-    """Return the description of buffers with this layout."""
+    """Return the metadata that accompany a message in shared memory, cached by layout.
+
+    The layout is the structure, shapes and dtypes of the value. Receivers compare its digest with
+    their own. ``kinds`` is ``None`` unless the C extension can sum the buffers: that takes 1 to 16
+    nonempty NumPy arrays, with dtypes in ``KINDS``.
+    """
     cached = _DESCRIBED.get(id(layout))
     if cached is not None and cached[0] is layout:
         return cached[1]
@@ -108,6 +117,7 @@ class Outbox:
         self._node = node
         size = native.memory(len(node), capacity)
         self._memory = SharedMemory(size)
+        # The reader index -1 opens the buffer as its writer.
         self.shared_buffer = native.SharedBuffer(self._memory.map, len(node), -1)
         if before is not None:
             self.shared_buffer.go_on(before.shared_buffer.counts())
@@ -119,7 +129,11 @@ class Outbox:
         return bool(self.shared_buffer.attached(self._node[dest]))
 
     def put(self, message: Message, dest: int) -> bool:
-        """Send a message in shared memory; return whether that was possible."""
+        """Send a message in shared memory; return whether that was possible.
+
+        It is not if ``dest`` has not mapped the buffer yet, or if the message cannot be written, as
+        when no slot is free. The caller then sends it by MPI.
+        """
         if not self.reaches(dest):
             return False
         # A message for several ranks is written once; `_last` has it with its slot.
@@ -132,7 +146,11 @@ class Outbox:
         return True
 
     def _write(self, message: Message) -> int:
-        """Copy a message into the next slot; return the slot, or a negative value if it cannot."""
+        """Copy a message into the next slot; return the slot, or a negative value if it cannot.
+
+        That happens if readers still use the slot, or the message has no layout or has buffers that
+        are not NumPy arrays. ``low`` and ``high`` are the halves of the layout's digest.
+        """
         arrays = [buffer for buffer in message.buffers if isinstance(buffer, np.ndarray)]
         if message.layout is None or len(arrays) < len(message.buffers):
             return -1
@@ -149,7 +167,11 @@ class Outbox:
         return bool(self.shared_buffer.free())
 
     def count_mpi_message(self, dest: int) -> tuple[int, BufferTicket | None]:
-        """Count a message sent by MPI; return its number, and a ticket if none was sent yet."""
+        """Count a message sent by MPI; return its number, and a ticket if none was sent yet.
+
+        The number lets ``dest`` order the message among those in shared memory. The ticket tells it
+        where to map this buffer.
+        """
         index = self._node[dest]
         ticket = None
         if dest not in self._has_ticket:
@@ -173,7 +195,11 @@ class BufferReader:
         self._queue: deque[tuple[int, Message, tuple[Any, Any] | None]] = deque()
 
     def arrive(self, number: int, message: Message, ticket: BufferTicket | None) -> None:
-        """Queue a message that came by MPI; its ticket applies to the messages after it."""
+        """Queue a message that came by MPI, and map the sender's new shared buffer if it has one.
+
+        ``number`` is the message's position among all from this sender on the channel. ``ticket``
+        locates the new buffer, which is read only once this message has been taken.
+        """
         attached = None
         if ticket is not None and native is not None:
             try:
@@ -189,7 +215,10 @@ class BufferReader:
         return self._received if self.shared_buffer is None else int(self.shared_buffer.received)
 
     def from_queue(self) -> Message | None:
-        """Take the next message if it came by MPI, else return ``None``."""
+        """Take the next message if it came by MPI, else return ``None``.
+
+        Messages are numbered across MPI and shared memory, so a queued one waits for its turn.
+        """
         if not self._queue or self._queue[0][0] != self.received:
             return None
         _, message, attached = self._queue.popleft()
@@ -198,6 +227,7 @@ class BufferReader:
         else:
             # It counts as received, but frees no slot.
             self.shared_buffer.take(-1)
+        # The message announced a new shared buffer, in which the count of messages continues.
         if attached is not None:
             attached[0].received = self.received
             self.shared_buffer, self._map = attached
@@ -208,12 +238,14 @@ class BufferReader:
         """Take the next message, as a copy; ``None`` if it has not arrived."""
         message = self.from_queue()
         if message is None and self.shared_buffer is not None:
+            # The slot is -1 until the sender has completed the next message.
             slot = self.shared_buffer.next()
             if slot >= 0:
                 shared = self.view(slot)
                 message = Message(
                     tuple(_copy(b) for b in shared.buffers), shared.layout, shared.sequence
                 )
+                # This lets the sender overwrite the slot, so the copy must come first.
                 self.shared_buffer.take(slot)
         return message
 
@@ -226,6 +258,8 @@ class BufferReader:
     @property
     def left(self) -> int:
         """Number of messages that have arrived but were not consumed."""
+        # The sender's newest shared buffer counts all its messages, also those sent by MPI. That
+        # buffer may still be in the queue, with the message that announced it.
         newest = next(
             (shared_buffer for _, _, shared_buffer in reversed(self._queue) if shared_buffer), None
         )
@@ -261,16 +295,22 @@ class SharedBuffers:
         self.read: dict[tuple[int, Channel], BufferReader] = {}
 
     def open(self, channel: Channel, size: int) -> Outbox | None:
-        """Return a channel's outbox for ``size`` bytes; ``None`` if no memory can be shared."""
+        """Return this rank's shared buffer for a channel, with room for ``size`` bytes.
+
+        It is created, or replaced by a larger one, if needed. The result is ``None`` if no memory
+        can be shared.
+        """
         outbox = self.written.get(channel)
         if outbox is not None and outbox.shared_buffer.capacity >= size:
             return outbox
         if not self.node:
             return None
+        # Below 64 MiB, round up to a power of two, so that growing messages rarely need a new one.
         capacity = max(SMALLEST, 1 << (size - 1).bit_length() if size < 1 << 26 else size)
         try:
             outbox = Outbox(self.node, capacity, outbox)
         except OSError:
+            # After one failure, this rank no longer tries to share memory.
             self.node = {}
             return None
         self.written[channel] = outbox

@@ -52,6 +52,7 @@ class SharedMemory:
 
     def __init__(self, size: int) -> None:
         self._descriptor = _create_anonymous_file()
+        # Other processes verify these random bytes, since process IDs and descriptors are reused.
         mark = os.urandom(_MARK)
         try:
             # Writing past the end also sets the size of the file.
@@ -80,6 +81,9 @@ class SharedMemory:
 
 def attach(place: MemoryHandle) -> Any:
     """Map the memory of another process.
+
+    It is opened through that process's descriptor in ``/proc``. The random bytes after its end
+    (``place.mark``) prove that it is the expected memory.
 
     Raises:
         OSError: The memory no longer exists, or its process is inaccessible.
@@ -148,5 +152,6 @@ def _map_file(descriptor: int, size: int) -> Any:
     """Map a file; unlike :class:`mmap.mmap`, the buffer holds no descriptor."""
     address = _map(None, size, mmap.MAP_SHARED, descriptor)
     buffer = (ctypes.c_char * size).from_address(address)
+    # Unmap with the last reference, but not at exit, when other threads may still use the memory.
     weakref.finalize(buffer, _load_libc().munmap, address, size).atexit = False
     return buffer
