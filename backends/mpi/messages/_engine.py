@@ -123,6 +123,9 @@ class MPIEngine(MPIMailbox):
     def wait(self, pending: Sequence[Any]) -> list[Any]:
         """Block until all receipts are complete; return their contents.
 
+        A receipt is a future for a message or an operation. In a background operation, which is a
+        greenlet, waiting switches back to the greenlet that resumed it.
+
         Raises:
             DeadlockError: Nothing arrived for ``timeout`` seconds, or nothing more can arrive.
             PeerFailed: Another rank failed meanwhile.
@@ -134,18 +137,22 @@ class MPIEngine(MPIMailbox):
                 self._scheduler.switch()
         else:
             # The progress thread does the work, and spinning would compete with it for the GIL.
-            is_threads_work = self.progress_thread is not None and all(
+            awaits_only_thread = self.progress_thread is not None and all(
                 type(receipt) is ThreadFuture for receipt in pending
             )
             self.block(
                 lambda: all(receipt.complete for receipt in pending),
                 lambda: list_missing(pending),
-                self.progress_thread.wait if self.progress_thread and is_threads_work else None,
+                self.progress_thread.wait if self.progress_thread and awaits_only_thread else None,
             )
         return [receipt.content for receipt in pending]
 
     def await_transfer(self, transfer: Transfer, peer: int, channel: Channel) -> None:
-        """Block until a transfer to or from a rank is done; raises like :meth:`wait`."""
+        """Block until a transfer to or from a rank is done; raises like :meth:`wait`.
+
+        A transfer is a large array on TCP streams, which other threads move. Its end sets ``wake``,
+        and ``_awaited_transfers`` tells the waiting loop that it may sleep on that event.
+        """
         if not transfer.is_done:
             transfer.call_when_done(self.wake.set)
             self._awaited_transfers += 1
@@ -159,7 +166,10 @@ class MPIEngine(MPIMailbox):
         """Whether this rank has pending sends or receives that only calls of MPI advance."""
         if self._pending_sends or not self._incoming:
             return bool(self._pending_sends or self._expected)
+        # The containers are copied because another thread may change them meanwhile.
         arriving = [incoming for queue in [*self._incoming.values()] for incoming in [*queue]]
+        # Messages that arrive on TCP streams need no MPI calls. So MPI is needed only if more are
+        # expected than have begun to arrive, or if one still has MPI receives pending.
         return len(self._expected) > len(arriving) or any(
             incoming.requests for incoming in arriving
         )
@@ -197,6 +207,7 @@ class MPIEngine(MPIMailbox):
             PeerFailed: Another rank failed meanwhile.
         """
         task = self._current
+        # A background operation does not poll: it yields, and is resumed once `done()` is true.
         if task is not None:
             if not done():
                 task.waits = missing()
@@ -206,6 +217,8 @@ class MPIEngine(MPIMailbox):
             return
         if self.recorder is not None:
             done = self.recorder.timed_wait(done, missing)
+        # The progress thread reads `is_polling`, and does not poll for a program that does so
+        # itself.
         was_polling = self.is_polling
         self.is_polling = pause is None
         try:
@@ -219,7 +232,12 @@ class MPIEngine(MPIMailbox):
         missing: Callable[[], Sequence[MPIReceipt]],
         pause: Callable[[], None] | None,
     ) -> None:
-        """Do the waiting of :meth:`block`: spin at first, then sleep and check the timeouts."""
+        """Do the waiting of :meth:`block`: spin at first, then sleep and check the timeouts.
+
+        Any progress restarts the timeouts. The wait raises if another rank has failed, if the run
+        is asked to stop, after the timeout, or once a deadlock is certain. The arguments are those
+        of :meth:`block`.
+        """
         idle_polls = 0
         max_spins = _SPINS if self.progress_thread is None else _SPINS_BETWEEN_HOSTS
         if pause:
@@ -236,9 +254,8 @@ class MPIEngine(MPIMailbox):
                 idle_polls = 0
                 progress_at = 0.0
                 continue
-            if (
-                packets != self._completed_packets
-            ):  # a large message is moving, so its next packet is near
+            # A large message is moving, so its next packet is near.
+            if packets != self._completed_packets:
                 packets = self._completed_packets
                 progress_at = 0.0
                 continue
@@ -254,6 +271,7 @@ class MPIEngine(MPIMailbox):
                         idle_polls = max_spins
                 continue
             now = time.monotonic()
+            # Data that move on TCP streams also count as progress, though MPI sees none.
             if self.streams is not None and now - progress_at > _STREAMS_CHECK:
                 before = frames
                 frames = self.streams.count_frames()
@@ -261,9 +279,11 @@ class MPIEngine(MPIMailbox):
             progress_at = progress_at or now
             sleeping_since = sleeping_since or now
             waited = now - progress_at
+            # Ranks that await this one in a shared-memory collective then fall back to MPI.
             if now - sleeping_since > GIVES_WAY and self.rendezvous is not None:
                 self.rendezvous.native.give_way()
             if self.failed:
+                # A rank that has already ended only waits for the others to end, for GRACE seconds.
                 if not self._finishing:
                     raise PeerFailed(self._describe_wait(missing()))
                 if waited > GRACE:
@@ -288,7 +308,12 @@ class MPIEngine(MPIMailbox):
                 time.sleep(2e-4 if waited < 1.0 else 5e-3)
 
     def _must_stop(self, waited: float, missing: Callable[[], Sequence[MPIReceipt]]) -> bool:
-        """Return whether a request to stop ends a wait that has lasted for some time [s]."""
+        """Return whether to interrupt a wait because the run was asked to stop, as by SIGTERM.
+
+        The wait first gets ``GRACE`` seconds without progress (``waited``) to end normally. If a
+        peer has already stopped (``UNWOUND``), it ends at once when a ``missing`` message can no
+        longer arrive. A rank whose program has ended is never interrupted.
+        """
         if self._finishing:
             return False
         if UNWOUND in self.ended.values():
@@ -303,7 +328,10 @@ class MPIEngine(MPIMailbox):
         return f"{line}; {unfinished}" if unfinished else line
 
     def _can_never_arrive(self, missing: Sequence[MPIReceipt]) -> bool:
-        """Return whether a message is missing whose source has ended without sending it."""
+        """Return whether a message is missing whose source has ended without sending it.
+
+        Receipts marked ``served`` are exempt, since their source answers even after it has ended.
+        """
         # Check `complete` last: another thread may complete a receipt at any time, and it records
         # the end of the source only afterwards.
         return any(
@@ -317,14 +345,20 @@ class MPIEngine(MPIMailbox):
             pass
         if all(receipt.complete for receipt in pending):
             return True
+        # Only the program raises for a peer's failure, and not a background operation.
         if self.failed and self._current is None:
             raise PeerFailed(self._describe_wait(list_missing(pending)))
+        # A program that only polls must not hold up ranks that await it in a collective.
         if self.rendezvous is not None:
             self.rendezvous.give_way_between_calls()
         return False
 
     def sleep(self, seconds: float) -> None:
-        """Wait for some seconds, receiving messages meanwhile."""
+        """Wait for some seconds, receiving messages meanwhile.
+
+        If another rank fails, the program gets ``PeerFailed``; a background operation does not. Its
+        text is empty because no message is awaited.
+        """
         until = time.perf_counter() + seconds
         remaining = seconds
         while remaining > 0.0:
@@ -335,7 +369,12 @@ class MPIEngine(MPIMailbox):
             remaining = until - time.perf_counter()
 
     def progress(self) -> bool:
-        """Make progress without blocking; return whether any was made."""
+        """Make progress without blocking; return whether any was made.
+
+        One call receives what has arrived by MPI or in shared memory, releases completed sends,
+        serves window requests, runs the ``meanwhile`` callbacks, and resumes the background
+        operations that can continue.
+        """
         progressed = self._receive_first_packet()
         if self._incoming:
             progressed = self._complete_incoming() or progressed
@@ -357,7 +396,10 @@ class MPIEngine(MPIMailbox):
     # -- background operations -----------------------------------------------------------------
 
     def background(self, work: Callable[[], Any]) -> MPIReceipt:
-        """Start a background operation; return a receipt for its result."""
+        """Start a background operation; return a receipt for its result.
+
+        ``work`` runs at once in a new greenlet, until it first waits. :meth:`progress` resumes it.
+        """
         task = BackgroundTask()
         receipt = MPIReceipt(self.comm.rank, ("background",), task, self)
 
@@ -379,6 +421,8 @@ class MPIEngine(MPIMailbox):
         before = self._current
         self._current = task
         outer = self._scheduler
+        # The operation must return to this caller, both when it waits (`_scheduler`) and when it
+        # ends (`parent`).
         self._scheduler = greenlet.getcurrent()
         task.greenlet.parent = self._scheduler
         try:
@@ -422,12 +466,17 @@ class MPIEngine(MPIMailbox):
         self.block(
             lambda: not (self._tasks or unfinished()) or self._can_never_arrive(missing()), missing
         )
+        # Any operation that remains awaits a rank that has ended, and is dropped.
         self._tasks = []
         if self.progress_thread is not None:
             self.progress_thread.check()
 
     def finish(self, ending: int) -> list[tuple[int, Channel]]:
         """Announce to all ranks that this one has ended, and wait until all have.
+
+        ``ending`` tells how the program ended, such as ``RETURNED``. The progress thread's engine
+        has its own communicator, so it announces and waits too. Afterwards, ``all_returned`` is
+        whether no rank has failed or was stopped.
 
         Returns:
             (source, channel) of each message that was never received.
@@ -447,7 +496,11 @@ class MPIEngine(MPIMailbox):
         return unreceived
 
     def announce(self, ending: int) -> None:
-        """Notify all ranks that this one will send no more messages."""
+        """Notify all ranks that this one will send no more messages.
+
+        ``ending`` tells how the program ended; all but ``RETURNED`` and ``UNWOUND`` (stopped on
+        request) are failures. Background operations and callbacks are dropped, as they could send.
+        """
         self._finishing = True
         self.failed = self.failed or ending not in (RETURNED, UNWOUND)
         self._tasks = []
@@ -459,6 +512,7 @@ class MPIEngine(MPIMailbox):
     def _await_other_ranks(self) -> list[tuple[int, Channel]]:
         """Wait for all ranks to end; return (source, channel) of each unreceived message."""
         others = self.comm.size - 1
+        # No particular message is awaited, so `tuple` serves as the empty list of missing ones.
         self.block(
             lambda: len(self.ended) == others and not self._pending_sends and not self._incoming,
             tuple,

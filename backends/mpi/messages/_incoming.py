@@ -47,7 +47,11 @@ def begin(
     first: np.ndarray[Any, Any],
     streams: HostStreams | None,
 ) -> IncomingMessage:
-    """Decode a first packet, and prepare for the data that follow it."""
+    """Start receiving a message, given its first packet, which has the header.
+
+    The data are on TCP streams if the header has a manifest of transfers, in the first packet
+    itself if they are small, and otherwise in further MPI messages, whose receives are posted here.
+    """
     from mpi4py import MPI
 
     header, data = _wire.decode(first)

@@ -85,25 +85,29 @@ class MPIMailbox:
         """Send a message without blocking, in shared memory if possible.
 
         The buffers must not be modified afterwards.
+
+        ``counted`` is whether the message is added to the program's traffic counters.
         """
         self._count(message, dest, channel, counted=counted)
         if dest == self.comm.rank:
             self._deliver(dest, channel, message)
             return
         outbox = self.shared_buffers.written.get(channel)
-        is_near = dest in self.shared_buffers.near
-        packet_size = _wire.CUT if is_near else _wire.PIECE
-        if outbox is None or not is_near:
+        is_on_node = dest in self.shared_buffers.near
+        packet_size = _wire.CUT if is_on_node else _wire.PIECE
+        if outbox is None or not is_on_node:
+            # A large message may go on TCP streams; MPI then carries only its header and manifest.
             manifest = self.streams and self.streams.start_transfers(message, dest)[0]
-            first, rest = _wire.encode(message, channel, packet_size, manifest=manifest)
+            first, data_packets = _wire.encode(message, channel, packet_size, manifest=manifest)
         elif outbox.put(message, dest):
             return
         else:
-            first, rest = _wire.encode(
+            # The message goes by MPI, with a number that orders it among those in shared memory.
+            first, data_packets = _wire.encode(
                 message, channel, packet_size, *outbox.count_mpi_message(dest)
             )
         self.send(first, dest, _wire.FIRST)
-        for piece in rest:
+        for piece in data_packets:
             self.send(piece, dest, _wire.DATA)
         self._keep_sending()
 
@@ -134,7 +138,10 @@ class MPIMailbox:
             self.recorder.sent(dest, channel, message.nbytes if counted else None)
 
     def _keep_sending(self) -> None:
-        """Let a thread advance the sends that are not complete."""
+        """Let a thread advance the sends that are not complete.
+
+        MPI moves them only while it is called, and the program may now compute for a long time.
+        """
         self.release_sent()
         if self._pending_sends and self.progress_thread is not None:
             self.progress_thread.ensure_running()
@@ -146,23 +153,33 @@ class MPIMailbox:
         self._pending_sends.append((self.comm.Isend([data, self._mpi.BYTE], dest, tag), data))
 
     def send_note(self, dest: int, note: object, tag: int = _wire.NOTE) -> None:
-        """Send a note on a deadlock, which arrives after the first packets of earlier messages."""
+        """Send a small JSON control message, by default one of the deadlock detection.
+
+        It arrives after the first packets of earlier messages, which that detection relies on.
+        """
         data = json.dumps(note).encode()
         self._pending_sends.append((self.comm.Isend(data, dest, tag), data))
         self._keep_sending()
 
     def release_sent(self) -> bool:
-        """Release completed sends; return whether all have completed. Thread-safe."""
+        """Release completed sends; return whether all have completed. Thread-safe.
+
+        ``_completed_packets`` tells a waiting rank that data are moving. Control messages (notes),
+        the only data of type ``bytes``, are not counted, or they would keep a wait from timing out.
+        """
         with self._test_lock:
             while self._pending_sends and self._pending_sends[0][0].Test():
                 _, data = self._pending_sends.popleft()
-                self._completed_packets += type(data) is not bytes  # a note is no progress
+                self._completed_packets += type(data) is not bytes
             return not self._pending_sends
 
     # -- receiving -------------------------------------------------------------------------------
 
     def expect(self, source: int, channel: Channel) -> MPIReceipt:
-        """Return a receipt for the next message from ``source`` on ``channel``."""
+        """Return a receipt for the next message from ``source`` on ``channel``.
+
+        The receipt is a future. It is complete at once if the message has already arrived.
+        """
         receipt = MPIReceipt(source, channel, None, self)
         key = (source, channel)
         arrived = self.unclaimed.get(key)
@@ -181,7 +198,12 @@ class MPIMailbox:
         return bool(self._expected) and any((s, channel) in self._expected for s in sources)
 
     def peek(self, receipt: MPIReceipt) -> tuple[Message | None, int]:
-        """Return a message that has begun to arrive, and at most how many bytes its end lacks."""
+        """Return the partly received message of a receipt, and a bound on its missing bytes.
+
+        The missing bytes are at the end of the message, so the caller may use the rest already. The
+        result is ``(None, 0)`` unless the message is complete or the next to arrive from its
+        source.
+        """
         if receipt.complete:
             return receipt.content, 0
         queue = self._incoming.get(receipt.source)
@@ -196,6 +218,7 @@ class MPIMailbox:
 
     def _deliver(self, source: int, channel: Channel, message: Message) -> None:
         """Complete the oldest receipt that expects a message, or keep that for a later one."""
+        # A message on TCP streams is traced when its transfers are awaited.
         if self.recorder is not None and type(message) is not StreamedMessage:
             self.recorder.arrived(channel, source)
         key = (source, channel)
@@ -217,7 +240,11 @@ class MPIMailbox:
         return progressed
 
     def _receive_first_packet(self) -> bool:
-        """Receive one first packet or last message; return whether one had arrived."""
+        """Receive the start of a message, or a rank's notice of its end; return whether one came.
+
+        Control messages (notes of the deadlock detection, and final step counts) are handled on the
+        way, and do not affect the result.
+        """
         # Data receives are posted when the first packet arrives, so a probe never matches data.
         message = self.comm.Improbe(status=self._status)
         if message is None:
@@ -227,8 +254,8 @@ class MPIMailbox:
         first = np.empty(self._status.Get_count(self._mpi.BYTE), np.uint8)
         message.Recv([first, self._mpi.BYTE])
         if tag in (_wire.NOTE, _wire.SCRIPT_ENDED):
-            keep = self.on_note if tag == _wire.NOTE else self.final_counts.__setitem__
-            keep(source, json.loads(first.tobytes()))
+            handle_note = self.on_note if tag == _wire.NOTE else self.final_counts.__setitem__
+            handle_note(source, json.loads(first.tobytes()))
             # As progress, a note would keep a wait from timing out.
             return self._receive_first_packet()
         if tag == _wire.END:
@@ -239,7 +266,10 @@ class MPIMailbox:
         return True
 
     def receive_final_counts(self) -> None:
-        """Add the counts that have arrived to ``final_counts``; any thread may call it."""
+        """Receive the step counts of ranks whose scripts have ended, into ``final_counts``.
+
+        Any thread may call it, since it probes only for that tag and has its own status object.
+        """
         status = self._mpi.Status()
         while (message := self.comm.Improbe(tag=_wire.SCRIPT_ENDED, status=status)) is not None:
             data = bytearray(status.Get_count(self._mpi.BYTE))
@@ -251,13 +281,18 @@ class MPIMailbox:
         incoming = begin(self.comm, source, first, self.streams)
         for transfer in incoming.transfers:
             transfer.call_when_done(self.wake.set)
+        # Even a complete message is queued if an earlier one from its source is still arriving.
         if incoming.requests or incoming.transfers or source in self._incoming:
             self._incoming.setdefault(source, deque()).append(incoming)
         else:
             self._on_message_complete(source, incoming.header, incoming.message)
 
     def _on_message_complete(self, source: int, header: _wire.Header, message: Message) -> None:
-        """Deliver a message; a numbered one takes its turn among those in shared memory."""
+        """Deliver a message that has arrived completely by MPI.
+
+        If the sender also uses shared memory on this channel, ``header.number`` is the message's
+        position among all its messages, and it is delivered in that order. Otherwise that is -1.
+        """
         channel = header.channel
         if header.number < 0:
             self._deliver(source, channel, message)
@@ -275,6 +310,7 @@ class MPIMailbox:
                 self._on_message_complete(source, first.header, first.message)
                 progressed = True
             if queue:
+                # A partly received message that has advanced keeps the wait from timing out.
                 self._completed_packets += len(queue[0].requests) != missing_packets
             else:
                 del self._incoming[source]

@@ -45,16 +45,22 @@ def gather(comm: MPI.Intracomm, content: Any) -> list[Any] | None:
     """
     from mpi4py import MPI
 
+    # Rank 0 keeps its own object, and contributes no bytes.
     data = pickle.dumps(content, pickle.HIGHEST_PROTOCOL) if comm.rank else b""
     sizes = comm.allgather(len(data))
     ends = list(itertools.accumulate(sizes))
     begin = ends[comm.rank] - len(data)
     gathered = np.empty(0 if comm.rank else ends[-1], np.uint8)
-    for at in range(0, ends[-1], PIECE):
-        borders = [min(max(end - at, 0), PIECE) for end in (0, *ends)]
+    for chunk_start in range(0, ends[-1], PIECE):
+        # Where each rank's bytes begin and end, relative to this chunk and clipped to it.
+        borders = [min(max(end - chunk_start, 0), PIECE) for end in (0, *ends)]
         counts = [after - before for before, after in itertools.pairwise(borders)]
-        own_part = memoryview(data)[max(at - begin, 0) : max(at + PIECE - begin, 0)]
-        receive_spec = None if comm.rank else [gathered[at : at + PIECE], counts, MPI.BYTE]
+        own_part = memoryview(data)[
+            max(chunk_start - begin, 0) : max(chunk_start + PIECE - begin, 0)
+        ]
+        receive_spec = (
+            None if comm.rank else [gathered[chunk_start : chunk_start + PIECE], counts, MPI.BYTE]
+        )
         comm.Gatherv([own_part, MPI.BYTE], receive_spec)
     if comm.rank:
         return None

@@ -107,6 +107,7 @@ class ProgressThread:
     def start(self, work: Callable[[], Any]) -> ThreadFuture:
         """Start an operation; return a receipt for its result."""
         future = ThreadFuture(self.engine.comm.rank, ("background",), BackgroundTask())
+        # Failed operations are kept until their error is raised, so that `check` can report it.
         self._futures = [earlier for earlier in self._futures if not earlier.consumed]
         self._futures.append(future)
         self._submitted.append((work, future))
@@ -121,7 +122,11 @@ class ProgressThread:
             self._thread.start()
 
     def wait(self) -> None:
-        """Sleep until an operation completes, but briefly enough not to delay other messages."""
+        """Sleep until an operation completes, but briefly enough not to delay other messages.
+
+        The program's thread calls it between polls. ``_is_awaited`` makes the progress thread poll
+        more often meanwhile.
+        """
         self._is_awaited = True
         idle_interval = STREAMING if self.engine.awaits_only_streams else _IDLE_POLL / 2
         self._finished.wait(_BUSY_POLL if self._program.awaits_any else idle_interval)
@@ -135,9 +140,13 @@ class ProgressThread:
 
     @property
     def epoch(self) -> int | None:
-        """A number that changes whenever the thread has done something; ``None`` while it may."""
+        """The number of actions that the thread has taken; ``None`` unless it is idle.
+
+        The deadlock detection compares two readings to prove that nothing has happened in between.
+        """
         actions = self._actions
         is_idle = self._is_resting and not (self._submitted or self.engine.is_receiving)
+        # The counter is read twice, since the thread may have acted during the check.
         return actions if is_idle and actions == self._actions else None
 
     def check(self) -> None:
@@ -161,7 +170,10 @@ class ProgressThread:
             self.engine.comm.Free()
 
     def _serve(self) -> None:
-        """Start the submitted operations and poll MPI until :meth:`end`; runs in the thread."""
+        """Start the submitted operations and poll MPI until :meth:`end`; runs in the thread.
+
+        ``_actions`` and ``_is_resting`` tell the deadlock detection whether the thread is idle.
+        """
         engine = self.engine
         while not self._is_stopping:
             # Clear before draining the queue, or a wake-up from start() could be lost.
@@ -175,7 +187,9 @@ class ProgressThread:
             else:
                 self._is_resting = True
                 program = self._program
+                # MPI calls here also advance the program's messages, unless it polls itself.
                 needs_polling = engine.awaits_any or (program.awaits_any and not program.is_polling)
+                # The probes only drive MPI's progress; each moves about one packet.
                 for _ in range(_POLLS if needs_polling else 0):
                     engine.comm.Iprobe()
                 if needs_polling:
@@ -196,4 +210,5 @@ class ProgressThread:
                 future.fail(error)
             self._finished.set()
 
+        # Through the task, reports of a stall can list the messages that the operation awaits.
         future.task = self.engine.background(guarded).task

@@ -75,6 +75,7 @@ class DerivedReceipt(MPIReceipt):
 
     def __init__(self, parts: Sequence[MPIReceipt], finish: Callable[..., Any]) -> None:
         self._result: Any
+        # It has no source (-1) or channel of its own. The task lists the parts for stall reports.
         super().__init__(-1, (), BackgroundTask(parts))
         self._parts = parts
         self._finish = finish
@@ -132,6 +133,7 @@ class BackgroundTask:
     @property
     def ready(self) -> bool:
         """Whether the operation can resume."""
+        # A greenlet can only be resumed by the thread that created it.
         if self.thread != threading.get_ident():
             return False
         if self.until is not None:

@@ -34,6 +34,9 @@ class StepRecorder:
     def take(self, step: int, value: Any, now: float, forget: Callable[[float], None]) -> None:
         """Record a value.
 
+        A live observer may stop the run, so it gets the values of all ranks now, which is
+        collective. For any other, the record is kept until the run ends.
+
         Args:
             step: The step.
             value: This rank's value.

@@ -32,10 +32,11 @@ class SendFlusher:
         self._thread: threading.Thread | None = None
 
     def wake(self) -> None:
-        """Note that a send is incomplete."""
+        """Make the thread complete the pending sends; start it on the first call."""
         if self._thread is None:
             self._thread = threading.Thread(target=self._serve, name="dectool", daemon=True)
             self._thread.start()
+        # Checking first avoids the lock that `set` takes.
         if not self._needed.is_set():
             self._needed.set()
 

@@ -33,9 +33,11 @@ class StallWatch:
         thread = engine.progress_thread
         engines = [engine] if thread is None else [engine, thread.engine]
         self._probe = DeadlockProbe(engine.comm.rank, [each.send_note for each in engines])
+        # Each engine has its own communicator, so the probe must flush each path separately.
         for path, each in enumerate(engines):
             each.on_note = functools.partial(self._probe.receive, path=path)
         self._has_told_of_end = False
+        # The watchdog calls this from its own thread, and it calls MPI.
         if threads_may_call():
             engine.devices.watchdog.explain_delay = self._find_missed_round
 
@@ -52,7 +54,12 @@ class StallWatch:
         return self._probe.verdict
 
     def _tell_of_end(self) -> None:
-        """Send this rank's step count to all others, once, if its script has ended on a GPU."""
+        """Send this rank's step count to all others, once, if its script has ended on a GPU.
+
+        A rank that waits for its GPU takes no part in the deadlock detection. From this count, its
+        watchdog can tell that the peer has ended too early. Only ranks with GPU transfers have a
+        ledger.
+        """
         engine = self._engine
         counter = get_counter()
         if self._has_told_of_end or engine.ledger is None or counter is None:
@@ -64,14 +71,23 @@ class StallWatch:
                     engine.send_note(rank, counter.final_count, _wire.SCRIPT_ENDED)
 
     def _find_missed_round(self) -> str | None:
-        """Return an error's text if a rank has ended without this one's round; in any thread."""
+        """Return an error's text if a peer's script has ended before this rank's current round.
+
+        The watchdog of the GPU calls it, from any thread, to explain why a transfer is delayed. The
+        result is ``None`` if the peers' final step counts give no explanation.
+        """
         if (counter := get_counter()) is None:
             return None
         self._engine.receive_final_counts()
         return counter.explain_missed_round(dict(self._engine.final_counts))
 
     def _observe(self, progress_at: float, missing: Sequence[MPIReceipt]) -> IdleState | None:
-        """Return the state of the rank, unless anything but a new message could wake it."""
+        """Return this rank's state for the deadlock detection; ``None`` unless the rank is idle.
+
+        It is idle if only a new MPI message could wake it. The detection sends markers behind all
+        such messages to prove that none is in flight. The state changes whenever the wait
+        (``progress_at``) or the progress thread has advanced.
+        """
         engine = self._engine
         steps = count_steps()
         if steps is None or not is_programs_thread():

@@ -66,6 +66,9 @@ def open_streams(
 ) -> HostStreams | None:
     """Return the streams of this rank if all ranks ask for some and can listen; collective.
 
+    Streams are TCP connections that carry large arrays between hosts in place of MPI. If the result
+    is ``None``, it is so on all ranks, and MPI carries everything.
+
     Args:
         world: All ranks.
         near: Those on this rank's node.
@@ -76,20 +79,22 @@ def open_streams(
     """
     texts: list[str] = world.allgather(os.environ.get(STREAMS, ""))
     counts = [parse_stream_count(text, rank) for rank, text in enumerate(texts)]
-    if without := [rank for rank, count in enumerate(counts) if count == 0]:
-        if len(without) < world.size and world.rank == 0:
+    if disabled_ranks := [rank for rank, count in enumerate(counts) if count == 0]:
+        if len(disabled_ranks) < world.size and world.rank == 0:
             tell(
                 f"MPI carries all arrays, since {STREAMS} is unset or 0 on rank "
-                f"{listing(without, most=8)}; for TCP streams, set it on all ranks"
+                f"{listing(disabled_ranks, most=8)}; for TCP streams, set it on all ranks"
             )
         return None
     hosts: list[str] = world.allgather(socket.gethostname())
     addresses = {host: find_host(host) for host in dict.fromkeys(hosts)}
+    # Each rank learns to which address every other rank resolves its host name.
     found_at: list[str | None] = world.alltoall([addresses[host] for host in hosts])
     credentials = Credentials(world.bcast(os.urandom(32)), encrypts=False)
     streams = StreamServer(credentials, _PATIENCE, MEMORY // 4)
     streams.listener.services["ping"] = lambda connection, hello: None
     remote = [address for rank, address in enumerate(found_at) if rank not in near]
+    # Each answer is the address on which a rank listens, or the reason why it cannot.
     answers: list[Address | str] = world.allgather(_listen(streams.listener, remote))
     listeners = [
         _PeerListener(*answer, choose_route(answer.host, host, addresses[host]))
@@ -106,7 +111,11 @@ def open_streams(
 
 
 def _listen(listener: Listener, found_at: Sequence[str | None]) -> Address | str:
-    """Listen at the one address at which other hosts find this one; return it, or why not."""
+    """Listen at the one address at which other hosts find this one; return it, or why not.
+
+    ``found_at`` has the address to which each rank on another host resolves this host's name, or
+    ``None`` where it cannot.
+    """
     host = socket.gethostname()
     interface = choose_interface(found_at)
     if not any(found_at):
@@ -147,6 +156,7 @@ class HostStreams:
         self._rank = rank
         self._count = count
         self._tell = tell
+        # `None` means that MPI is used, as it always is for the ranks of this node.
         self._senders: dict[int, Sender | None] = dict.fromkeys(near)
         self._lock = threading.Lock()
         self._has_failed = False
@@ -159,19 +169,19 @@ class HostStreams:
         """Return the streams to a rank; ``None`` if it is on this node or cannot be reached."""
         with self._lock:
             if dest not in self._senders:
-                # A firewall would cost each further peer the same wait.
+                # After one failure, no more are tried: behind a firewall, each would time out.
                 self._senders[dest] = None if self._has_failed else self._connect(dest)
             return self._senders[dest]
 
     def _connect(self, dest: int) -> Sender | None:
         """Return a sender if the rank answers a ping; else report the fallback to MPI."""
         peer = self._listeners[dest]
-        own = self._streams.listener
+        own_listener = self._streams.listener
         address = Address(peer.route, peer.port, peer.name)
         try:
             with closing(dial(address, _CONNECT, _PATIENCE)) as connection:
                 connection.deadline = time.monotonic() + _PATIENCE / 4
-                connection.greet(own.credentials, peer.name, {"service": "ping"})
+                connection.greet(own_listener.credentials, peer.name, {"service": "ping"})
         except OSError as error:
             self._has_failed = True
             self._tell(
@@ -180,7 +190,7 @@ class HostStreams:
                 f"{STREAMS}=0"
             )
             return None
-        return Sender(own, address, self._count)
+        return Sender(own_listener, address, self._count)
 
     def start_transfers(
         self, message: Message, dest: int

@@ -87,7 +87,12 @@ def encode(
     ticket: Any = None,
     manifest: TransferManifest | None = None,
 ) -> tuple[_Bytes, list[_Bytes]]:
-    """Return the first packet of a message, and the data packets that follow it."""
+    """Return the first packet of a message, and the data packets that follow it.
+
+    The first packet has the header, and also the data if they are small. With a ``manifest``, TCP
+    streams carry the data, and no packets follow. ``piece`` is the size of a data packet [byte];
+    see :class:`Header` for ``number`` and ``ticket``.
+    """
     inline = message.nbytes <= INLINE
     specs = tuple(_spec(buffer) for buffer in message.buffers)
     layout = _layout_bytes(message.layout)
@@ -112,7 +117,11 @@ def decode(message: _Bytes) -> tuple[Header, _Bytes]:
 
 
 def empty_buffers(header: Header) -> tuple[Buffer, ...]:
-    """Allocate the buffers that a header describes."""
+    """Allocate the buffers that a header describes.
+
+    An empty dtype stands for a meta tensor, which gets a ``Phantom``: a buffer without data.
+    """
+    # This packet size marks a message from another host; many of those are in flight at once.
     allocate = empty_message if header.piece == PIECE else empty
     return tuple(
         Phantom(shape, itemsize) if not dtype else allocate(shape, dtype)
@@ -198,6 +207,7 @@ def unpack_layout(
     buffers: list[Buffer] = []
     for dtype, shape, _ in specs:
         buffer = np.ndarray(shape, dtype, memory, offset)
+        # Round the size up to a multiple of ALIGNED.
         offset += -(-buffer.nbytes // ALIGNED) * ALIGNED
         buffers.append(buffer)
     return layout_of(layout), tuple(buffers)
