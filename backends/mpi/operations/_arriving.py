@@ -40,6 +40,8 @@ class ArrivingAverage(MPIReceipt):
         receipts: Sequence[MPIReceipt],
         plan: NeighborPlan,
     ) -> None:
+        # It has no source (-1) or channel of its own. The task lists the receipts for stall
+        # reports.
         super().__init__(-1, (), BackgroundTask(receipts), engine)
         self._engine = engine
         self._receipts = receipts
@@ -57,28 +59,33 @@ class ArrivingAverage(MPIReceipt):
     def complete(self) -> bool:
         """Whether all messages have arrived; asking sums what all sources have sent so far."""
         is_complete = all(receipt.complete for receipt in self._receipts)
-        # The program's thread also asks for what a background operation waits for.
+        # Only the creating thread may sum: the program's thread also reads this property, when it
+        # lists what a background operation waits for.
         if self.content is None and self._thread == threading.get_ident():
             self._sum_arrived()
         return is_complete
 
     def _sum_arrived(self) -> None:
-        """Sum the chunks that all sources have sent by now; after the last, set the content."""
+        """Sum the chunks that all sources have sent by now; after the last, set the content.
+
+        Nothing is summed until every message has begun to arrive and matches this rank's layout.
+        """
         own = self._own
         terms = list[Any]()
-        arrived = self._own.size
+        arrived_elements = self._own.size
         for receipt in self._receipts:
             message, missing_bytes = self._engine.peek(receipt)
             if message is None or not self._matches(message):
                 return
             terms.append(message.buffers[0])
-            arrived = min(arrived, own.size - missing_bytes // own.itemsize)
+            arrived_elements = min(arrived_elements, own.size - missing_bytes // own.itemsize)
+        # Terms are summed in the order of ranks, so that all backends round identically.
         if self._plan.place is not None:
             terms.insert(self._plan.place, own)
-        step = STEP // own.itemsize
+        chunk_elements = STEP // own.itemsize
         while (
-            stop := min(self._summed_elements + step, own.size)
-        ) <= arrived and self._summed_elements < stop:
+            stop := min(self._summed_elements + chunk_elements, own.size)
+        ) <= arrived_elements and self._summed_elements < stop:
             part = slice(self._summed_elements, stop)
             self._result[part] = average(
                 self._plan.weights, [term[part] for term in terms], self._layout.dtypes[0]

@@ -72,7 +72,12 @@ class CliqueAverage:
         self._channel, self._number = ops.numbered("neighbor_allreduce")
 
     def replace(self, x: _Array, layout: Layout) -> None:
-        """Average a flat array in place; fall back to messages unless all arrays can be shared."""
+        """Average a flat array in place; fall back to messages unless all arrays can be shared.
+
+        Each member of the clique maps the arrays of all members (the rows of X), and computes its
+        shard of the columns of W X for all of them. ``pages.lent`` keeps a concurrent fork from
+        making this rank's array private meanwhile.
+        """
         ops = self._ops
         n = len(self._members)
         base: Any = x.base
@@ -86,6 +91,7 @@ class CliqueAverage:
                 shard = slice(x.size * i // n, x.size * (i + 1) // n)
                 product_in_place(self._W, [row[shard] for row in X], layout.dtypes[0])
                 self._allgather_bytes(b"\1")  # a barrier: all shards of this array are written
+                # Count the traffic of the messages that this replaces.
                 ops.engine.messages += n - 1
                 ops.engine.bytes += (n - 1) * x.nbytes
                 if (recorder := ops.engine.recorder) is not None:
@@ -97,13 +103,18 @@ class CliqueAverage:
         (x[:],) = ops.average_by_message((x,), layout, self._plan, self._channel, self._number)
 
     def _map_arrays(self, x: _Array, pages: Shareable | None, layout: Layout) -> list[_Array]:
-        """Return the arrays of all members; ``[]`` if one differs in layout or cannot be mapped."""
+        """Return the arrays of all members; ``[]`` if one differs in layout or cannot be mapped.
+
+        The call is collective over the clique. ``pages`` is the shareable memory behind ``x``, if
+        any.
+        """
         digest = describe(layout, (x,))[:2]
-        mine = bytes(_OFFER.size)
+        # A rank that cannot share its array offers zeros, which match no layout's digest.
+        own_offer = bytes(_OFFER.size)
         if pages is not None:
             with contextlib.suppress(OSError):
-                mine = _OFFER.pack(*digest, *pages.share())
-        offers = [_OFFER.unpack(offer) for offer in self._allgather_bytes(mine)]
+                own_offer = _OFFER.pack(*digest, *pages.share())
+        offers = [_OFFER.unpack(offer) for offer in self._allgather_bytes(own_offer)]
         if pages is None or any(offer[:2] != digest for offer in offers):
             return []
         try:
@@ -117,15 +128,19 @@ class CliqueAverage:
             return []
 
     def _allgather_bytes(self, data: bytes) -> list[bytes]:
-        """All-gather a few bytes among the members."""
+        """All-gather a few bytes among the members.
+
+        The messages are not counted as traffic. They use the channel and sequence number of the
+        average, so ``check`` raises if a member is in a different call.
+        """
         ops = self._ops
         others = self._plan.sources
-        mine = Message(*pack(np.frombuffer(data, np.uint8)), self._number)
+        own_message = Message(*pack(np.frombuffer(data, np.uint8)), self._number)
         for j in others:
-            ops.engine.post(mine, ops.world(j), self._channel, counted=False)
+            ops.engine.post(own_message, ops.world(j), self._channel, counted=False)
         by_rank = {ops.rank: data}
         received = ops.wait([ops.expect(j, self._channel) for j in others])
         for j, message in zip(others, received, strict=True):
-            ops.check(mine, message, j)
+            ops.check(own_message, message, j)
             by_rank[j] = message.buffers[0].tobytes()
         return [by_rank[j] for j in self._members]

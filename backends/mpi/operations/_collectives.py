@@ -80,7 +80,11 @@ class _PreparedCollective:
 
 
 def open_shared_memory_collectives(ops: MPIOperations) -> SharedMemoryCollectives | None:
-    """Return the collectives in shared memory; ``None`` if the ranks do not all share memory."""
+    """Return the collectives in shared memory; ``None`` if the ranks do not all share memory.
+
+    Background operations always use messages, and so does a communicator that cannot be registered
+    in the node's shared memory (the rendezvous).
+    """
     rendezvous = ops.engine.rendezvous
     if rendezvous is None or ops.size == 1 or "background" in ops.context:
         return None
@@ -126,7 +130,12 @@ class SharedMemoryCollectives:
         operation: str,
         layout: Layout | None,
     ) -> tuple[Buffer, ...] | None:
-        """Return the same results as the message rounds of a collective."""
+        """Run a collective in shared memory; return ``None`` if the caller must fall back to MPI.
+
+        ``rounds`` is its message-based algorithm, whose order of reduction is reproduced, so the
+        results are bitwise identical. The plan is cached by shapes and dtypes and, for a faster
+        lookup, by layout.
+        """
         prepared = self._by_layout.get((operation, layout))
         if prepared is None:
             key = _key(operation, buffers, layout)
@@ -138,7 +147,11 @@ class SharedMemoryCollectives:
         return self._execute(prepared, buffers)
 
     def allgather(self, buffers: Sequence[Buffer], layout: Layout) -> tuple[Buffer, ...] | None:
-        """Gather each buffer into an array with one row per rank."""
+        """Gather each buffer into an array with one row per rank.
+
+        The result is ``None`` if the caller must fall back to MPI. The plan is cached by shapes and
+        dtypes and, for a faster lookup, by layout.
+        """
         prepared = self._by_layout.get((_ALLGATHER, layout))
         if prepared is None:
             key = _key(_ALLGATHER, buffers, layout)
@@ -150,7 +163,10 @@ class SharedMemoryCollectives:
         return self._execute(prepared, buffers)
 
     def alltoall(self, buffers: Sequence[Buffer], layout: Layout) -> tuple[Buffer, ...] | None:
-        """Return, for each buffer, the rows that all ranks send to this one."""
+        """Return, for each buffer, the rows that all ranks send to this one.
+
+        The result is ``None`` if the caller must fall back to MPI.
+        """
         prepared = self._by_layout.get((_ALLTOALL, layout))
         if prepared is None:
             prepared = self._prepare_row_exchange(buffers, layout, _ALLTOALL, None)
@@ -160,7 +176,10 @@ class SharedMemoryCollectives:
     def reduce_scatter(
         self, buffers: Sequence[Buffer], layout: Layout, op: str
     ) -> tuple[Buffer, ...] | None:
-        """Return, for each buffer, the reduction of the rows that all ranks send to this one."""
+        """Return, for each buffer, the reduction of the rows that all ranks send to this one.
+
+        The result is ``None`` if the caller must fall back to MPI.
+        """
         prepared = self._by_layout.get((op, layout))
         if prepared is None:
             # Shared memory reduces in the dtype of the rows; half precision needs a wider one.
@@ -172,6 +191,7 @@ class SharedMemoryCollectives:
         totals = self._execute(prepared, buffers)
         if totals is None:
             return None
+        # In half precision, the rows were only exchanged, and are reduced here in the wider dtype.
         if prepared.op is None:
             return tuple(
                 reduce_rows(list(rows), op, dtype)  # type: ignore[arg-type]
@@ -187,7 +207,12 @@ class SharedMemoryCollectives:
     def _cache_by_layout(
         self, key: tuple[str, Layout | None], prepared: _PreparedCollective
     ) -> None:
-        """Cache an operation by layout, if arrays with this layout all have the same shapes."""
+        """Cache an operation by layout, if arrays with this layout all have the same shapes.
+
+        That holds without a layout, for a single array (no ``structure``) and for a bucket
+        (``align``). Only operations on the single-step fast path, which have ``offsets``, are
+        cached this way.
+        """
         layout = key[1]
         if prepared.offsets is not None and (
             layout is None or layout.structure is None or layout.align
@@ -199,23 +224,28 @@ class SharedMemoryCollectives:
     def _prepare_row_exchange(
         self, buffers: Sequence[Buffer], layout: Layout, operation: str, op: str | None
     ) -> _PreparedCollective:
-        """Prepare an operation in which each rank sends one row to every rank."""
+        """Prepare an operation in which each rank sends one row to every rank.
+
+        This is an all-to-all, or a reduce-scatter if ``op`` is given. The result is cached. Its
+        plan is ``None``, for a fallback to MPI, unless the buffers are plain NumPy arrays.
+        """
         key = _key(operation, buffers, layout)
         prepared = self._by_key.get(key)
         if prepared is None:
-            rows = [int(buffer.shape[-1]) * buffer.itemsize for buffer in buffers]
+            row_bytes = [int(buffer.shape[-1]) * buffer.itemsize for buffer in buffers]
             plan = (
-                rows_plan(rows, self._rank, self._size, ROOM)
+                rows_plan(row_bytes, self._rank, self._size, ROOM)
                 if _are_plain_arrays(buffers)
                 else None
             )
-            sends = [(dest, sum(rows)) for dest, _ in _rounds.pairwise(self._rank, self._size)]
+            # These messages are not sent; they are what the traffic counters and the trace record.
+            sends = [(dest, sum(row_bytes)) for dest, _ in _rounds.pairwise(self._rank, self._size)]
             shapes = _shapes(buffers)
             if op is not None:
                 shapes = [(shape[1:], dtype) for shape, dtype in shapes]
             channel = (*self._context, operation)
             digest = digest_numbers(key)
-            nbytes = len(sends) * sum(rows)
+            nbytes = len(sends) * sum(row_bytes)
             prepared = _PreparedCollective(
                 digest, shapes, plan, sends, nbytes, channel, op, layout.dtypes
             )
@@ -223,7 +253,11 @@ class SharedMemoryCollectives:
         return prepared
 
     def _prepare_allgather(self, key: Any, buffers: Sequence[Buffer]) -> _PreparedCollective:
-        """Prepare a ring all-gather, in which a rank's buffers are one row of the result."""
+        """Prepare a ring all-gather, in which a rank's buffers are one row of the result.
+
+        The algorithm works on the whole result, so it is planned on placeholders of that size. The
+        plan's positions are then shifted to refer to this rank's input, which is only its own row.
+        """
         whole = [Phantom((b.size * self._size,), b.itemsize) for b in buffers]
         cuts = [np.arange(self._size + 1) * b.size for b in buffers]
         is_plain = _are_plain_arrays(buffers)
@@ -245,19 +279,26 @@ class SharedMemoryCollectives:
         cuts: Sequence[Any] | None,
         is_plain: bool | None = None,
     ) -> _PreparedCollective:
-        """Prepare an operation from its message rounds."""
+        """Derive a collective's shared-memory plan and traffic counts from its message rounds.
+
+        The ``rounds`` of all ranks are replayed symbolically, to find which inputs each result
+        combines and in which order. ``cuts`` has the borders of each buffer's blocks, if they are
+        not the default. ``is_plain`` replaces the check for NumPy arrays if ``buffers`` are
+        placeholders. Without a plan, the operation falls back to MPI.
+        """
         steps = [
             list(steps_of(rounds, rank, self._size, buffers, cuts)) for rank in range(self._size)
         ]
+        # A destination of -1 marks a round in which this rank sends nothing.
         sent = [step for step in steps[self._rank] if step[0].dest >= 0]
-        items = [buffer.itemsize for buffer in buffers]
-        sends = [(int(step[0].dest), _sent_bytes(step, items)) for step in sent]
+        itemsizes = [buffer.itemsize for buffer in buffers]
+        sends = [(int(step[0].dest), _sent_bytes(step, itemsizes)) for step in sent]
         nbytes = sum(size for _, size in sends)
         plan: Moves | Reduction | None = None
         if _are_plain_arrays(buffers) if is_plain is None else is_plain:
             segments = _order.segments(steps, [int(b.shape[-1]) for b in buffers], op is not None)
             if segments is not None:
-                plan = plan_of(segments, self._rank, self._size, items, ROOM)
+                plan = plan_of(segments, self._rank, self._size, itemsizes, ROOM)
         digest = digest_numbers(key)
         channel = (*self._context, key[0])
         return _PreparedCollective(
@@ -267,7 +308,12 @@ class SharedMemoryCollectives:
     def _finish_and_cache(
         self, key: Any, prepared: _PreparedCollective, buffers: Sequence[Any]
     ) -> None:
-        """Cache an operation, and add the fast path if its plan has a single step."""
+        """Cache an operation, and add the fast path if its plan has a single step.
+
+        The fast path has two parts, both set on ``prepared``. ``small`` computes the results from
+        precomputed views. ``offsets`` and ``rows`` let the inputs be written to shared memory
+        without byte views, which is possible only if each piece is a whole buffer or a whole row.
+        """
         if len(self._by_key) >= _MAX_CACHED:
             self._by_key.clear()
         self._by_key[key] = prepared
@@ -275,20 +321,24 @@ class SharedMemoryCollectives:
             prepared.small = self._group.small(
                 prepared.plan, buffers, prepared.op, prepared.dtypes, prepared.shapes
             )
-            first = prepared.plan.writes[0] if prepared.plan.writes else []
-            spans = [(piece.buffer, piece.start, piece.stop) for piece in first]
+            first_writes = prepared.plan.writes[0] if prepared.plan.writes else []
+            spans = [(piece.buffer, piece.start, piece.stop) for piece in first_writes]
             if prepared.small is None:
                 return
             if spans != [(i, 0, b.nbytes) for i, b in enumerate(buffers)]:
                 prepared.rows = _whole_rows(spans, [b.nbytes // self._size for b in buffers])
                 if prepared.rows is None:
                     return
-            prepared.offsets = tuple(piece.offset for piece in first)
+            prepared.offsets = tuple(piece.offset for piece in first_writes)
 
     def _execute(
         self, prepared: _PreparedCollective, buffers: Sequence[Buffer]
     ) -> tuple[Buffer, ...] | None:
-        """Run an operation in shared memory; return ``None`` if it must fall back to MPI."""
+        """Run an operation in shared memory; return ``None`` if it must fall back to MPI.
+
+        Each collective takes the next slot of the communicator. ``arrive`` enters it with this
+        rank's first data, and tells whether all ranks have entered it for the same operation.
+        """
         plan = prepared.plan
         group = self._group
         channel = prepared.channel
@@ -303,6 +353,7 @@ class SharedMemoryCollectives:
                 arrays = tuple(map(np.ascontiguousarray, arrays))
                 break
         flat: list[Any] = []
+        # The fast path writes whole buffers or rows; any other plan writes ranges of bytes.
         if prepared.offsets is not None:
             rows = prepared.rows
             written = arrays if rows is None else tuple([arrays[b][rank] for b, rank in rows])
@@ -316,10 +367,11 @@ class SharedMemoryCollectives:
             return None
         agreed_at = 0.0 if recorder is None else time.perf_counter()
         if prepared.small is not None:
-            results = group.results(prepared.small, arrays)
+            results = group.results(prepared.small, arrays)  # this also leaves the slot
         else:
             op = prepared.op
             dtypes = prepared.dtypes
+            # The caller allows scratch buffers to be overwritten, so they are reduced in place.
             if type(buffers) is Scratch and isinstance(plan, Reduction):
                 results = arrays
             else:
@@ -334,6 +386,7 @@ class SharedMemoryCollectives:
                     group.move(plan, flat, list(map(_wire.as_bytes, results)), channel)
             finally:
                 group.leave()
+        # Count and trace the messages that the same collective would have sent by MPI.
         self._engine.messages += len(prepared.sends)
         self._engine.bytes += prepared.bytes
         if recorder is not None:

@@ -82,6 +82,7 @@ class NodeExchange:
             tuple(shared_buffers.node[dest] for dest in plan.destinations),
             tuple(reader.shared_buffer for reader in self._readers),
             plan.weights,
+            # The position of this rank's own term in the sum; -1 if it has no weight.
             -1 if plan.place is None else plan.place,
             shared_buffers.crowded,
         )
@@ -101,7 +102,11 @@ class NodeExchange:
         buffers: Sequence[Buffer],
         channel: Channel,
     ) -> bool:
-        """Prepare for buffers of a layout; return whether they fit."""
+        """Prepare for buffers of a layout; return whether they fit.
+
+        They do not if they are too large for this rank's shared buffer, if the channel differs, or
+        if any shared buffer has changed (``version``). The caller then needs a new exchange.
+        """
         if (
             self._channel is not channel
             or self._version != self._shared_buffers.version
@@ -118,6 +123,9 @@ class NodeExchange:
     ) -> int:
         """Write this rank's value, and start summing those of its neighbors.
 
+        ``number`` is the call's sequence number on the channel, and the sums are written to
+        ``out``.
+
         Returns:
             DONE; WAITING, to be continued by :meth:`complete`; or BUSY: nothing was done, because
             readers still use the slot.
@@ -127,16 +135,21 @@ class NodeExchange:
         patience = self._patience
         state: int = start(number, *described, buffers, out, patience)
         if state == BUSY:
+            # Give slow readers a moment to free the slot. No message is awaited, hence the empty
+            # `list`.
             until = time.monotonic() + BUSY_LIMIT
             engine.block(lambda: self._outbox.has_room or time.monotonic() > until, list)
             state = start(number, *described, buffers, out, patience)
         if state != BUSY:
             engine.messages += self._messages
             engine.bytes += self._bytes
+        # If the layouts disagree, `complete` collects all messages so that the error can be raised.
         return WAITING if state == DISAGREE else state
 
     def complete(self, engine: MPIEngine, mine: Message) -> tuple[bool, dict[int, Message]]:
         """Wait for the missing messages, in shared memory or by MPI.
+
+        ``mine`` is this rank's message, with which the layouts of the others are compared.
 
         Returns:
             Whether the sums are complete (if not, all messages have arrived but their layouts
@@ -150,6 +163,7 @@ class NodeExchange:
             nonlocal state
             slots = self._native.slots()
             for position, reader in enumerate(self._readers):
+                # A negative slot means that this source's message is not in shared memory.
                 if slots[position] < 0 and position not in by_mpi:
                     message = reader.from_queue()
                     if message is not None:
@@ -162,6 +176,7 @@ class NodeExchange:
             """Return a receipt for each source whose message has not arrived, for reports."""
             slots = self._native.slots()
             absent = [p for p, slot in enumerate(slots) if slot < 0 and p not in by_mpi]
+            # If none is absent by now, name the source at which the C loop last stopped.
             return [
                 MPIReceipt(self.sources[position], self._channel)
                 for position in absent or [self._native.missing]
@@ -193,7 +208,11 @@ class NodeExchange:
 def exchange_of(
     engine: MPIEngine, plan: NeighborPlan, channel: Channel, size: int
 ) -> NodeExchange | None:
-    """Return an exchange for a channel; ``None`` until all neighbors have mapped the memory.
+    """Return the object that averages with neighbors in shared memory, if that is possible yet.
+
+    All neighbors must be on this node, the destinations must have mapped this rank's buffer, and
+    this rank those of the sources. The call creates this rank's buffer if needed; the next message
+    by MPI tells the neighbors where to map it.
 
     Args:
         engine: The engine of this rank.
@@ -214,7 +233,11 @@ def exchange_of(
 
 
 def _addresses(message: Message, mine: Message) -> tuple[int, ...]:
-    """Return the addresses of a message's buffers; none if its layout differs from this rank's."""
+    """Return the addresses of a message's buffers; none if its layout differs from this rank's.
+
+    The C loop sums directly from these addresses. It takes an empty tuple as a mismatch with
+    ``mine``, this rank's message, which includes a different sequence number.
+    """
     if message.sequence != mine.sequence or message.layout is None or mine.layout is None:
         return ()
     if message.layout.signature != mine.layout.signature:

@@ -103,6 +103,7 @@ class Ledger:
         self._awaited: list[tuple[MPIReceipt, _Edge, _LedgerEntry]] = []
         self.deferred: list[MPIReceipt] | None = None
         self.count = 0
+        # The engine calls this on every poll, so a mismatch raises during any wait.
         engine.meanwhile.insert(0, self._check_notes)
 
     @property
@@ -113,7 +114,12 @@ class Ledger:
     def prepare_collective(
         self, ops: MPIOperations, channel: Channel, about: Message
     ) -> Callable[[], list[MPIReceipt]]:
-        """Return a function that records a collective, and returns the checks that are due."""
+        """Return a function that records a collective, and returns the checks that are due.
+
+        A collective is recorded as a transfer to the next rank and one from the previous rank, so
+        any disagreement shows between some pair on that ring. ``about`` is this rank's message.
+        Each check is a receipt (a future) that raises on a mismatch.
+        """
         right = (ops.rank + 1) % ops.size
         left = (ops.rank - 1) % ops.size
         send = self._describe(ops, right, channel, about, sending=True)
@@ -129,16 +135,26 @@ class Ledger:
     def _describe(
         self, ops: MPIOperations, peer: int, channel: Channel, about: Message, *, sending: bool
     ) -> _Endpoint:
-        """Return this rank's end of a transfer, with the key by which repetitions are known."""
+        """Return this rank's end of a transfer, with the key by which repetitions are known.
+
+        The key has the communicator, the operation's name, the layout and the size. It leaves out
+        the numbers in the channel, which may change from call to call.
+        """
         name = (ops.members, *(part for part in channel if isinstance(part, str)))
         key = name, about.layout and about.layout.signature, about.nbytes
-        bare = Message((), about.layout, about.sequence)
+        # The ledger must not keep device memory alive.
+        without_data = Message((), about.layout, about.sequence)
         return _Endpoint(
-            self._edges[ops.world(peer), sending], key, sending, ops, peer, channel, bare
+            self._edges[ops.world(peer), sending], key, sending, ops, peer, channel, without_data
         )
 
     def _record(self, end: _Endpoint) -> list[MPIReceipt]:
-        """Add a transfer to its edge's checksum; if it is new, send a note and return its check."""
+        """Add an NCCL transfer to the checksum for its peer and direction; return due checks.
+
+        NCCL matches transfers only by order. So for the first transfer of each operation and
+        layout, or for all in debug mode, both ends exchange their checksums in a host message (a
+        note). The result is then one receipt that raises on a mismatch, and otherwise empty.
+        """
         edge, key, sending, ops, peer, channel, about = end
         crcs = edge.known.get(key)
         is_new = crcs is None
@@ -149,17 +165,20 @@ class Ledger:
         operation, content = crcs
         self.count += 1
         edge.count += 1
+        # A polynomial hash, so that the checksum depends on the order of the transfers.
         edge.checksum = (edge.checksum * 1_000_003 + content + (about.sequence << 32)) % _PRIME
         entry = _LedgerEntry(edge.count, edge.checksum, operation, ops, peer, channel, about)
         if not (is_new or self._checks_always):
+            # Kept for the error message, in case the peer does send a note for this transfer.
             edge.unannounced.append(entry)
             return []
         note = _NOTE.pack(entry.number, entry.checksum, entry.operation).ljust(HANDLE)
-        world = ops.world(peer)
-        ours, theirs = (channel, _RECEIVES) if sending else (_RECEIVES, channel)
-        self._engine.post(announcement(about, note), world, ours, counted=False)
-        pending = self._engine.expect(world, theirs)
+        world_peer = ops.world(peer)
+        send_channel, receive_channel = (channel, _RECEIVES) if sending else (_RECEIVES, channel)
+        self._engine.post(announcement(about, note), world_peer, send_channel, counted=False)
+        pending = self._engine.expect(world_peer, receive_channel)
         self._awaited.append((pending, edge, entry))
+        # A sender's check also runs if the peer returns without a note: it never received the data.
         receipt_class = OptionalReceipt if sending else DerivedReceipt
         return [
             receipt_class(
@@ -168,8 +187,13 @@ class Ledger:
         ]
 
     def _check_notes(self) -> Sequence[MPIReceipt]:
-        """Raise as soon as a note shows a mismatch, even for a transfer that sent no note here."""
+        """Raise as soon as a note shows a mismatch, even for a transfer that sent no note here.
+
+        A note is a host message with the peer's checksum of its NCCL transfers. The engine calls
+        this on every poll. The result is empty, since the end of a run need not wait for notes.
+        """
         for (source, channel), messages in self._engine.unclaimed.items():
+            # A note on the receivers' channel concerns a transfer that this rank has sent.
             edge = self._edges.get((source, channel == _RECEIVES))
             if edge and (entry := edge.counterpart(messages[0])):
                 _check(entry, messages[0])
@@ -182,7 +206,11 @@ class Ledger:
 
 
 def mismatches(checksums: Sequence[dict[tuple[int, bool], int]]) -> list[tuple[int, int, Channel]]:
-    """Return source, destination and a channel for each pair of ranks whose checksums differ."""
+    """Return source, destination and a channel for each pair of ranks whose checksums differ.
+
+    ``checksums[rank][peer, sending]`` covers the NCCL transfers of a rank to or from a peer. The
+    entries have the form of unreceived messages, with a description in place of the channel.
+    """
     edges = {
         (rank, peer) if sending else (peer, rank)
         for rank, own in enumerate(checksums)
@@ -205,7 +233,11 @@ def _is_note(received: Any) -> bool:
 
 
 def _check(entry: _LedgerEntry, received: Any) -> None:
-    """Raise a ``ContractError`` unless the peer's note matches this rank's end of a transfer."""
+    """Raise a ``ContractError`` unless the peer's note matches this rank's end of a transfer.
+
+    The note, ``received``, is a host message with the peer's running checksum of its NCCL
+    transfers. It is ``MISSING`` if the peer has returned without sending one.
+    """
     me = entry.ops.rank
     peer = entry.peer
     what = describe_channel(entry.channel)
@@ -219,6 +251,7 @@ def _check(entry: _LedgerEntry, received: Any) -> None:
     _, checksum, operation = _NOTE.unpack_from(received.buffers[0])
     if checksum == entry.checksum:
         return
+    # For the same operation, a different layout or call number gives a more specific error.
     if operation == entry.operation:
         _check_layout(entry, received)
         entry.ops.check(Message((), None, entry.about.sequence), received, peer)

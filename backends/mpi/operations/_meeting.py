@@ -49,6 +49,7 @@ class RendezvousGroup:
         self.members = members
         self._me = me
         self._size = len(members)
+        # A place is a rank's index among all ranks of the node, by which the C extension knows it.
         self._places = tuple([rendezvous.place[member] for member in members])
         self._shared = [rendezvous.buffers[place] for place in self._places]
         self._ranks = dict(zip(self._places, members, strict=True))
@@ -64,7 +65,11 @@ class RendezvousGroup:
         dtypes: Sequence[str],
         shapes: Shapes,
     ) -> Small | None:
-        """Return the function that computes the results of a one-step plan; see :func:`small`."""
+        """Return the function that computes the results of a one-step plan; see :func:`small`.
+
+        The result is ``None`` if there is no such fast path, as for a reduction that is sharded
+        among the ranks and so needs a second wait.
+        """
         if isinstance(plan, Reduction) and not self._reduces_locally(
             plan.writes[0] if plan.writes else ()
         ):
@@ -72,7 +77,11 @@ class RendezvousGroup:
         return small(plan, buffers, self._shared, self._me, op, dtypes, shapes)
 
     def results(self, make: Small, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
-        """Return the results of a plan of one step, and leave the slot."""
+        """Compute the results of a single-step collective, and release its shared memory.
+
+        ``make`` is the function from :meth:`small`. It gets the index (0 or 1) of the shared buffer
+        that each rank has written, and this rank's inputs.
+        """
         native = self._native
         number = self._number
         results = make(native.buffers(number, self._places), buffers)
@@ -90,6 +99,10 @@ class RendezvousGroup:
 
         If so, the caller must run the operation and then call :meth:`leave`. Otherwise the slot has
         already been left, and all members fall back to MPI.
+
+        Each blocking collective takes the next slot, an entry in shared memory. The C extension
+        spins briefly, and answers ``AGREED``, ``BY_MPI`` (fall back), ``WAITING`` (entered, but
+        members are missing) or ``BUSY`` (not entered yet). Longer waits go through the engine.
 
         Args:
             digest: Digest of operation, parameters, shapes and dtypes.
@@ -132,7 +145,7 @@ class RendezvousGroup:
         return bool(state == AGREED)
 
     def _has_missing_member_ended(self) -> bool:
-        """Return whether a missing member has ended."""
+        """Return whether a rank that this collective still waits for has ended its program."""
         ended = self._engine.ended
         if not ended:
             return False
@@ -153,16 +166,22 @@ class RendezvousGroup:
     def move(
         self, plan: Moves, flat: Sequence[_Bytes], out: Sequence[_Bytes], channel: Channel
     ) -> None:
-        """Execute a plan that moves bytes."""
+        """Run a collective that only copies bytes, such as an all-gather, through shared memory.
+
+        ``flat`` and ``out`` are byte views of this rank's inputs and results. In each step, a rank
+        writes its pieces and copies what it needs from the others.
+        """
         for buffer, start, stop, target in plan.copies:
             out[buffer][target : target + stop - start] = flat[buffer][start:stop]
         for step, reads in enumerate(plan.reads):
+            # `arrive` has already written step 0.
             if step:
                 sources = {self._places[read.source] for read in reads}
                 self._write(plan.writes[step], flat, tuple(sources), channel)
             latest = self._latest_buffers()
             for source, offset, buffer, start, stop in reads:
                 out[buffer][start:stop] = latest[source][offset : offset + stop - start]
+            # Allow the other ranks to overwrite the data of this step.
             self._native.read(self._number)
 
     def reduce(
@@ -178,18 +197,23 @@ class RendezvousGroup:
 
         With three or more ranks and more than :data:`LOCAL_REDUCE_BYTES`, each rank reduces one
         shard and copies the others.
+
+        Each span of elements (``plan.parts``) is reduced in the order of its tree of ranks, which
+        makes the result bitwise identical to that of the message-based algorithm.
         """
         flat = _flat(buffers)
         results = _flat(out)
         for step, pieces in enumerate(plan.writes):
+            # `arrive` has already written step 0.
             if step:
                 self._write(pieces, flat, self._other_places, channel)
             latest = self._latest_buffers()
             is_local = self._reduces_locally(pieces)
             for buffer, start, stop, offset in pieces:
-                item = buffers[buffer].itemsize
-                first = start // item
-                last = stop // item
+                itemsize = buffers[buffer].itemsize
+                # Pieces are measured in bytes; `first`, `last`, `low` and `high` count elements.
+                first = start // itemsize
+                last = stop // itemsize
                 terms = [
                     buffers[buffer][first:last]
                     if rank == self._me
@@ -204,12 +228,15 @@ class RendezvousGroup:
                         within = [term[begin - first : end - first] for term in terms]
                         reduce_into(out[buffer][begin:end], part.tree, within, op, dtypes[buffer])
                 if not is_local:
-                    mine = results[buffer][low * item : high * item]
-                    self._native.add(self._number, mine, offset + (low - first) * item)
+                    # Write the reduced shard over this rank's input in shared memory.
+                    own_shard = results[buffer][low * itemsize : high * itemsize]
+                    self._native.add(self._number, own_shard, offset + (low - first) * itemsize)
             if not is_local:
+                # Publish this rank's shards, and wait for those of the others.
                 self._native.show(self._number)
                 self._wait(self._other_places, channel)
                 self._gather_shards(pieces, latest, buffers, results)
+            # Allow the other ranks to overwrite the data of this step.
             self._native.read(self._number)
 
     def _reduces_locally(self, pieces: Sequence[Piece]) -> bool:
@@ -225,20 +252,27 @@ class RendezvousGroup:
         dtypes: Sequence[str],
         channel: Channel,
     ) -> None:
-        """Execute a reduce-scatter: each rank reduces the rows addressed to it."""
+        """Execute a reduce-scatter: each rank reduces the rows addressed to it.
+
+        Rows are combined from left to right in the order of ranks, as in the message-based
+        algorithm.
+        """
         flat = _flat(buffers)
         tree = left_to_right(range(self._size), lambda left, right: (left, right))
         for step, pieces in enumerate(plan.pieces):
+            # `arrive` has already written step 0.
             if step:
                 self._write(plan.writes[step], flat, self._other_places, channel)
             latest = self._latest_buffers()
             for buffer, start, stop, offset in pieces:
-                kind = buffers[buffer].dtype
-                first = start // kind.itemsize
-                last = stop // kind.itemsize
-                terms = [part[offset : offset + stop - start].view(kind) for part in latest]
+                array_dtype = buffers[buffer].dtype
+                first = start // array_dtype.itemsize
+                last = stop // array_dtype.itemsize
+                terms = [part[offset : offset + stop - start].view(array_dtype) for part in latest]
+                # A rank does not write its own row to shared memory.
                 terms[self._me] = buffers[buffer][self._me][first:last]
                 reduce_into(out[buffer][first:last], tree, terms, op, dtypes[buffer])
+            # Allow the other ranks to overwrite the data of this step.
             self._native.read(self._number)
 
     def _gather_shards(
@@ -248,13 +282,20 @@ class RendezvousGroup:
         buffers: Sequence[_Array],
         results: Sequence[_Bytes],
     ) -> None:
-        """Copy the shards that the other ranks have reduced."""
+        """Copy the shards that the other ranks have reduced.
+
+        ``latest`` has each rank's shared buffer, in which its reduced shard has replaced that part
+        of its input. ``results`` are byte views of the outputs; ``buffers`` only give the item
+        sizes.
+        """
         for buffer, start, stop, offset in pieces:
-            item = buffers[buffer].itemsize
+            itemsize = buffers[buffer].itemsize
             for rank in self._others:
-                low, high = self._shard_of(start // item, stop // item, rank)
-                place = slice(offset + low * item - start, offset + high * item - start)
-                results[buffer][low * item : high * item] = latest[rank][place]
+                low, high = self._shard_of(start // itemsize, stop // itemsize, rank)
+                shared_span = slice(
+                    offset + low * itemsize - start, offset + high * itemsize - start
+                )
+                results[buffer][low * itemsize : high * itemsize] = latest[rank][shared_span]
 
     def _shard_of(self, first: int, last: int, rank: int) -> tuple[int, int]:
         """Return the range of elements that a rank reduces for all."""
@@ -268,14 +309,22 @@ class RendezvousGroup:
         sources: tuple[int, ...],
         channel: Channel,
     ) -> None:
-        """Write the next step, and wait until the sources have written theirs."""
+        """Write this rank's pieces of the next step to shared memory, and wait for the ``sources``.
+
+        ``flat`` has byte views of the inputs, and ``sources`` has ranks by their index on the node.
+        """
         arrays, offsets = arrays_of(pieces, flat)
+        # The write fails while other ranks still read an earlier step from that buffer.
         if not self._native.write(self._number, arrays, offsets):
             self._block(lambda: self._native.write(self._number, arrays, offsets), channel)
         self._wait(sources, channel)
 
     def _wait(self, sources: tuple[int, ...], channel: Channel) -> None:
-        """Block until the ranks at these positions of the rendezvous have written this step."""
+        """Block until the ranks at these positions of the rendezvous have written this step.
+
+        The C extension spins for ``patience`` nanoseconds. After that, the engine does the waiting,
+        so that other messages advance and timeouts apply.
+        """
         native = self._native
         number = self._number
         patience = self._rendezvous.patience

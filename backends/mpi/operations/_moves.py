@@ -66,7 +66,12 @@ class Moves:
     copies: list[Copy]
 
     def from_part(self, start: Sequence[int]) -> Moves:
-        """Return the plan for a rank whose buffers begin at the byte offsets ``start``."""
+        """Return the plan for a rank whose buffers begin at the byte offsets ``start``.
+
+        An all-gather is planned on the whole result, of which a rank's input is only one part.
+        Positions in the input are therefore shifted by ``start[b]`` for buffer ``b``; those in the
+        result and in shared memory stay.
+        """
         return Moves(
             [
                 [
@@ -110,7 +115,11 @@ class Reduction:
 def plan_of(
     segments: Sequence[Segment], me: int, size: int, itemsizes: Sequence[int], room: int
 ) -> Moves | Reduction | None:
-    """Return the plan for the results of message rounds; ``None`` if there is none.
+    """Return this rank's plan for a collective in shared memory; ``None`` if there is none.
+
+    A segment has a tree for each rank, which says how that rank's result is formed: an integer is a
+    copy of that rank's input, and a pair is a reduction. There is a plan if all results are copies,
+    or if all ranks have the same trees.
 
     Args:
         segments: The results, from :func:`~dectool.backends.mpi.operations._order.segments`.
@@ -134,12 +143,16 @@ def plan_of(
 def _moves(
     segments: Sequence[Segment], me: int, size: int, itemsizes: Sequence[int], room: int
 ) -> Moves:
-    """Return the plan in which each element of every result is a copy of one rank's input."""
+    """Return the plan in which each element of every result is a copy of one rank's input.
+
+    ``segment.trees[rank]`` is the rank from which ``rank`` gets the segment. Each rank writes,
+    once, the spans that any other needs, in steps of at most ``room`` bytes.
+    """
     sent_by: list[list[tuple[int, int, int]]] = [[] for _ in range(size)]
     needed_from: list[list[tuple[int, int, int]]] = [[] for _ in range(size)]
     for segment in segments:
-        item = itemsizes[segment.buffer]
-        span = (segment.buffer, segment.start * item, segment.stop * item)
+        itemsize = itemsizes[segment.buffer]
+        span = (segment.buffer, segment.start * itemsize, segment.stop * itemsize)
         needed_from[segment.trees[me]].append(span)
         for source in {tree for rank, tree in enumerate(segment.trees) if tree != rank}:
             sent_by[source].append(span)
@@ -150,6 +163,7 @@ def _moves(
             for piece in written:
                 reads[step] += _overlaps(source, piece, needed_from[source])
     copies = [Copy(buffer, start, stop, start) for buffer, start, stop in _merge(needed_from[me])]
+    # All ranks take the same number of steps, even if they have nothing left to write.
     writes = pieces[me] + [[] for _ in range(len(reads) - len(pieces[me]))]
     return Moves(writes, reads, copies)
 
@@ -173,6 +187,7 @@ def rows_plan(rows: Sequence[int], me: int, size: int, room: int) -> Rows:
         size: Number of ranks.
         room: Size of a step [byte].
     """
+    # In each step, a rank's shared buffer has one aligned section for each destination.
     bytes_per_rank = room // size // ALIGNED * ALIGNED
     spans = list(_cut([(buffer, 0, row) for buffer, row in enumerate(rows)], bytes_per_rank))
     offset_of = {rank: rank * bytes_per_rank for rank in range(size)}
@@ -216,20 +231,25 @@ def _merge(spans: Sequence[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
 
 
 def _cut(spans: Sequence[tuple[int, int, int]], room: int) -> Iterator[list[Piece]]:
-    """Split spans into steps of nearly equal size, with the pieces of a step packed together."""
+    """Split spans into steps of nearly equal size, with the pieces of a step packed together.
+
+    A span is (buffer, start, stop) in bytes. A step takes at most ``room`` bytes of shared memory,
+    and each of its pieces starts at a multiple of ``ALIGNED``.
+    """
     total = sum(stop - start for _, start, stop in spans)
     steps = max(1, math.ceil(total / room))
     step: list[Piece] = []
     used = 0
-    target = -(-total // steps // ALIGNED) * ALIGNED + ALIGNED
-    target = min(target, room)
+    # The mean size of a step, rounded up to the alignment, plus one unit for padding.
+    step_bytes = -(-total // steps // ALIGNED) * ALIGNED + ALIGNED
+    step_bytes = min(step_bytes, room)
     for buffer, start, stop in spans:
         while start < stop:
-            if target - used < ALIGNED:
+            if step_bytes - used < ALIGNED:
                 yield step
                 step = []
                 used = 0
-            end = min(stop, start + (target - used) // ALIGNED * ALIGNED)
+            end = min(stop, start + (step_bytes - used) // ALIGNED * ALIGNED)
             step.append(Piece(buffer, start, end, used))
             used += -(-(end - start) // ALIGNED) * ALIGNED
             start = end

@@ -90,6 +90,7 @@ class _SideStreamReceipt(DerivedReceipt):
         self, checks: Sequence[MPIReceipt], streams: Streams, branch: Branch, result: Any = None
     ) -> None:
         def finish(*checked: Any) -> Any:
+            """Make the program's stream wait for the side stream, once all checks have passed."""
             branch.join()
             return result
 
@@ -105,7 +106,11 @@ class _SideStreamReceipt(DerivedReceipt):
 
 
 def poll_devices(receipts: Sequence[Any]) -> bool:
-    """Return whether the device has done the work behind receipts that are complete."""
+    """Return whether the device has done the work behind receipts that are complete.
+
+    A receipt of a GPU transfer is complete as soon as the host may continue, which can be before
+    the transfer ends. Receipts that are derived from others are searched recursively.
+    """
     return all(
         receipt.poll()
         if isinstance(receipt, _SideStreamReceipt)
@@ -127,10 +132,13 @@ class DeviceMessages:
         self._ops = ops
         engine = ops.engine
         self._session = session = engine.devices
+        # All communicators of a rank share one ledger, which checks the order of NCCL transfers.
         self._ledger = engine.ledger = engine.ledger or Ledger(engine)
+        # Communicators with the same members share their connections.
         if ops.members not in session.links:
             session.links[ops.members] = Links(session, ProcessRanks(ops))
         self.links = session.links[ops.members]
+        # The run's outcome reports which transport each pair of ranks has used.
         for rank, transport in self.links.transports.items():
             name = "torch" if transport == NCCL and self.links.by_torch else transport
             session.transports.setdefault(ops.world(rank), name)
@@ -145,6 +153,9 @@ class DeviceMessages:
         """Send messages, and return a receipt for each (source, template message) in ``likes``.
 
         NCCL receives into the ``targets`` of a source, or by default into newly allocated memory.
+
+        Each peer is reached by its own transport: NCCL, CUDA IPC, or staging through host memory. A
+        template gives the layout and shapes of the expected message.
         """
         ops = self._ops
         transports = self.links.transports
@@ -166,16 +177,22 @@ class DeviceMessages:
         """Enqueue an entire collective on the NCCL stream; return its receipt.
 
         Pending consistency checks run when the program waits, before it gets the result.
+
+        ``work`` is the blocking form of the collective. It is called with a copy of the
+        communicator's operations that has its own channels, and with copies of the buffers that it
+        may overwrite.
         """
-        twin, _ = self._ops.twin()
-        twin.kept["devices"] = self
+        background_ops, _ = self._ops.twin()
+        # The copy starts with an empty cache; this makes it use the same device transport.
+        background_ops.kept["devices"] = self
         copies = Scratch(own(buffers))
         streams = self._session.arrays.streams
         checks: list[MPIReceipt] = []
+        # Collect the checks, since waiting for them inside `work` would block the host.
         self._ledger.deferred = checks
         try:
             with streams.on_side_stream(buffers[0].package, self.links.stream) as branch:
-                result = work(twin, copies)
+                result = work(background_ops, copies)
         finally:
             self._ledger.deferred = None
         return _SideStreamReceipt(checks, streams, branch, result)
@@ -201,7 +218,7 @@ class DeviceMessages:
             buffers = Scratch(x.scaled(1.0, n, out=x if scratch else None) for x in buffers)
         results = results or call.allocate(buffers, n)
         started = self.prepare(call, buffers, results, layout, channel)()
-        ops.engine.progress()  # the ledger may find a note that it did not expect
+        ops.engine.progress()  # raises if a peer has already announced a different transfer
         ops.wait([started])
         return results
 
@@ -213,10 +230,15 @@ class DeviceMessages:
         layout: Layout,
         channel: Channel,
     ) -> Callable[[], MPIReceipt]:
-        """Return a function that enqueues an NCCL collective, and returns its receipt."""
+        """Return a function that enqueues an NCCL collective, and returns its receipt.
+
+        The function may be called repeatedly on the same buffers. Each call is also entered in the
+        ledger, which checks that all ranks start the same NCCL operations in the same order.
+        """
         ops = self._ops
         n = self._ops.size
         reduces = "reduce" in call.name
+        # Only reductions depend on the dtype; other collectives move bytes.
         calls = [
             (call._replace(dtype=x.dtype) if reduces else call, out, x)
             for out, x in zip(results, buffers, strict=True)
@@ -228,6 +250,7 @@ class DeviceMessages:
 
         def start() -> MPIReceipt:
             receipt = self._join_stream(record_in_ledger(), launch())
+            # A collective's traffic is attributed to the next rank, as in a ring.
             self._count((ops.rank + 1) % n, nbytes, channel, count)
             return receipt
 
@@ -241,7 +264,12 @@ class DeviceMessages:
         channel: Channel,
         spare: dict[int, OnDevice],
     ) -> list[Any]:
-        """Take part in a round: send without a copy, and receive in place or into spare memory."""
+        """Send and receive the device data of one round of a collective; return what was received.
+
+        ``steps`` has the spans to send and receive for each buffer in ``data``. Spans are sent
+        without a copy. NCCL receives in place if that is safe, and else into ``spare``, a cache of
+        temporary device memory by buffer index that later rounds reuse.
+        """
 
         def address_spans(rank: Any, spans: Sequence[Any]) -> list[tuple[int, Message]]:
             """Return a message of these spans of the data with its rank; nothing for rank -1."""
@@ -271,14 +299,24 @@ class DeviceMessages:
     def average(
         self, mine: Message, received: Sequence[Any], plan: NeighborPlan, out: Any = None
     ) -> list[Any]:
-        """Return the weighted sum; by default in the memory of a received message."""
+        """Return the weighted sum; by default in the memory of a received message.
+
+        ``mine`` is this rank's message, and ``received`` has those of ``plan.sources``. The own
+        term is inserted at ``plan.place``, so that the terms are summed in the order of ranks.
+        """
         for source, other in zip(plan.sources, received, strict=True):
             self._ops.check(mine, other, source)
         terms = [message.buffers for message in received]
         # A message received by IPC is the sender's memory, and must not be overwritten.
-        owned = [k for k, j in enumerate(plan.sources) if self.links.transports.get(j) != IPC]
+        writable_indices = [
+            k for k, j in enumerate(plan.sources) if self.links.transports.get(j) != IPC
+        ]
         if out is None:
-            out = terms[owned[0]] if owned else [x.empty() for x in mine.buffers]  # type: ignore[union-attr]
+            out = (
+                terms[writable_indices[0]]
+                if writable_indices
+                else [x.empty() for x in mine.buffers]
+            )  # type: ignore[union-attr]
         if plan.place is not None:
             terms.insert(plan.place, mine.buffers)
         arrays = self._session.arrays
@@ -287,7 +325,11 @@ class DeviceMessages:
     def _by_ipc(
         self, sends: _Addressed, likes: _Addressed, channel: Channel
     ) -> dict[int, MPIReceipt]:
-        """Send through shared device memory; return a receipt for each source in ``likes``."""
+        """Send through shared device memory; return a receipt for each source in ``likes``.
+
+        Each message is written once to device memory that its destinations map with CUDA IPC, and a
+        host message announces where it is. ``likes`` has a template of each expected message.
+        """
         ops = self._ops
         mailbox = self.links.mailbox
         for message, dests in _by_message(sends).items():
@@ -317,7 +359,11 @@ class DeviceMessages:
         channel: Channel,
         given_targets: Mapping[int, Any],
     ) -> dict[int, MPIReceipt]:
-        """Start the transfers as one NCCL group; return a receipt for each source in ``likes``."""
+        """Start the transfers as one NCCL group; return a receipt for each source in ``likes``.
+
+        ``likes`` has a template of each expected message, which is received into ``given_targets``
+        or new memory. The ledger's checks confirm that both ends have started the same transfer.
+        """
         if not (sends or likes):
             return {}
         ops = self._ops
@@ -330,7 +376,9 @@ class DeviceMessages:
                 if (peer, sending) not in self.links.connected:
                     self.links.connected.add((peer, sending))
                     first_contacts += due_checks
-        if first_contacts:  # NCCL would also block here, but without a deadlock report
+        # The first transfer with a peer blocks in NCCL until both ends connect. Waiting for its
+        # check here gives a deadlock report, should the peer never come.
+        if first_contacts:
             self._session.arrays.streams.refuse_capture((sends or likes)[0][1].buffers[0].package)
             ops.wait(first_contacts)
         targets = {
@@ -344,8 +392,9 @@ class DeviceMessages:
         )
         for dest, message in sends:
             self._count(dest, message.nbytes, channel)
-        ops.engine.progress()  # the ledger may find a note that it did not expect
+        ops.engine.progress()  # raises if a peer has already announced a different transfer
         joined = self._join_stream(checks, branch)
+        # The caller gets no receipt to wait for, so the program's stream joins the sends here.
         if not likes:
             ops.wait([joined])
 
@@ -357,7 +406,11 @@ class DeviceMessages:
         return {source: receipt(source, like) for source, like in likes}
 
     def _join_stream(self, checks: list[MPIReceipt], branch: Branch) -> MPIReceipt:
-        """Return a receipt that makes the program's stream wait for a transfer after the checks."""
+        """Return a receipt that makes the program's stream wait for a transfer after the checks.
+
+        ``branch`` is the transfer's work on the side stream. Inside a non-blocking collective, the
+        checks are moved to ``deferred``, and run when the program waits for that collective.
+        """
         if self._ledger.deferred is not None:
             self._ledger.deferred += checks
             checks = []
@@ -376,18 +429,24 @@ class DeviceMessages:
 def stage(
     ops: MPIOperations, sends: _Addressed, likes: _Addressed, channel: Channel
 ) -> dict[int, MPIReceipt]:
-    """Send messages through host memory; return receipts for the incoming ones, by source."""
+    """Send messages through host memory; return receipts for the incoming ones, by source.
+
+    This is the fallback for device buffers without NCCL or CUDA IPC. ``likes`` has each source with
+    a template message, to whose device the received data are copied.
+    """
     for message, dests in _by_message(sends).items():
-        fetched = Message(all_of_host(message.buffers), message.layout, message.sequence)
+        on_host = Message(all_of_host(message.buffers), message.layout, message.sequence)
         for dest in dests:
-            ops.post(fetched, dest, channel)
+            ops.post(on_host, dest, channel)
 
     def receipt(source: int, like: Any) -> MPIReceipt:
         def place(got: Any) -> Any:
             """Copy a staged message to the device."""
             if got.layout.signature != like.layout.signature:
                 return got  # the caller reports the mismatch
-            buffers = [mine.here(b) for mine, b in zip(like.buffers, got.buffers, strict=True)]
+            buffers = [
+                template.here(b) for template, b in zip(like.buffers, got.buffers, strict=True)
+            ]
             return Message(buffers, got.layout, got.sequence)
 
         return DerivedReceipt([ops.engine.expect(ops.world(source), channel)], place)

@@ -98,15 +98,19 @@ class MPIOperations(StreamingOperations):
         return self.engine.ready(pending) and poll_devices(pending)
 
     def background(self, work: Callable[[Self], Any]) -> Pending:
-        """Run a blocking operation in the background, in a greenlet or on the progress thread."""
-        twin, number = self.twin()
+        """Run a blocking operation in the background, in a greenlet or on the progress thread.
+
+        ``work`` gets a copy of these operations with its own channels, so that its messages cannot
+        match those of other operations. On the progress thread, the copy uses that thread's engine.
+        """
+        background_ops, number = self.twin()
         if self.engine.recorder is not None:
             work = self.engine.recorder.timed_work(work, f"operation {number}")
         progress_thread = self.engine.progress_thread
         if progress_thread is None:
-            return self.engine.background(lambda: work(twin))
-        twin.engine = progress_thread.engine
-        return progress_thread.start(lambda: work(twin))
+            return self.engine.background(lambda: work(background_ops))
+        background_ops.engine = progress_thread.engine
+        return progress_thread.start(lambda: work(background_ops))
 
     def open_window(self, opening: Opening) -> Store:
         """Create this rank's part of a window."""
@@ -179,9 +183,11 @@ class MPIOperations(StreamingOperations):
 
     def native_in_place(self, rows: Sequence[Any], layout: Layout, *, reduces: bool) -> None:
         """Reduce-scatter (sum) into this rank's row, or all-gather into the other rows."""
-        own = [x[self.rank] for x in rows]
-        call, x, out = (_REDUCE_SCATTER, rows, own) if reduces else (_ALL_GATHER, own, rows)
-        self._devices.collective(call, x, layout, (*self.context, call.name), results=out)
+        own_rows = [buffer[self.rank] for buffer in rows]
+        call, inputs, out = (
+            (_REDUCE_SCATTER, rows, own_rows) if reduces else (_ALL_GATHER, own_rows, rows)
+        )
+        self._devices.collective(call, inputs, layout, (*self.context, call.name), results=out)
 
     def prepare_native_sum(
         self, buffers: Sequence[Buffer], layout: Layout
@@ -197,12 +203,18 @@ class MPIOperations(StreamingOperations):
         channel: Channel,
         mine: Message,
     ) -> list[Pending]:
-        """Send and receive messages; device buffers use the transport of each pair of ranks."""
+        """Send and receive messages; device buffers use the transport of each pair of ranks.
+
+        ``likes`` has each source with a template of its message, and the result has a receipt for
+        each. ``mine``, this rank's message, tells whether the data are on a device.
+        """
         if not are_on_device(mine.buffers):
             # If all ranks began with rank 0, its link would be congested while the others idle.
             sends = sorted(sends, key=lambda send: (send[0] - self.rank) % self.size)
             return super().exchange(sends, likes, channel, mine)
-        if channel[-1] == PAIR:  # not collective, so it cannot set up connections
+        # Only two ranks take part in a pairwise average, but connecting devices is collective. So
+        # it goes through host memory, unless NCCL already connects the pair.
+        if channel[-1] == PAIR:
             links = self.engine.devices.links.get(self.members)
             if links is None or any(links.transports.get(j) != NCCL for j, _ in likes):
                 return list(stage(self, sends, likes, channel).values())
@@ -214,10 +226,12 @@ class MPIOperations(StreamingOperations):
         """Start a collective: on the NCCL stream if NCCL connects all ranks, else on the host."""
         if not are_on_device(buffers):
             return super().start_collective(work, buffers)
+        # `by_themselves` means that NCCL connects all ranks, so transfers need no help from the
+        # host.
         if self._devices.links.by_themselves:
             return self._devices.start(work, buffers)
-        fetched = all_of_host(buffers)
-        return self.background(lambda ops: work(ops, fetched))
+        on_host = all_of_host(buffers)
+        return self.background(lambda ops: work(ops, on_host))
 
     def round(
         self, data: Sequence[Any], steps: Sequence[Round], layout: Layout | None, channel: Channel
@@ -244,32 +258,44 @@ class MPIOperations(StreamingOperations):
     def allreduce(
         self, buffers: Sequence[Buffer], layout: Layout, op: str, algorithm: str
     ) -> Sequence[Buffer]:
-        """Return the reduction over all ranks."""
-        done = None
+        """Return the reduction over all ranks.
+
+        Device buffers use NCCL's all-reduce if it is available and no algorithm was specified.
+        """
+        nccl_result = None
         if algorithm == "auto" and are_on_device(buffers):
-            done = self._by_nccl(_ALL_REDUCE, f"allreduce({op})", buffers, layout, op)
-        return super().allreduce(buffers, layout, op, algorithm) if done is None else done
+            nccl_result = self._by_nccl(_ALL_REDUCE, f"allreduce({op})", buffers, layout, op)
+        return (
+            super().allreduce(buffers, layout, op, algorithm)
+            if nccl_result is None
+            else nccl_result
+        )
 
     def broadcast(self, buffers: Sequence[Buffer], layout: Layout, root: int) -> Sequence[Buffer]:
         """Return the value of rank ``root``."""
-        done = None
+        nccl_result = None
         if are_on_device(buffers):
             call = DeviceCollective("broadcast", root=root)
-            done = self._by_nccl(call, f"broadcast(root={root})", buffers, layout)
-        return super().broadcast(buffers, layout, root) if done is None else done
+            nccl_result = self._by_nccl(call, f"broadcast(root={root})", buffers, layout)
+        return super().broadcast(buffers, layout, root) if nccl_result is None else nccl_result
 
     def _start_on_devices(
         self, buffers: Sequence[Any], layout: Layout, plan: NeighborPlan, out: Any = None
     ) -> Started:
-        """Start an average of buffers that do not change until it is complete."""
+        """Start a neighbor average of device buffers, which must not change until it is complete.
+
+        Returns the receipts of the neighbors' messages, and a function that computes the weighted
+        sum from these messages.
+        """
         if not plan.sources:
             return super().start_average(buffers, layout, plan)
         channel, number = self.next("neighbor_allreduce", plan)
-        mine = Message(buffers, layout, number)
-        pending = self.to_neighbors(mine, plan, channel)
+        own_message = Message(buffers, layout, number)
+        pending = self.to_neighbors(own_message, plan, channel)
+        # Using `_devices` would connect all ranks, which is collective; a pair cannot do that.
         if plan.pair and self.members not in self.engine.devices.links:
-            return pending, lambda received: self.reduce(mine, received, plan)
-        return pending, lambda received: self._devices.average(mine, received, plan, out)
+            return pending, lambda received: self.reduce(own_message, received, plan)
+        return pending, lambda received: self._devices.average(own_message, received, plan, out)
 
     # -- averages in shared memory ---------------------------------------------------------------
 
@@ -280,10 +306,15 @@ class MPIOperations(StreamingOperations):
         plan: NeighborPlan,
         out: Sequence[Buffer] | None = None,
     ) -> Sequence[Buffer]:
-        """Return the weighted sums over the in-neighbors; in ``out`` if they share memory."""
+        """Return the weighted sums over the in-neighbors; in ``out`` if they share memory.
+
+        The first path that applies is taken: between devices, in the shared memory of a node,
+        summing one large array from other nodes as it arrives, or ordinary messages.
+        """
         if are_on_device(buffers):
             device_out = out if out is not None and are_on_device(out) else None
             return self.complete(self._start_on_devices(buffers, layout, plan, device_out))
+        # Factors for each destination and pairwise averages have no fast path.
         if plan.factors or plan.pair:
             return super().average(buffers, layout, plan)
         channel, number = self.numbered("neighbor_allreduce")
@@ -291,6 +322,7 @@ class MPIOperations(StreamingOperations):
         # The first call goes by MPI: many channels are used only once.
         if number and not engine.in_background:
             exchange = self._find_node_exchange(plan, layout, buffers, channel)
+            # A receive that is already pending on the channel must get the next message first.
             if exchange is not None and not engine.expects(exchange.sources, channel):
                 if out is None:
                     out = _allocate_like(cast("Sequence[np.ndarray[Any, Any]]", buffers))
@@ -299,6 +331,8 @@ class MPIOperations(StreamingOperations):
                 state = exchange.start(engine, number, buffers, out)
                 if state == WAITING:
                     out = self._await_exchange(exchange, buffers, layout, number, plan, out)
+                # BUSY means that nothing was sent, since readers still use the memory; MPI takes
+                # over.
                 if state != BUSY:
                     if engine.recorder is not None:
                         exchange.record(engine.recorder, start)
@@ -314,12 +348,16 @@ class MPIOperations(StreamingOperations):
         return zeros
 
     def average_in_place(self, buffer: Buffer, layout: Layout, topology: Topology) -> bool:
-        """Replace a large array by its average, if this rank is in a clique on its node."""
-        near = self.engine.shared_buffers.near
+        """Replace a large array by its average, if this rank is in a clique on its node.
+
+        The clique must be isolated: its members all average with each other and with no other rank.
+        Returns whether the array was averaged; if not, the caller must use :meth:`average`.
+        """
+        node_ranks = self.engine.shared_buffers.near
         if not (
             isinstance(buffer, np.ndarray)
             and buffer.nbytes >= LARGE
-            and near.issuperset(map(self.world, self.plan(topology).sources))
+            and node_ranks.issuperset(map(self.world, self.plan(topology).sources))
             and is_in_clique(topology, self.rank)
         ):
             return False
@@ -329,7 +367,11 @@ class MPIOperations(StreamingOperations):
     def start_average(
         self, buffers: Sequence[Buffer], layout: Layout, plan: NeighborPlan
     ) -> Started:
-        """Start an average; scratch buffers of a device are only read, without a copy."""
+        """Start a neighbor average; return its receipts and the function that finishes it.
+
+        Device buffers are copied, since the caller may change them meanwhile. Scratch buffers,
+        which the caller has given up, are only read, without a copy.
+        """
         if are_on_device(buffers):
             return self._start_on_devices(own(cast("Any", buffers)), layout, plan)
         if self.engine.progress_thread is not None and is_large(buffers):
@@ -340,37 +382,48 @@ class MPIOperations(StreamingOperations):
         return super().start_average(buffers, layout, plan)
 
     def _leaves_in_packets(self, buffers: Sequence[Buffer], plan: NeighborPlan) -> bool:
-        """Return whether MPI carries one large array, and all neighbors are on other nodes."""
+        """Return whether MPI carries one large array, and all neighbors are on other nodes.
+
+        Such an average is sent in small packets and summed while they arrive. That does not apply
+        with TCP streams, with factors for each destination, or to a pairwise average.
+        """
         if self.engine.streams is not None or plan.factors or plan.pair or not is_large(buffers):
             return False
         peers = map(self.world, (*plan.destinations, *plan.sources))
-        are_far = bool(plan.sources) and self.engine.shared_buffers.near.isdisjoint(peers)
-        return are_far and type(buffers[0]) is np.ndarray and buffers[0].ndim == 1
+        are_remote = bool(plan.sources) and self.engine.shared_buffers.near.isdisjoint(peers)
+        return are_remote and type(buffers[0]) is np.ndarray and buffers[0].ndim == 1
 
     def _start_in_packets(
         self, buffers: Any, layout: Layout, plan: NeighborPlan, channel: Channel, number: int
     ) -> Started:
         """Send one large array as MPI's packets, and sum the neighbors' arrays as they arrive."""
         (values,) = buffers
-        mine = Message((empty_message(values.shape, values.dtype),), layout, number)
-        self.engine.post_copy(mine, values, [*map(self.world, plan.destinations)], channel)
+        # The message starts uninitialized; `post_copy` fills it packet by packet as it sends.
+        own_message = Message((empty_message(values.shape, values.dtype),), layout, number)
+        self.engine.post_copy(own_message, values, [*map(self.world, plan.destinations)], channel)
         pending = [self.engine.expect(self.world(j), channel) for j in plan.sources]
 
         def finish(results: Sequence[Any]) -> Sequence[Buffer]:
+            """Return the sum; without one, a message did not match, and ``reduce`` raises."""
             if results[0] is None:
-                return self.reduce(mine, [receipt.content for receipt in pending], plan)
+                return self.reduce(own_message, [receipt.content for receipt in pending], plan)
             return results
 
-        return [ArrivingAverage(self.engine, mine, layout, pending, plan)], finish
+        return [ArrivingAverage(self.engine, own_message, layout, pending, plan)], finish
 
     def _find_node_exchange(
         self, plan: NeighborPlan, layout: Layout, buffers: Sequence[Buffer], channel: Channel
     ) -> NodeExchange | None:
-        """Return the exchange in shared memory; ``None`` unless all neighbors take part."""
+        """Return the object that averages in shared memory; ``None`` if MPI must be used.
+
+        All neighbors must be on this node and have mapped each other's buffers. The object is
+        cached in ``plan.route``, and rebuilt when the buffers no longer fit it.
+        """
         cached = cast("NodeExchange | None", plan.route)
         if cached is not None and cached.is_for(layout, channel):
             return cached
         described = describe(layout, buffers)
+        # The C extension cannot sum these buffers.
         if described.kinds is None:
             return None
         if cached is None or not cached.prepare(layout, described, buffers, channel):
@@ -402,6 +455,7 @@ class MPIOperations(StreamingOperations):
         try:
             return self.reduce(mine, exchange.received(by_mpi), plan)
         finally:
+            # The sources may overwrite their messages only now, since `received` returns views.
             exchange.end()
 
     # -- collectives in shared memory ------------------------------------------------------------
@@ -418,7 +472,11 @@ class MPIOperations(StreamingOperations):
     def _choose_path(
         self, buffers: Sequence[Any]
     ) -> tuple[Sequence[Any], SharedMemoryCollectives | None]:
-        """Return a collective's buffers, and the shared-memory path unless they stay on GPUs."""
+        """Return a collective's buffers, and the shared-memory path unless they stay on GPUs.
+
+        Device buffers stay on their GPUs if some pair of ranks has a direct transport (NCCL or CUDA
+        IPC). Otherwise they are copied to the host once, and treated like host buffers.
+        """
         if not are_on_device(buffers):
             return buffers, self._shared_collectives
         return (
@@ -437,40 +495,59 @@ class MPIOperations(StreamingOperations):
         layout: Layout | None = None,
         cuts: Sequence[Any] | None = None,
     ) -> Sequence[Buffer]:
-        """Run a collective, in shared memory if all ranks support it."""
-        buffers, near = self._choose_path(buffers)
+        """Run a collective, in shared memory if all ranks support it.
+
+        ``rounds`` is its message-based algorithm, and ``cuts`` has the borders of the buffers'
+        blocks if they are not the default.
+        """
+        buffers, shared_memory = self._choose_path(buffers)
         # A call with cuts is node-aware, or an `allgather` that has already tried shared memory.
-        if near is not None and cuts is None:
-            done = near.run_rounds(rounds, buffers, dtypes, op, operation, layout)
-            if done is not None:
-                return done
+        if shared_memory is not None and cuts is None:
+            result = shared_memory.run_rounds(rounds, buffers, dtypes, op, operation, layout)
+            if result is not None:
+                return result
         data = super().run_rounds(rounds, buffers, dtypes, op, operation, layout, cuts)
+        # Free the temporary device memory into which the rounds have received.
         self.kept.pop("spare", None)
         return data
 
     def allgather(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
-        """Gather each buffer into an array with one row per rank."""
+        """Gather each buffer into an array with one row per rank.
+
+        It tries NCCL, then shared memory, then messages. Each fast path returns ``None`` if it does
+        not apply.
+        """
         if gathered := self._by_nccl(_ALL_GATHER, "allgather", buffers, layout):
             return gathered
-        buffers, near = self._choose_path(buffers)
-        done = None if near is None or self.placement else near.allgather(buffers, layout)
-        return super().allgather(buffers, layout) if done is None else done
+        buffers, shared_memory = self._choose_path(buffers)
+        result = (
+            None
+            if shared_memory is None or self.placement
+            else shared_memory.allgather(buffers, layout)
+        )
+        return super().allgather(buffers, layout) if result is None else result
 
     def alltoall(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
         """Send row i to rank i; return the rows that all ranks have sent to this one."""
-        buffers, near = self._choose_path(buffers)
-        done = None if near is None else near.alltoall(buffers, layout)
-        return super().alltoall(buffers, layout) if done is None else done
+        buffers, shared_memory = self._choose_path(buffers)
+        result = None if shared_memory is None else shared_memory.alltoall(buffers, layout)
+        return super().alltoall(buffers, layout) if result is None else result
 
     def reduce_scatter(
         self, buffers: Sequence[Buffer], layout: Layout, op: str
     ) -> Sequence[Buffer]:
-        """Return the reduction of the rows that all ranks send to this one."""
+        """Return the reduction of the rows that all ranks send to this one.
+
+        It tries NCCL, then shared memory, then messages. Each fast path returns ``None`` if it does
+        not apply.
+        """
         if reduced := self._by_nccl(_REDUCE_SCATTER, f"reduce_scatter({op})", buffers, layout, op):
             return reduced
-        buffers, near = self._choose_path(buffers)
-        done = None if near is None else near.reduce_scatter(buffers, layout, op)
-        return super().reduce_scatter(buffers, layout, op) if done is None else done
+        buffers, shared_memory = self._choose_path(buffers)
+        result = (
+            None if shared_memory is None else shared_memory.reduce_scatter(buffers, layout, op)
+        )
+        return super().reduce_scatter(buffers, layout, op) if result is None else result
 
 
 def _allocate_like(buffers: Sequence[np.ndarray[Any, Any]]) -> tuple[np.ndarray[Any, Any], ...]:

@@ -35,7 +35,11 @@ class Segment(NamedTuple):
 
 
 def segments(steps: Steps, sizes: Sequence[int], combines: bool) -> list[Segment] | None:
-    """Return the results of message rounds; ``None`` if elements change their positions.
+    """Return how a collective forms each result; ``None`` if elements change their positions.
+
+    Its message rounds are replayed on rank numbers in place of data. Buffers are split wherever a
+    message begins or ends. For each such segment and rank, the result is a tree: a rank, whose
+    input is copied, or a pair of trees that are combined.
 
     Args:
         steps: The steps of each rank.
@@ -51,14 +55,23 @@ def segments(steps: Steps, sizes: Sequence[int], combines: bool) -> list[Segment
     """
     results: list[Segment] = []
     for buffer, size in enumerate(sizes):
-        ranks = [[step[buffer] for step in rounds] for rounds in steps]
-        cuts = {int(place) for rounds in ranks for r in rounds for place in (*r.send, *r.receive)}
+        rounds_by_rank = [[step[buffer] for step in rounds] for rounds in steps]
+        cuts = {
+            int(place)
+            for rounds in rounds_by_rank
+            for r in rounds
+            for place in (*r.send, *r.receive)
+        }
         borders = sorted({0, size} | cuts)
-        trees = _simulate_rounds(ranks, {place: i for i, place in enumerate(borders)}, combines)
+        trees = _simulate_rounds(
+            rounds_by_rank, {place: i for i, place in enumerate(borders)}, combines
+        )
         if trees is None:
             return None
         for i, (start, stop) in enumerate(pairwise(borders)):
-            results.append(Segment(buffer, start, stop, tuple(mine[i] for mine in trees)))
+            results.append(
+                Segment(buffer, start, stop, tuple(rank_trees[i] for rank_trees in trees))
+            )
     return results
 
 
@@ -69,9 +82,12 @@ def _simulate_rounds(
 
     ``ranks`` has the rounds of each rank on one buffer, and ``index`` numbers the borders of the
     segments.
+
+    A tree is a rank, which stands for its input, or a pair of trees that are combined.
     """
     trees: list[list[Tree]] = [[rank] * (len(index) - 1) for rank in range(len(ranks))]
     for rounds in zip(*ranks, strict=True):
+        # All sends of a round are taken before any receive changes a tree. Rank -1 means no peer.
         sent = {}
         for rank, step in enumerate(rounds):
             if step.dest >= 0:
@@ -81,10 +97,11 @@ def _simulate_rounds(
             source = int(step.source)
             if source < 0:
                 continue
-            start, got = sent.get((source, rank), (-1, []))
-            if (start, start + len(got)) != tuple(index[int(place)] for place in step.receive):
+            start, received = sent.get((source, rank), (-1, []))
+            if (start, start + len(received)) != tuple(index[int(place)] for place in step.receive):
                 return None
-            for i, tree in enumerate(got, start):
+            for i, tree in enumerate(received, start):
+                # The lower rank's value is the left operand, as in the real reduction.
                 pair = (tree, trees[rank][i]) if source < rank else (trees[rank][i], tree)
                 trees[rank][i] = pair if combines and step.reduces else tree
     return trees

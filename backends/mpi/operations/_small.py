@@ -36,6 +36,10 @@ def small(
 ) -> Small | None:
     """Return the function that computes the results of a plan; ``None`` if it has several steps.
 
+    This is the fast path of small collectives: views of the shared memory are built once, and the
+    function is specialized for the plan. Reductions also get ``None`` unless each buffer is one
+    piece with a single order of reduction.
+
     Args:
         plan: The plan of this rank.
         buffers: This rank's data; only shapes and dtypes matter.
@@ -45,6 +49,7 @@ def small(
         dtypes: Logical dtypes of the buffers.
         shapes: Shape and dtype of each result.
     """
+    # An all-reduce.
     if isinstance(plan, Reduction):
         parts = [[part for part in plan.parts if part.buffer == b] for b in range(len(buffers))]
         if len(plan.writes) != 1 or any(len(spans) != 1 for spans in parts):
@@ -59,6 +64,7 @@ def small(
         return _reduction(tables, trees, op, dtypes, me)
     if len(plan.reads) > 1:
         return None
+    # A reduce-scatter.
     if isinstance(plan, Rows) and op is not None:
         if len(plan.pieces) != 1 or len(plan.pieces[0]) != len(buffers):
             return None
@@ -70,8 +76,10 @@ def small(
         reduce = _reduction(tables, [tree] * len(buffers), op, dtypes, me)
         return lambda latest, buffers: reduce(latest, [buffer[me] for buffer in buffers])
     reads = plan.reads[0] if plan.reads else []
+    # A receiver of a broadcast.
     if len(buffers) == 1 and len(reads) == 1 and not plan.copies:
         return _copy_from_one_rank(reads[0], buffers[0], shared)
+    # The root of a broadcast.
     if len(buffers) == 1 and not reads and [copy.target for copy in plan.copies] == [0]:
         return lambda latest, buffers: (buffers[0].copy(),)
     if len(buffers) == 1:
@@ -79,6 +87,7 @@ def small(
         reads_whole_rows = all(
             (r.start, r.stop) == (r.source * nbytes, (r.source + 1) * nbytes) for r in reads
         )
+        # An all-to-all or an all-gather.
         if isinstance(plan, Rows) or (reads_whole_rows and len(reads) == len(shared) - 1):
             return _rows(reads, shapes[0], shared, me, own_row=isinstance(plan, Rows))
     return _move(plan, [_row(shared, read) for read in reads], shapes)
@@ -94,17 +103,21 @@ def _reduction(
     """Return the function that reduces each buffer in the order of its tree.
 
     ``tables[b][rank]`` has the views of buffer ``b`` in both shared buffers of that rank.
+
+    A tree is a nested pair of ranks. The function gets ``latest``, the index (0 or 1) of the shared
+    buffer that each rank has written, and this rank's inputs.
     """
+    # One buffer on two ranks needs a single `combine`, without the overhead of the general case.
     if len(tables) == 1 and trees[0] in ((0, 1), (1, 0)):
         views = tables[0][1 - me]
         dtype = dtypes[0]
-        mine_first = trees[0][0] == me
+        is_own_first = trees[0][0] == me
 
         def reduce_two(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
             """Combine this rank's buffer with the other's, in the order of the tree."""
-            mine = buffers[0]
+            own_buffer = buffers[0]
             other = views[latest[1 - me]]
-            left, right = (mine, other) if mine_first else (other, mine)
+            left, right = (own_buffer, other) if is_own_first else (other, own_buffer)
             return (combine(op, left, right, dtype),)
 
         return reduce_two
@@ -173,7 +186,11 @@ def _row(shared: _Shared, read: Read) -> _Row:
 
 
 def _move(plan: Moves, rows: Sequence[_Row], shapes: Shapes) -> Small:
-    """Return the function that assembles the results from local copies and reads of any shape."""
+    """Return the function that assembles the results from local copies and reads of any shape.
+
+    Each of ``rows`` is one read from another rank: the source, views of the bytes in its two shared
+    buffers, the index of the result, and the position in it.
+    """
     copies = [
         (buffer, slice(start, stop), slice(target, target + stop - start))
         for buffer, start, stop, target in plan.copies
