@@ -142,12 +142,16 @@ class SharedCell(Cell):
             line.give_back()
 
     def fill(self, into: np.ndarray[Any, Any], source: np.ndarray[Any, Any]) -> None:
-        """Copy an array into a buffer; large arrays use the method that is faster for readers."""
+        """Copy an array into a buffer; large arrays use the method that is faster for readers.
+
+        ``into`` is a buffer of this cell. The C extension copies raw bytes, so it is used only if
+        neither broadcasting nor a cast is needed.
+        """
         if self._device is not None:
             into[...] = source
             return
-        alike = into.shape == source.shape and into.dtype == source.dtype
-        if alike and into.nbytes >= LARGE:
+        has_same_format = into.shape == source.shape and into.dtype == source.dtype
+        if has_same_format and into.nbytes >= LARGE:
             self._line.write(as_bytes(into), as_bytes(source))
         else:
             np.copyto(into, source)
@@ -230,11 +234,14 @@ class Region:
         self._make = make_line
         self._mutex = threading.Lock()
         self.mutex = self.mutex_of(me)
+        # After the mutex come the number of in-neighbors and their ranks, as 64-bit integers.
         count = int(np.ndarray(1, np.int64, memory, ALIGNED)[0])
         sources = np.ndarray(count + 1, np.int64, memory, ALIGNED)[1:].tolist()
         start = ALIGNED + _align(8 * (count + 1))
         size = _cell_size(like)
         cells: list[Cell] = []
+        # Then come the cells: the owner's value, and one slot for each in-neighbor. Each begins
+        # with its lock and counters (its line), which take ALIGNED bytes.
         for offset in range(start, start + (count + 1) * size, size):
             line = self._line(offset, me, threading.Lock())
             if device is None:
@@ -250,6 +257,11 @@ class Region:
         return self._line(0, rank, self._mutex)
 
     def _line(self, offset: int, rank: int, lock: threading.Lock) -> Line:
+        """Return the lock and counters at an offset, for locking on behalf of ``rank``.
+
+        The holder is stored as rank plus 1, since 0 means free. Without the C extension, no other
+        process maps the memory, and the thread lock ``lock`` is used.
+        """
         if self._make is None:
             return LocalLine(lock, rank + 1)
         return self._make(self._memory, offset, rank + 1)
@@ -268,6 +280,7 @@ def _views(memory: Any, offset: int, like: Sequence[Buffer]) -> tuple[Buffer, ..
     """Return arrays shaped as ``like`` in the memory from ``offset`` on, each aligned."""
     views: list[Buffer] = []
     for buffer in like:
+        # Meta tensors and device buffers take no space in host memory.
         if not isinstance(buffer, np.ndarray):
             views.append(buffer)
             continue

@@ -116,23 +116,34 @@ class WindowTransport:
         return bool(self._incoming) or self.sending
 
     def send(self, dest: int, header: RequestHeader, message: Message) -> None:
-        """Send without blocking; the message must not be modified afterwards."""
+        """Send without blocking; the message must not be modified afterwards.
+
+        Of a large response, only ``_AHEAD`` data packets are sent at first, unless this rank is
+        already reading from ``dest``. A read request of this rank can thus overtake the rest, so
+        that both directions of the link are used at once. The rest follows when those packets have
+        been received, after ``_HOLD`` seconds, or with the next message to ``dest``.
+        """
         size = _wire.CUT if dest in self._near else _wire.PIECE
         manifest, transfers = (
             self._streams.start_transfers(message, dest) if self._streams else (None, [])
         )
         self._transfers += transfers
-        first, rest = _wire.encode(message, tuple(header), size, manifest=manifest)
+        # The request's header travels in the field for the channel.
+        first, data_packets = _wire.encode(message, tuple(header), size, manifest=manifest)
+        # Any message but a read request must stay behind the packets that are held back.
         if header.kind != "read":
             self._release(dest)
-        holds_back = header.kind == "done" and len(rest) > _AHEAD and dest not in self._reading
+        holds_back = (
+            header.kind == "done" and len(data_packets) > _AHEAD and dest not in self._reading
+        )
         self._send([first], dest, _wire.FIRST)
-        self._send(rest[: _AHEAD - 1] if holds_back else rest, dest, _wire.DATA)
+        self._send(data_packets[: _AHEAD - 1] if holds_back else data_packets, dest, _wire.DATA)
         if holds_back:
-            last = rest[_AHEAD - 1]
+            last = data_packets[_AHEAD - 1]
+            # A synchronous send completes only once the peer has begun to receive it.
             received = self._comm.Issend([last, self._mpi.BYTE], dest, _wire.DATA)
             self._pending_sends.append((received, last))
-            self._held[dest] = received, rest[_AHEAD:], time.monotonic() + _HOLD
+            self._held[dest] = received, data_packets[_AHEAD:], time.monotonic() + _HOLD
         elif header.kind == "read":
             self._reading[dest] = header.ticket
             self._release(dest)
@@ -147,10 +158,15 @@ class WindowTransport:
             self._send(self._held.pop(dest)[1], dest, _wire.DATA)
 
     def receive_first_packet(self) -> bool:
-        """Receive one first packet, if one has arrived, and release sends that are complete."""
+        """Receive one first packet, if one has arrived, and release sends that are complete.
+
+        The first packet has a message's header; :meth:`arrived` yields the message once its data
+        are complete. Returns whether a packet was received.
+        """
         while self._pending_sends and self._pending_sends[0][0].Test():
             self._pending_sends.popleft()
         self._transfers = [transfer for transfer in self._transfers if not transfer.is_done]
+        # Send the rest of a large response once its first packets have arrived, or time is up.
         for dest, (received, _, limit) in list(self._held.items()):
             if received.Test() or time.monotonic() > limit:
                 self._release(dest)
@@ -194,6 +210,7 @@ class WindowTransport:
             while queue and queue[0].advance():
                 incoming = queue.popleft()
                 header = RequestHeader(*incoming.header.channel)
+                # This answers the pending read, so responses to that rank may be held back again.
                 if header.kind in ("done", "gone") and self._reading.get(source) == header.ticket:
                     del self._reading[source]
                 yield source, header, incoming.message

@@ -60,11 +60,15 @@ class DeviceValues:
 
     @contextmanager
     def holding(self, lock: AbstractContextManager[None]) -> Iterator[None]:
-        """Hold the lock of a cell until the work of the block is done."""
+        """Hold a cell's lock during the block, and until the device has done the block's work.
+
+        The next holder may be another process, which cannot wait on this one's streams.
+        """
         streams = self._streams
         library = self._like[0].package
         if not streams.is_on_side_stream:
-            streams.synchronize(library)  # first, or the lock would be held during backward
+            # Wait before locking, or the lock would be held during queued work such as backward.
+            streams.synchronize(library)
         with lock, streams.on_side_stream(library, streams.copies):
             yield
             streams.synchronize(library)
@@ -74,13 +78,19 @@ class DeviceValues:
         return self._streams.apart(self._like[0].package)
 
     def close(self, memory: Any, owner: object) -> None:
-        """Unmap neighbors' values; free this rank's, and ``owner``, once they unmap them too."""
+        """Unmap neighbors' values; free this rank's, and ``owner``, once they unmap them too.
+
+        ``memory`` is the host memory of this rank's part, and ``owner`` the object that keeps it
+        alive. Each part ends with one flag per rank, which that rank sets when it has unmapped the
+        values.
+        """
         for other in self._neighbors.values():
             self._sharing.leave(self._handle(other))
             self._trailer(other)[HANDLE + self._rank] = 1
         has_unmapped = self._trailer(memory)[HANDLE:]
         ranks = list(self._neighbors)
 
+        # The default argument keeps `owner` alive for as long as this callback exists.
         def unused(kept: object = owner) -> bool:
             return bool(has_unmapped[ranks].all())
 

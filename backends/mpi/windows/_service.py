@@ -110,7 +110,11 @@ class WindowService:
         return next(self._numbers)
 
     def enter(self, number: int, store: MPIStore, part: Region) -> None:
-        """Start serving a window."""
+        """Start serving other ranks' requests to window ``number``, whose memory is ``part``.
+
+        The transport is created with the first window, so that runs without windows never poll for
+        it.
+        """
         if self._transport is None:
             self._transport = WindowTransport(
                 self._comm, self._engine.shared_buffers.near, self._engine.streams
@@ -118,7 +122,11 @@ class WindowService:
         self._open[number] = OpenWindow(store, part, deque())
 
     def serve_remote(self, number: int) -> None:
-        """Note that a window has neighbors that share no memory; start the thread."""
+        """Note that a window has neighbors that share no memory; start the thread.
+
+        These neighbors send requests, which the thread answers while the program computes. The
+        engine also polls for them on every call from now on.
+        """
         self._remote_windows.add(number)
         self._calls_per_poll = 1
         if self._thread is None and self._threads:
@@ -130,6 +138,7 @@ class WindowService:
         """Stop serving a window; later requests for it are answered with "gone" or dropped."""
         with self._lock:
             window = self._open.pop(number, None)
+            # Ranks that wait for the window's mutex would otherwise wait forever.
             for rank, ticket in window.waiting if window is not None else ():
                 self._send(rank, RequestHeader("gone", 0, ticket))
         self._remote_windows.discard(number)
@@ -157,6 +166,7 @@ class WindowService:
             window.store.close()
         self._end_thread()
         if settled:
+            # A rank that returns has awaited all its responses; one that failed or stopped has not.
             if not self._engine.all_returned:
                 self._drain_failed_run()
             self._comm.Free()
@@ -187,6 +197,7 @@ class WindowService:
             message: The data of the request; must not be modified afterwards.
             channel: Names the operation in reports.
         """
+        # The response repeats this number, by which its receipt is found.
         ticket = next(self._numbers)
         answer = self._pending[ticket] = ResponseReceipt(dest, channel)
         if self._engine.recorder is not None and header.kind in ("write", "read"):
@@ -200,7 +211,11 @@ class WindowService:
         self._transport.send(rank, header, message)
 
     def _dispatch(self, rank: int, header: RequestHeader, message: Message) -> None:
-        """Handle a response or a request."""
+        """Handle a window message from ``rank``: a response to this rank's request, or a request.
+
+        A response completes the receipt of the request with the same ticket (request number).
+        "done" carries the data of a read, if any; "gone" means that the window was freed.
+        """
         if header.kind == "done":
             if (recorder := self._engine.recorder) is not None and header.ticket in self._traced:
                 kind, nbytes, start = self._traced.pop(header.ticket)
@@ -211,13 +226,18 @@ class WindowService:
             self._pending.pop(header.ticket).content = Snapshot(message.buffers, header.time)
         elif header.kind == "gone":
             answer = self._pending.pop(header.ticket)
+            # The channel has the form (..., "window", name, ...).
             name = answer.channel[answer.channel.index("window") + 1]
             answer.content = FreedWindow(f"window {name!r} was freed by rank {rank}")
         else:
             self._handle_request(rank, header, message)
 
     def _handle_request(self, rank: int, header: RequestHeader, message: Message) -> None:
-        """Apply a rank's request to a window and respond; a lock is granted later."""
+        """Apply a rank's request to a window and respond; a lock is granted later.
+
+        The kinds are "write", "read", "lock" and "unlock". If the window was freed, a read or lock
+        is answered with "gone", while a write or unlock is acknowledged and has no effect.
+        """
         window = self._open.get(header.window)
         done = RequestHeader("done", 0, header.ticket)
         if window is None:
@@ -236,12 +256,13 @@ class WindowService:
             self._send(rank, done)
         elif header.kind == "read":
             with store.serving():
-                content = look(store.own)
-                value = Message(all_of_host(content.buffers), None)
-            self._send(rank, done._replace(time=content.time), value)
+                # `look` copies the value, so later writes cannot change the response.
+                snapshot = look(store.own)
+                value = Message(all_of_host(snapshot.buffers), None)
+            self._send(rank, done._replace(time=snapshot.time), value)
         elif header.kind == "lock":
             window.waiting.append((rank, header.ticket))
-        else:
+        else:  # "unlock"
             window.part.mutex.give_back()
             self._send(rank, done)
 
@@ -249,6 +270,7 @@ class WindowService:
         """Grant free mutexes to the ranks that wait for them; return whether any was granted."""
         progressed = False
         for window in list(self._open.values()):
+            # Try once, without waiting, to lock on behalf of the first rank in the queue.
             while window.waiting and window.part.mutex_of(window.waiting[0][0]).take(0):
                 rank, ticket = window.waiting.popleft()
                 self._send(rank, RequestHeader("done", 0, ticket))
@@ -258,7 +280,12 @@ class WindowService:
     # -- progress ------------------------------------------------------------------------------
 
     def progress(self) -> bool:
-        """Handle requests, called by the engine; return whether there were any."""
+        """Handle requests, called by the engine; return whether there were any.
+
+        ``_pauses`` is nonzero while the program waits for a cell, since a request could need one
+        that it holds. Until some neighbor is known to send requests, only one in
+        ``_calls_per_poll`` calls polls MPI, to keep waits cheap.
+        """
         if self._transport is None or self._pauses:
             return False
         self._calls += 1
@@ -266,6 +293,7 @@ class WindowService:
 
     def poll(self) -> bool:
         """Handle pending requests unless another thread is; return whether there were any."""
+        # An error of the service thread is raised here, in the program.
         if self._error is not None:
             raise self._error
         if self._transport is None or not self._lock.acquire(blocking=False):
@@ -302,6 +330,9 @@ class WindowService:
         """Block until this rank holds a cell that another one has locked.
 
         The program handles no requests meanwhile, since these could need a cell that it holds.
+
+        ``line`` is the cell's lock. The service thread cannot use the program's engine, so it
+        retries until it succeeds, or is stopped after a failure, when the holder may be dead.
         """
         if threading.current_thread() is self._thread:
             while not line.take(PATIENCE):
@@ -315,10 +346,12 @@ class WindowService:
             self._pauses -= 1
 
     def block_for(self, line: Line, channel: Channel) -> None:
-        """Make progress on everything else until a line is locked; reports name its holder."""
+        """Acquire the lock ``line``, making progress on everything else meanwhile."""
         engine = self._engine
 
         def missing() -> list[MPIReceipt]:
+            # Stall reports name the holder, which is stored as rank plus 1. If the lock has just
+            # become free (0), they name this rank.
             return [MPIReceipt((line.holder or engine.comm.rank + 1) - 1, channel)]
 
         engine.block(lambda: line.take(PATIENCE), missing)

@@ -96,6 +96,7 @@ class MPIStore(Store):
         self.slots = self._part.slots
         self.layout = opening.layout
         self.decode = opening.decode
+        # Initialize the cells: `own` has this rank's value, and `slots` one for each in-neighbor.
         with exclusive([self.own, *self.slots.values()]):
             # Fresh host pages are zero, and use no physical memory until they are touched.
             if self._device is not None or any(map(_has_bits, opening.buffers)):
@@ -106,6 +107,8 @@ class MPIStore(Store):
                     write(cell, opening.buffers, 1.0, self.layout.dtypes)
                 elif self._device is not None:
                     clear(cell)
+        # By rank: the parts that are mapped here, the window numbers of the neighbors that need
+        # requests, and the mutexes that this rank holds (None for those locked by a request).
         self._mapped: dict[int, Region] = {ops.rank: self._part}
         self._remote: dict[int, int] = {}
         self._held: dict[int, Line | None] = {}
@@ -127,14 +130,19 @@ class MPIStore(Store):
         return _INVITATION.pack(*self._place, self._number, self._device is not None)
 
     def connect(self, invitations: dict[int, bytes]) -> None:
-        """Map the neighbors' memory where possible; for the others, store their window number."""
+        """Map the neighbors' memory where possible; for the others, store their window number.
+
+        ``invitations`` has the :attr:`invitation` of each neighbor. Mapping needs the same node,
+        the C extension, and values that are either both on the host or both on devices. All other
+        neighbors are accessed by requests, and theirs must be served in turn.
+        """
         node = self._engine.shared_buffers.node
         device = self._device
         for rank, invitation in invitations.items():
             *place, number, on_device = _INVITATION.unpack(invitation)
             memory = None
-            world = self._ops.world(rank)
-            if world in node and make_line is not None and on_device == (device is not None):
+            world_rank = self._ops.world(rank)
+            if world_rank in node and make_line is not None and on_device == (device is not None):
                 memory = _attach(MemoryHandle(*place))
             if memory is None or (device is not None and not device.reach(rank, memory)):
                 self._remote[rank] = number
@@ -157,12 +165,19 @@ class MPIStore(Store):
     def send(
         self, message: Message, shares: Sequence[tuple[int, Remote]], extra: int
     ) -> list[Pending]:
-        """Write directly into the slots of mapped ranks, and send requests to the others."""
+        """Write directly into the slots of mapped ranks, and send requests to the others.
+
+        ``shares`` has each destination with the operation to apply there, and ``extra`` is the
+        bytes to count besides the message's. Only requests have receipts; direct writes are
+        complete on return.
+        """
         self._engine.messages += len(shares)
         self._engine.bytes += len(shares) * (message.nbytes + extra)
         pending: list[Pending] = []
         is_own_value = message.buffers is self.own.buffers
         if self._remote and any(dest in self._remote for dest, _ in shares):
+            # Requests are sent later, so they need a copy. `look` locks the window's value to copy
+            # it.
             snapshot = all_of_host(look(self.own).buffers if is_own_value else own(message.buffers))
             for dest, remote in shares:
                 if dest in self._remote:
@@ -205,7 +220,11 @@ class MPIStore(Store):
         return True
 
     def _read_one(self, source: int) -> MPIReceipt:
-        """Return a receipt for a rank's value: complete if it is mapped, else for a request."""
+        """Return a receipt for a rank's value: complete if it is mapped, else for a request.
+
+        A rank is mapped if its part of the window is in shared memory; ``look`` then copies its
+        value under the lock. The ticket 0 of a request is a placeholder that the service replaces.
+        """
         number = self._remote.get(source)
         if number is not None:
             return self._ask(source, RequestHeader("read", number, 0), NOTHING)
@@ -224,7 +243,10 @@ class MPIStore(Store):
         recorder.record_transfer(world(source), world(dest), nbytes, start, self._channel)
 
     def record_ages(self, ages: dict[int, float]) -> None:
-        """Record the age [s] of each neighbor value used."""
+        """Record the age [s] of each neighbor value used in the trace, if there is one.
+
+        An age is the time since the neighbor sent the value. Infinite ages are left out.
+        """
         if (recorder := self._engine.recorder) is not None:
             now = time.perf_counter()
             name = self._channel[-1]
@@ -240,21 +262,29 @@ class MPIStore(Store):
         return self._service.ask(self._ops.world(dest), header, message, channel)
 
     def wait(self, done: Callable[[], bool], sources: Sequence[int]) -> None:
-        """Make progress on everything else until ``done()``."""
+        """Make progress on everything else until ``done()``.
+
+        ``sources`` are the ranks whose writes could end the wait.
+        """
         engine = self._engine
-        world = [self._ops.world(source) for source in sources]
+        world_ranks = [self._ops.world(source) for source in sources]
 
         def missing() -> list[MPIReceipt]:
-            # The writes of a rank are visible before its end is reported.
-            running = [rank for rank in world if rank not in engine.ended]
-            return [MPIReceipt(rank, self._channel) for rank in running or world]
+            # A rank's writes are visible before its end is reported, so only running ranks can
+            # still help. If all have ended, listing them makes the engine raise an error.
+            running = [rank for rank in world_ranks if rank not in engine.ended]
+            return [MPIReceipt(rank, self._channel) for rank in running or world_ranks]
 
         engine.block(done, missing)
 
     # -- mutex ---------------------------------------------------------------------------------
 
     def acquire(self, owner: int) -> None:
-        """Lock the mutex of a rank."""
+        """Lock the mutex of a rank.
+
+        If the rank's memory is mapped, the mutex is locked directly, and otherwise by a request.
+        ``_held`` stores the lock, or ``None`` for a request, so that :meth:`release` does likewise.
+        """
         number = self._remote.get(owner)
         if number is None:
             line = self._mapped[owner].mutex
@@ -280,6 +310,8 @@ class MPIStore(Store):
         """Release the memory; neighbors that have mapped it may still write to it."""
         self._service.leave(self._number)
         self._mapped.clear()
+        # Device memory is freed only once the neighbors have unmapped it, which they flag in the
+        # host memory, so that is handed over too.
         if self._device is not None:
             self._device.close(_map(self._shared)[0], self._shared)
         self._shared = None
@@ -312,6 +344,7 @@ def _memory(size: int, ops: MPIOperations) -> SharedMemory | mmap.mmap | None:
 
 def _attach(place: MemoryHandle) -> Any:
     """Map a neighbor's memory; ``None`` if it cannot be mapped or was freed."""
+    # Process 0 marks a neighbor whose memory is private.
     if not place.process:
         return None
     try:
