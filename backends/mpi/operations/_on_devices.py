@@ -308,15 +308,9 @@ class DeviceMessages:
             self._ops.check(mine, other, source)
         terms = [message.buffers for message in received]
         # A message received by IPC is the sender's memory, and must not be overwritten.
-        writable_indices = [
-            k for k, j in enumerate(plan.sources) if self.links.transports.get(j) != IPC
-        ]
+        writable = [k for k, j in enumerate(plan.sources) if self.links.transports.get(j) != IPC]
         if out is None:
-            out = (
-                terms[writable_indices[0]]
-                if writable_indices
-                else [x.empty() for x in mine.buffers]
-            )  # type: ignore[union-attr]
+            out = terms[writable[0]] if writable else [x.empty() for x in mine.buffers]  # type: ignore[union-attr]
         if plan.place is not None:
             terms.insert(plan.place, mine.buffers)
         arrays = self._session.arrays
