@@ -365,6 +365,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         with torch.no_grad():
             self._stepper.synchronize()
+            # Make one rank's non-finite gradients visible on the ranks that must skip with it.
             self._stepper.spread_overflow()
         return torch.nn.utils.clip_grad_norm_(parameters_of(self._inner), max_norm, norm_type)
 
@@ -450,9 +451,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
+        # The wrapped optimizer's step is nested in this one; a stop signal must wait for both.
         with _stop.whole_step(), torch.no_grad():
             for before in optimizer_hooks(self, "step_pre"):
                 before(self, (closure,), {})
+            # The post-hooks do not run for a step that is skipped after an overflow.
             if self._step():
                 for after in optimizer_hooks(self, "step_post"):
                     after(self, (closure,), {})

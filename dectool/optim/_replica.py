@@ -89,13 +89,16 @@ class Replica:
         sync: str = "step",
     ) -> None:
         self.comm = comm
-        self.sync = sync
-        self.k = 0
-        self.number: Any = None
-        self._schedule = schedule_of(comm)
+        self.sync = sync  # when gradients are averaged: in "step" or in "backward"
+        self.k = 0  # the step index
+        self.number: Any = None  # index among the rank's replicas, if ranks can fail
+        self._schedule = schedule_of(comm)  # a sequence of topologies, if the run has one
         self.optimizer = optimizer
-        self._declared = declared
+        self._declared = declared  # whether the strategy declares the kinds of its state
+        # Padding aligns each parameter, for vectorized kernels. It is visible in ``x``, so on the
+        # CPU only strategies that declare the kinds of their state get it.
         aligned = declared or any(map(lives_on_device, parameters_of(optimizer)))
+        # The backend may provide memory in which it can average in place.
         choose_memory = comm._operations.room_to_average
         self.parameters = Parameters(optimizer, names, choose_memory, _flat.ALIGN if aligned else 1)
         self.windows: dict[str, Window] = {}
@@ -103,15 +106,18 @@ class Replica:
         # Whether step times are needed for the report of ``dectool run``.
         reported = _ambient.script is not None and _ambient.script.optimizers is not None
         self.timing = Timing(comm, reported=reported)
-        self._about = (names, flops)
+        self._about = (names, flops)  # the arguments from which ready_at estimates gradient times
         self.watch_gradients()
         self.auto_bytes = _spans.auto_bytes(self.x.nbytes)
-        self.spans = _spans.split_evenly(self.x, self.auto_bytes)
-        self.started: Waitable | None = None
+        self.spans = _spans.split_evenly(self.x, self.auto_bytes)  # the buckets to send
+        self.started: Waitable | None = None  # an exchange begun ahead of its step
+        # Whether ``vector`` returns ``x`` itself, since a NumPy array would leave the GPU.
         self.in_buckets = self.trained[0].device.type != "cpu"
-        # These are shared with the results of among().
+        # The next three are shared with the copies that among() makes for subgroups. The first maps
+        # a communicator to its duplicate for messages that overlap with the computation.
         self._apart: dict[Communicator, Communicator] = {}
         self.pipeline = Pipeline(comm)
+        # The memory that scratch() has handed out, each with a reference to the caller's handle.
         self._scratch: list[tuple[Buckets, weakref.ref[Buckets]]] = []
 
     # -- the model -------------------------------------------------------------------------------
@@ -200,7 +206,8 @@ class Replica:
 
     @vector.setter
     def vector(self, x: Any) -> None:
-        # Buckets without padding, which write() spreads over the padded buffers.
+        # Copy values into the model: buckets with or without its padding, or a NumPy array.
+        # First, buckets without padding, which write() spreads over the padded buffers.
         if isinstance(x, Buckets) and [*map(len, x.flats)] == [*map(_flat.numel, self.x)]:
             for bucket, flat in zip(self.x, x.flats, strict=True):
                 _flat.write(bucket, flat)
@@ -210,7 +217,8 @@ class Replica:
         else:
             values = torch.from_numpy(np.require(x, requirements=["C", "W"]))
             sizes = [_flat.numel(bucket) for bucket in self.x]
-            # The expansion also accepts a scalar. Each flat buffer then gets its part.
+            # Broadcast a scalar, or shape (d,) or (1, d), to d values; then cut one part for each
+            # flat buffer.
             parts = values.expand(1, sum(sizes))[0].split_with_sizes(sizes)
             for bucket, part in zip(self.x, parts, strict=True):
                 _flat.write(bucket, part)
@@ -358,8 +366,9 @@ class Replica:
         Raises:
             ArgumentTypeError: A gradient is sparse.
         """
+        # At least float32 if the strategy declares the kinds of its state; else the model's dtypes.
         g = self.zeros() if self._declared else self.x.map(torch.zeros_like)
-        # Entry 0 of the message layout holds flags, so the gradients count from 1.
+        # For copy_gradient, place 0 is the flags of which gradients exist, so these count from 1.
         for place, flat in enumerate(g.views, 1):
             self.copy_gradient(place, flat)
         return g
@@ -547,7 +556,8 @@ class Replica:
         In a simulation the program computes before time passes. So this starts the operation first,
         then lets the time of the backward passes go by, and then waits: the times are those of a
         message sent at the end of the previous step, and no message stays in flight after the last
-        step or across a loaded checkpoint. Between hosts :class:`Overlap` has started it.
+        step or across a loaded checkpoint. If real processes have started it before the backward
+        pass (see :class:`Overlap`), that request is in :attr:`started`, and ``start`` is unused.
         """
         started = self.started
         self.started = None

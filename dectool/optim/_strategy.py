@@ -200,8 +200,9 @@ class Strategy(abc.ABC, Generic[S]):
         """Return the state after the trained parameters changed; derived from :attr:`kinds`."""
         if not has_state(self, r, s):
             return s
-        finish(s)
-        # Undeclared fields and windows cannot be extended, so restart from the mean model.
+        finish(s)  # waits for the state's messages in flight
+        # ``kinds`` declares the role of each field of the state. Without it, or with one-sided
+        # windows, the state cannot be extended. So restart from the mean model, as after a load.
         if self.kinds is None or r.windows:
             r.x = allreduce_survivors(r.comm, r.x)
             return self.reanchored(r, s)
@@ -326,11 +327,13 @@ class PendingAllReduce:
     def __init__(
         self, r: Replica, value: Buckets, out: Buckets | None = None, **options: Any
     ) -> None:
+        # Start a mean of ``value`` over all ranks, which a later step completes by wait().
         self.value = value
+        # None means that the mean gets new memory, and need not be laid out like the model.
         self._out = out
         self._comm = r.comm
-        self._mean: Buckets | None = None
-        self.count = 0
+        self._mean: Buckets | None = None  # the result, once it is complete
+        self.count = 0  # the number of ranks in the mean, which wait() sets
         # The average runs in place in ``out``, and ``value`` stays intact for checkpoints.
         if out is not None:
             out.copy_from(value)
@@ -373,6 +376,7 @@ class PendingAllReduce:
         """
         self._mean = _flat.as_buckets([*map(_flat.read, mean)]) if flat else mean
         self.count = count
+        # finished() derives ``flat`` from this, if the mean is handed on to a further rank.
         self._out = None if flat else mean
         self.is_copy = True
 
@@ -400,7 +404,11 @@ def check_kinds(strategy: Strategy) -> None:
 
 
 def has_state(strategy: Strategy, r: Replica, s: State) -> bool:
-    """Return whether a strategy keeps state or windows; collective unless it declares kinds."""
+    """Return whether a strategy keeps state or windows; collective unless it declares kinds.
+
+    ``kinds`` lists the fields of the state with their roles. A strategy that declares them is taken
+    to have state on all ranks or on none, so the local answer is enough.
+    """
     stateful = bool(s or r.windows)
     if strategy.kinds is None:  # it may keep state on some ranks only
         return bool(allreduce_survivors(r.comm, float(stateful), "max"))

@@ -160,6 +160,7 @@ def load(
 
     rng = optimizer._comm._among_survivors("optim.load", read)
     for member in optimizers:
+        # Let the strategy continue from the state that was just loaded; collective.
         member._lifecycle.resume()
     if rng is not None:
         restore_rng(optimizer._comm, optimizer._replica.trained[0].device, rng)

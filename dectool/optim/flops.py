@@ -263,7 +263,9 @@ def _run(
     # The module keeps the substitutes during the backward pass, which may recompute layers.
     passes = _ForwardBackward(model, progress)
     named = {f"model.{name}": tensor for name, tensor in tensors.items()}
+    # Within this block, the model can read the values of integer inputs on the meta device.
     with batch.values:
+        # batch[:2] is the positional and the keyword arguments of the model.
         forward: int = torch.func.functional_call(passes, named, batch[:2])
     return forward
 
@@ -277,7 +279,10 @@ class _ForwardBackward(torch.nn.Module):
         self._progress = progress
 
     def forward(self, args: Any, kwargs: Any) -> int:
-        """Run both passes; return the value of the progress counter between them."""
+        """Run the model's forward and backward pass; return the counter's value between them.
+
+        The counter counts FLOPs or operators, so the result is the forward pass's part of them.
+        """
         out = self.model(*args, **kwargs)
         forward = self._progress()
         if not (roots := _backward_roots(out)):
@@ -325,6 +330,8 @@ def ready_at(
     remaining_elements = total
     fractions = []
     for parameter in trained:
+        # A compiled model's gradients all appear at the fraction COMPILED of the backward pass,
+        # which begins after the fraction FORWARD of the whole.
         # The total is 0 if this rank's shards are empty.
         backward_fraction = COMPILED if compiled else remaining_elements / max(1, total)
         name = names.get(parameter, "").removeprefix(COMPILED_PREFIX)

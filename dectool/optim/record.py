@@ -88,28 +88,30 @@ class Record:
         if every < 1:
             raise ArgumentError(f"Record: every={every} must be at least 1")
         self._comm = comm
-        self._every = every
+        self._every = every  # steps per record, which is one row of the log
         self._name = name
-        self._step = 0
+        self._step = 0  # calls so far
         self._rows: list[_Row] = []
-        self._stamps: list[tuple[Number, Number]] = []  # of the rows, for a study to time again
-        self._names: dict[str, None] = {}
-        self._previous: list[str] = []
-        self._initial: dict[str, float] = {}
-        self._sums: dict[str, float] = {}
-        self._latest: dict[str, float] = {}
-        self._costs = costs_of(comm)
+        # This process's time [s] and bytes at each row, with which a study times the rows again.
+        self._stamps: list[tuple[Number, Number]] = []
+        self._names: dict[str, None] = {}  # all metrics so far, as an ordered set
+        self._previous: list[str] = []  # the metrics of the last call
+        self._initial: dict[str, float] = {}  # what add() has logged before the first record
+        self._sums: dict[str, float] = {}  # of the open record, for the means
+        self._latest: dict[str, float] = {}  # the last values in the open record
+        self._costs = costs_of(comm)  # the rank's time and bytes, without evaluations
         self._bar = ExitStack()
         if progress is None and self._costs.timings is not None:
             progress = False  # a comparison has its own bar
         show = progress if comm.rank == 0 and steps is not None else False
         self._advance = self._bar.enter_context(progress_bar(show, name, steps or 0))
         self._steps = steps
-        self._is_late = comm._operations.rejoining
-        self._offset = np.zeros(2)
+        self._is_late = comm._operations.rejoining  # whether this rank has restarted
+        self._offset = np.zeros(2)  # time [s] and bytes spent before a loaded checkpoint
+        # A dry step replays the loop without effect after a restart. This is the last one seen.
         self._last_dry_step = self._costs.last_dry_step
-        self._dry_calls = 0  # since the last record
-        self._is_loaded = False
+        self._dry_calls = 0  # calls in dry steps since the last record
+        self._is_loaded = False  # whether load_state_dict was called
 
     def __call__(self, **values: Any) -> None:
         """Count a step, and log its metrics: numbers, one-element tensors, or ``None`` for none.
@@ -140,6 +142,7 @@ class Record:
         if self._step % self._every == 0:
             means = self._pending()
             if not self._is_dry:
+                # The first two costs are time [s] and bytes sent.
                 self._stamps.append(spent := self._costs.spent()[:2])
                 self._rows.append(self._row(self._step, self._total(spent).tolist(), means))
             self._advance(self._step, ", ".join(f"{k} {mean:.4g}" for k, mean in means.items()))
@@ -200,8 +203,9 @@ class Record:
         """
         numbers = self._numbers(values)
         if self._is_dry or self._costs.last_dry_step is not self._last_dry_step:
-            return  # the latest call was in a dry step, which has no record
-        # The values go to the open record, else before the first one, else into the last one.
+            return  # the latest call only replayed a step after a restart, and has no record
+        # A record is the row for ``every`` steps. The values go to the one that is still open, else
+        # before the first one, else into the last one.
         if self._step % self._every:
             self._latest |= numbers
         elif not self._rows:
@@ -278,6 +282,7 @@ class Record:
         # Tell whoever watches the clock that the program now depends on measured times.
         if (on_read := self._comm._clock.on_read) is not None:
             on_read("the times of a saved Record")
+        # Shift the time and the bytes, so that they equal the saved totals at this moment.
         self._offset += np.array(state["spent"]) - self._spent()
 
     def curves(self) -> Curves:
@@ -287,9 +292,11 @@ class Record:
         ranks are left out, and the records of a restarted rank are aligned with the last ones.
         """
         self._bar.close()
+        # Read time and bytes now, so that they do not include the gathering itself.
         gather = partial(self._gather, self._costs.spent()[:2])
         values, logged, stamps = self._comm._among_survivors("Record.curves", gather)
         curves = Curves(values, self._name, logged)
+        # If this run is part of a comparison of strategies, leave the curves for it too.
         if (timings := self._costs.timings) is not None:
             steps = sum(timing.steps for timing in timings)
             self._costs.recorded.append(Recorded(curves, stamps, steps))
@@ -304,6 +311,8 @@ class Record:
         shape (ranks, records); masks of the values that were logged; and this rank's time and bytes
         at each record. A rank is *late* if it has restarted, so that its log lacks the beginning.
         """
+        # Whether there are metrics from before the first record, and from after the last. Those of
+        # the open record count only if they have no running sum, like those from add().
         ends = bool(self._initial), bool(self._latest.keys() - self._sums.keys())
         summary = _LogSummary(self._is_late, len(self._rows), ends, [*self._names])
         gathered = LiveRanks(members, ranks).gather(summary)
@@ -333,6 +342,7 @@ class Record:
                     local_table[:, k, column_index] = value, 1.0
         table = np.full((self._comm.size, *local_table.shape), np.nan)
         table[list(ranks)] = members.allgather(local_table)
+        # From (ranks, 2, records, columns) to two arrays of shape (columns, ranks, records).
         values, logged = np.moveaxis(table, (1, 3), (0, 1))
         # Column 0 is the step. All ranks take the reference's, since a late one may count
         # otherwise.
@@ -394,7 +404,7 @@ class Curves(ColumnTable):
         """Return what notebooks show: first and last records, and the first value over time."""
         names = list(self.ranks)
         table = self._to_html_table(names, names)
-        value = names[len(_COSTS)]
+        value = names[len(_COSTS)]  # the first metric, after step, time and bytes
         picture = picture_of(lambda ax: self.plot(value, ax=ax), self.name) if len(self) > 1 else ""
         return panel(repr(self).strip("<>"), table, picture=picture)
 

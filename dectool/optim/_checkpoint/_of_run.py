@@ -149,8 +149,8 @@ def _build_manifest(parts: Sequence[Part]) -> Manifest:
                 ranks=part.ranks,
                 strategy=part.strategy,
                 step=part.step,
-                generation=part.step,
-                staging="",
+                generation=part.step,  # each step has its own directory, so it orders the saves
+                staging="",  # the files are written in place
                 files={(name := rank_file(part.rank)): part.checksum},
                 frozen=None,
                 bases={} if part.base is None else {name: part.base},

@@ -43,13 +43,14 @@ class CheckpointReader:
         shard: ShardPosition | None = None,
         migrate: Callable[[dict[str, Any], int], dict[str, Any]] | None = None,
     ) -> None:
+        """Prepare to read a checkpoint collectively, which another world size may have saved."""
         self._group = group
         self._directory = directory
         self._manifest = manifest
-        self._size = size
-        self._shard = shard
-        self._migrate = migrate
-        self._paths: dict[str, Path] = {}
+        self._size = size  # the present world size
+        self._shard = shard  # what this rank holds under FSDP
+        self._migrate = migrate  # converts a rank's state of format 1
+        self._paths: dict[str, Path] = {}  # verified files by name, valid during read()
 
     @property
     def newcomers(self) -> list[int]:
@@ -74,6 +75,8 @@ class CheckpointReader:
         averages = averages and bool(self.newcomers) and self._shard is None
         # The ranks divide the saved models among them to compute the mean.
         ranks_to_sum = sources[group.comm.rank :: group.comm.size] if averages else []
+        # The files to fetch: those of these ranks, their bases with the tensors that ranks have in
+        # common, and the frozen weights.
         ranks = [source, *ranks_to_sum, *(sources[:1] if is_new else ())]
         names = [*map(rank_file, ranks), *map(manifest.find_base, ranks), manifest.frozen]
         tree: dict[str, Any] = {}

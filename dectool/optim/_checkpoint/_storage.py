@@ -183,10 +183,11 @@ class _Encoder:
     """Builds the JSON structure of a value, and collects its tensors by name."""
 
     def __init__(self, *, lenient: bool) -> None:
-        self._lenient = lenient
+        """Start to split a nested value into a JSON structure and named tensors."""
+        self._lenient = lenient  # whether what cannot be stored becomes a placeholder
         self.tensors: dict[str, torch.Tensor] = {}
-        self._names: dict[tuple[Any, ...], str] = {}
-        self._ancestors: set[int] = set()
+        self._names: dict[tuple[Any, ...], str] = {}  # by address(), to store tied tensors once
+        self._ancestors: set[int] = set()  # ids of the open containers, to detect cycles
 
     def encode(self, value: Any, path: str) -> Any:
         """Return the JSON node of a value, whose tensors are named after its ``path``."""

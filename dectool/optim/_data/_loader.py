@@ -152,9 +152,8 @@ def loader(
             batches=-(-max(part.size for part in parts) // batch_size),
             batch_size=batch_size,
         )
-        if (
-            fetches_whole_batches and "collate_fn" not in options
-        ):  # collate_fn expects a list of samples
+        # Fetch a batch by one indexing operation, unless a collate_fn expects a list of samples.
+        if fetches_whole_batches and "collate_fn" not in options:
             options |= {"sampler": sampler, "batch_size": None}
         else:
             options["batch_sampler"] = sampler
@@ -210,10 +209,12 @@ def _balance(
         ranking = np.argsort(costs, kind="stable")
         group_order = np.arange(groups)
     else:
+        # lexsort orders by its last key, the noisy cost, and breaks ties at random.
         ties, jitter = common_rng.random((2, len(costs)))
         ranking = np.lexsort((ties, costs + noise * np.ptp(costs) * jitter))
         group_order = common_rng.permutation(groups)
-    # The last group is filled with its own samples, which keeps it balanced.
+    # Rank r takes sample r of each group. The last group may be short; the modulo then repeats its
+    # own samples, which keeps it balanced.
     starts = group_order * comm.size
     return np.asarray(ranking[starts + comm.rank % np.minimum(comm.size, len(costs) - starts)])
 
@@ -255,6 +256,7 @@ class Loader(DataLoader[Any]):
         epoch, first_batch = order.starting
         position = {"epoch": epoch, "batch": first_batch}
         self._position = position
+        # PyTorch draws the seeds of its workers from this loader's generator.
         seed, _ = order.randomness(epoch)
         self.generator.manual_seed(seed)
         stream = self.dataset if isinstance(self.dataset, ShardedStream) else None
@@ -347,11 +349,14 @@ class _EpochOrder:
     """
 
     def __init__(self, comm: Communicator, epoch: int) -> None:
+        """Track where a loader's next iteration starts."""
         self._comm = comm
+        # Index among this rank's loaders, so that each shuffles differently.
         self._number = _created.get(comm, -1) + 1
         _created[comm] = self._number
         self.epoch = epoch
-        self.first = 0
+        self.first = 0  # the batch at which that epoch starts, nonzero after a load
+        # Epoch and first batch, only while PyTorch creates an iterator.
         self.starting: tuple[int, int] | None = None
 
     def advance(self) -> tuple[int, int]:
@@ -378,6 +383,7 @@ class _BatchSampler(Sampler[Any]):
     def __init__(
         self, indices: _Indices, order: _EpochOrder, *, batches: int, batch_size: int
     ) -> None:
+        """Sample ``batches`` full batches per epoch, from the rank's ``indices(epoch, rng)``."""
         self._indices = indices
         self._order = order
         self._batches = batches
@@ -387,7 +393,10 @@ class _BatchSampler(Sampler[Any]):
         return self._batches
 
     def __iter__(self) -> Iterator[list[int]]:
+        # Loader.__iter__ has fixed the start, since PyTorch may call this twice. Otherwise the
+        # sampler is iterated directly, and begins the next epoch itself.
         epoch, first = self._order.starting or self._order.advance()
+        # Draw and drop the batches before ``first``, so that a resumed epoch has the same order.
         return itertools.islice(
             self._draw_batches(epoch, *self._order.randomness(epoch)), first, None
         )

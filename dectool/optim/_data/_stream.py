@@ -32,14 +32,16 @@ class ShardedStream(IterableDataset[list[Any]]):
     def __init__(
         self, dataset: Any, shard: tuple[int, int] | None, batch_size: int, drop_last: bool
     ) -> None:
+        """Wrap a stream; ``shard`` is rank and world size, or ``None`` if it shards itself."""
         self.dataset = dataset
+        # The epoch's common seed and this rank's own, which the loader sets for each epoch.
         self.seeds = torch.zeros(2, dtype=torch.int64, device="cpu")
         self._presharded = shard is None
         self._rank, self._size = shard or (0, 1)
         self._batch_size = batch_size
         self._drop_last = drop_last
-        self._worker = 0
-        self._workers = 1
+        self._worker = 0  # id of this DataLoader worker, set by enter_worker
+        self._workers = 1  # the number of such workers
 
     def __len__(self) -> int:
         full, rest = divmod(len(self.dataset), self._size * self._batch_size)
@@ -69,8 +71,10 @@ class ShardedStream(IterableDataset[list[Any]]):
         common_seed, own_seed = self.seeds.tolist()
         seed = own_seed + self._worker if self._presharded else common_seed
         if (info := get_worker_info()) is not None:
+            # A dataset may shuffle by this seed. WorkerInfo refuses ordinary assignments.
             object.__setattr__(info, "seed", seed)
-            _rng.seed(own_seed, self._worker, 1)  # for collate_fn
+            # Seed the global RNGs for collate_fn. The 1 keeps them apart from the dataset's.
+            _rng.seed(own_seed, self._worker, 1)
         batches = _with_own_rng(self._batches(), seed)
         if self._presharded:
             return batches

@@ -37,12 +37,17 @@ class BackwardSteps:
     """
 
     def __init__(self) -> None:
-        self.has_occurred = False
+        """Track ``step()`` calls inside a backward pass, which are postponed to its end."""
+        self.has_occurred = False  # whether any step was ever postponed
+        # The optimizers with a postponed step, and their group options at the first call.
         self._options: dict[torch.optim.Optimizer, _Options] = {}
+        # The parameters that each has stepped in this pass, to refuse a second step.
         self._stepped: dict[torch.optim.Optimizer, set[torch.Tensor]] = {}
-        self._gradients: dict[torch.Tensor, torch.Tensor] = {}
+        self._gradients: dict[torch.Tensor, torch.Tensor] = {}  # for the postponed steps
+        # What the script's hooks have left in ``grad``, to be put back after those steps.
         self._left_by_script: dict[torch.Tensor, torch.Tensor | None] = {}
-        self._hidden: dict[torch.Tensor, torch.Tensor] = {}
+        self._hidden: dict[torch.Tensor, torch.Tensor] = {}  # gradients taken from the running call
+        # The stack frame of the running no-op step(), and the group options before it.
         self._call: tuple[FrameType | None, _Options] | None = None
 
     @property

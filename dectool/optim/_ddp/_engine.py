@@ -69,15 +69,18 @@ class DDPEngine:
         after_pass: Callable[[], None],
         workers: WorkerGroups | None = None,
     ) -> None:
+        """Set up one instance of a strategy, driven by the script's own passes and steps."""
+        # The stepper's stand-in for the script's optimizers.
         self.local = ModuleOptimizer(parameters)
         self._strategy = strategy
         self._forwards = forwards
         self._backward_steps = backward_steps
         self._after_pass = after_pass
-        self._averages = averages_gradients(strategy)
-        buffers = "first" if shares_buffers else "own"
+        self._averages = averages_gradients(strategy)  # whether the strategy communicates gradients
+        buffers = "first" if shares_buffers else "own"  # rank 0's, or each rank keeps its own
         optimizer: torch.optim.Optimizer = self.local
         if workers is not None:
+            # Under FSDP, the strategy sees this rank's shards as the whole model.
             shards = ShardOptimizer(self.local, module, workers)
             optimizer = shards
             module = shards.module
@@ -89,9 +92,11 @@ class DDPEngine:
         # Backward passes are local until a forward pass of the wrapper arms the engine.
         self._passes.in_no_sync = True
         self._passes.report_to(self, end=True)
-        self._armed = False
-        self.bypassed = False
+        self._armed = False  # whether the strategy handles the next backward pass
+        self.bypassed = False  # whether a pass has stayed local since the last forward pass
+        # The strategy's step, suspended while the script's optimizer takes its own.
         self._step_greenlet: greenlet.greenlet | None = None
+        # Parameters and gradients to put back after a step that must not use those.
         self._hidden_gradients: list[tuple[torch.Tensor, torch.Tensor | None]] = []
 
     @property

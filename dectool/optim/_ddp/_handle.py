@@ -39,12 +39,14 @@ class OptimizerHandle(DistributedOptimizer):
     _step_supports_amp_scaling = False
 
     def __init__(self, optimizer: torch.optim.Optimizer | None, engine: DDPEngine) -> None:
+        """Present a plain optimizer, held weakly, as a ``DistributedOptimizer`` over ``engine``."""
         # The base constructor is not called: it would start a second instance of the strategy.
         self._optimizer = (lambda: None) if optimizer is None else weakref.ref(optimizer)
-        self.assign(engine, [], set())
-        self.forwards = 0
-        self.passes = 0
+        self.assign(engine, [], set())  # the module assigns the parameters afterwards
+        self.forwards = 0  # the wrapper's forward passes before this optimizer's last step
+        self.passes = 0  # the same for backward passes
         shards = self._tensors.shards
+        # Saves and loads involve all ranks, whereas under FSDP the replica has those of one shard.
         self._comm = self._replica.comm if shards is None else shards.workers.world
         self._model = self._tensors.module
 

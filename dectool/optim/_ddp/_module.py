@@ -108,6 +108,11 @@ class WrappedModule:
         is_synchronized: Callable[[], bool | None],
         workers: WorkerGroups | None = None,
     ) -> None:
+        """Begin to train a module under a strategy, and replace its earlier wrappers; collective.
+
+        An engine is one instance of the strategy, for some of the parameters. A handle links one of
+        the script's optimizers to its engine.
+        """
         self.module = module
         self.strategy = strategy
         self.comm = comm
@@ -119,22 +124,24 @@ class WrappedModule:
         self.handles: list[OptimizerHandle] = []
         self.active_step: StepCall | None = None
         self.backward_steps = BackwardSteps()
-        self.updates = UpdateWatch(strategy)
+        self.updates = UpdateWatch(strategy)  # notices updates without an optimizer
         self.forward_passes = ForwardPasses(is_synchronized)
-        self.cached_forward = CachedForward(module)
+        self.cached_forward = CachedForward(module)  # replaces passes while a rank catches up
         self._known_optimizers: weakref.WeakKeyDictionary[torch.optim.Optimizer, OptimizerHandle]
         self._known_optimizers = weakref.WeakKeyDictionary()
-        self._optimized: set[torch.Tensor] = set()
-        self._forward_count = 0
-        self._forwards_at_step = 0
-        self._backward_count = 0
-        self._awaits_backward = False
-        self._warned = False
-        # Only the workers of a sharded model count dropped gradients as a step.
+        self._optimized: set[torch.Tensor] = set()  # parameters that have ever had an optimizer
+        self._forward_count = 0  # forward passes that recorded gradients
+        self._forwards_at_step = 0  # that count at the last optimizer step
+        self._backward_count = 0  # backward passes that have communicated
+        self._awaits_backward = False  # whether a synchronized forward pass awaits its backward
+        self._warned = False  # of gradients that were not communicated
+        # Whether dropped gradients may still be those of a trial pass before training. Only the
+        # workers of a sharded model count dropped gradients as a step.
         self._may_be_trial = workers is not None and not strategy.only_averages_gradients
-        self._all_parameters: list[torch.nn.Parameter] = []
+        self._all_parameters: list[torch.nn.Parameter] = []  # to notice changes of the module
+        # Those that can be communicated: floating-point or complex, and not ignored.
         self.parameters: list[torch.nn.Parameter] = []
-        self.members: set[torch.Tensor] = set()
+        self.members: set[torch.Tensor] = set()  # the same, as a set
         # A wrapper that this one replaces may or may not have been collected, differently on each
         # rank, so nothing may depend on it.
         finish_averages(module)
@@ -148,6 +155,7 @@ class WrappedModule:
         # A rank that rejoins waits for a peer here, before the loop whose steps it may skip.
         get_recovery(comm, strategy, workers)
         self._adopt_new_tensors(buffers=True)
+        # Let the global optimizer hooks find this module; the key only keeps the order.
         WrappedModule._count += 1
         wrapped_modules[WrappedModule._count] = self
         for notify in on_wrapped:
@@ -449,6 +457,7 @@ class WrappedModule:
         self.strategy.check(optimizer)
         handle = self._known_optimizers.get(optimizer)
         is_new = handle is None or wanted != handle.members
+        # Gradient averaging needs no optimizer, so one engine serves the whole module.
         if self.strategy.only_averages_gradients:
             engine = self.engines[0] if self.engines else self._create_engine(self.parameters)
         else:

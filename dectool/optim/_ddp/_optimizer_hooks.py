@@ -40,7 +40,11 @@ FORWARDING = {"accelerate", "dectool", "lightning", "pytorch_lightning"}
 
 @functools.cache
 def install() -> None:
-    """Install the hooks for the rest of the process."""
+    """Hook into all optimizers and ``GradScaler`` objects, for the rest of the process.
+
+    Strategies then run around each step of a wrapped module, and a step inside a backward pass is
+    postponed to its end. Ranks agree on overflows, and communicate even in a skipped step.
+    """
     subscribe_to_steps(before=_before_step, after=_after_step)
     intercept_steps(before=_postpone_step, after=_end_postponed_call)
     _torch_compat.wrap_unscaling(_unscale)
@@ -113,6 +117,7 @@ def _find_engines(
     engines: list[DDPEngine] = []
     taken: set[torch.Tensor] = set()
     for module in modules:
+        # Under FSDP, answer workers that dropped their gradients and ask if training has begun.
         module.agree_on_first_step(steps=True)
         handle = (
             register_optimizer(module, optimizer, taken)
@@ -137,11 +142,13 @@ class StepCall:
         modules: list[WrappedModule],
         frame: FrameType | None,
     ) -> None:
+        """Mark an optimizer's ``step`` as in progress in the wrapped modules that it trains."""
         self.optimizer = optimizer
         self._modules = modules
-        self.frame = frame
+        self.frame = frame  # tells this call from a nested super().step()
+        # The instances of strategies whose step has begun; None until begin() has run.
         self._engines: list[DDPEngine] | None = None
-        self._is_first = modules[0].find_handle(optimizer) is None
+        self._is_first = modules[0].find_handle(optimizer) is None  # its first step here
         for module in modules:
             module.active_step = self
 
@@ -154,7 +161,8 @@ class StepCall:
         optimizer = self.optimizer
         with torch.no_grad():
             engines = _find_engines(optimizer, self._modules)
-            # For a fused optimizer, GradScaler sets these two attributes and always calls step().
+            # For a fused optimizer, GradScaler always calls step(), and passes found_inf and
+            # grad_scale as attributes.
             overflow = bool(engines) and bool(vars(optimizer).get("found_inf", False))
             if not all(engine.stepper.strategy.only_averages_gradients for engine in engines):
                 _unscale_for_step(optimizer)
@@ -186,6 +194,8 @@ class StepCall:
 
         Lookahead and the like often skip ``Optimizer.__init__``, so only the stack shows them.
         """
+        # Search the nearest frames for the step() of another object with parameter groups. The
+        # wrappers of the packages in FORWARDING only pass the step on, and do not count.
         callers = itertools.islice(traceback.walk_stack(self.frame), 8)
         owners = (
             frame.f_locals.get("self") for frame, _ in callers if frame.f_code.co_name == "step"

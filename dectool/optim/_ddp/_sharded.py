@@ -131,14 +131,21 @@ class ShardedTraining:
     """
 
     def __init__(self, strategy: Strategy, workers: WorkerGroups) -> None:
+        """Install the hooks that run a strategy between the workers of FSDP models.
+
+        A worker is a group of ranks that together hold one replica. ``workers.peers`` are the ranks
+        that hold the same shard in all workers.
+        """
         check_strategy(strategy)
         self.strategy = strategy
         self.workers = workers
-        self._hooks: dict[int, RemovableHandle] = {}
+        self._hooks: dict[int, RemovableHandle] = {}  # forward pre-hooks, by id of the module
+        # Ordered set of the models whose next backward pass will call no gradient hooks.
         self._unreported: dict[_Root, None] = {}
+        # Modules that the script has asked to shard over several workers.
         self._divided = weakref.WeakSet[torch.nn.Module]()
-        self._shared = weakref.WeakSet[torch.nn.Module]()
-        self._has_stepped = False
+        self._shared = weakref.WeakSet[torch.nn.Module]()  # those that have got worker 0's weights
+        self._has_stepped = False  # whether any optimizer has taken a real step
         _optimizer_hooks.install()
         subscribe_to_steps(before=_optimizer_hooks.await_first_forward, after=self._note_step)
         _dcp.load_saved_entries()
@@ -146,11 +153,12 @@ class ShardedTraining:
         subscribe_to_backward(self._follow_pass)
         if not strategy.only_averages_gradients:
             _watch_zero_grad()
+        # Warnings about an object that a restarted rank did not get end with this advice.
         get_registry(workers.peers).advice = (
             "call optimizer.register(name=...) with it, for which the optimizer of an FSDP model "
             "must be a dectool.optim.DistributedOptimizer (see docs/sharding.md)"
         )
-        get_recovery(workers.peers, strategy, workers)
+        get_recovery(workers.peers, strategy, workers)  # a restarted rank waits for a peer here
 
     def watch(self, module: torch.nn.Module, *, divided: bool) -> None:
         """Follow a module that FSDP has sharded over the mesh of this rank's worker.
@@ -160,6 +168,7 @@ class ShardedTraining:
             divided: Whether the script has asked to shard it over several workers. Then it expects
                 one model, and all of them run each forward pass.
         """
+        # FSDP1, which has no reshard(), flattens the parameters; not every strategy allows that.
         check_strategy(self.strategy, flat=not hasattr(module, "reshard"))
         if divided:
             self._divided.add(module)
@@ -223,11 +232,12 @@ class _Root:
     """A module that is sharded as a whole."""
 
     def __init__(self, module: torch.nn.Module, strategy: Strategy, workers: WorkerGroups) -> None:
+        """Follow an outermost FSDP module, for which this does the work of the DDP wrapper."""
         self._module = module
         self._strategy = strategy
         self._workers = workers
-        self._wrapped: WrappedModule | None = None
-        self._is_fsdp2 = hasattr(module, "reshard")
+        self._wrapped: WrappedModule | None = None  # created in the first training forward pass
+        self._is_fsdp2 = hasattr(module, "reshard")  # FSDP1 has no such method
 
     @functools.cached_property
     def _reduction_flags(self) -> Callable[[], tuple[bool, bool]]:

@@ -32,14 +32,16 @@ class UpdateWatch:
     """
 
     def __init__(self, strategy: Strategy) -> None:
+        """Watch for weight updates that a script makes without an optimizer of those weights."""
         self._strategy = strategy
-        self._watched: list[torch.nn.Parameter] = []
-        self._fingerprint: str | None = None
-        self._passes = 0
-        self._changes = 0
-        self._rank_greenlet: object = None
+        self._watched: list[torch.nn.Parameter] = []  # with a gradient, but no known optimizer
+        self._fingerprint: str | None = None  # their hash after the last backward pass
+        self._passes = 0  # backward passes recorded
+        self._changes = 0  # how often the weights have changed after one
+        self._rank_greenlet: object = None  # tells simulated ranks apart
+        # Class name of an optimizer that seems to train master copies of the weights.
         self._master_optimizer: str | None = None
-        self.has_overflowed = False
+        self.has_overflowed = False  # whether the recorded gradients were not finite
 
     @property
     def is_new(self) -> bool:

@@ -137,15 +137,11 @@ def restore_records(members: Collection[torch.Tensor], workers: WorkerGroups) ->
         parameters = parameters_of(optimizer)
         # The script may have loaded other weights than those of this checkpoint; they must then
         # stay. Only worker 0, whose record has no weights, can tell, so it informs all ranks.
-        has_other_weights = "weights" not in record and record["fingerprint"] != fingerprint(
-            parameters
-        )
-        has_other_weights = bool(
-            allreduce_survivors(workers.world, np.int8(has_other_weights), "max")
-        )
+        replaced = "weights" not in record and record["fingerprint"] != fingerprint(parameters)
+        replaced = bool(allreduce_survivors(workers.world, np.int8(replaced), "max"))
         entries = plain.split_entries(record["entry"])
         for entry in entries:
-            entry["weights_replaced"] |= has_other_weights
+            entry["weights_replaced"] |= replaced
         # The engine takes the strategy's state from there when the optimizer is registered.
         plain.loaded[optimizer] = plain.join_entries(entries)
         if "weights" not in record:
@@ -154,7 +150,7 @@ def restore_records(members: Collection[torch.Tensor], workers: WorkerGroups) ->
             for p, weight, state in zip(
                 parameters, record["weights"], record["state"], strict=True
             ):
-                if weight is not None and not has_other_weights:
+                if weight is not None and not replaced:
                     local(p).copy_(weight)
                 for name, value in state.items():
                     current = optimizer.state[p].get(name)

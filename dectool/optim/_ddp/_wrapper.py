@@ -159,10 +159,11 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
     def _start(self, comm: Communicator, *, broadcast: bool) -> WrappedModule:
         """Install the hooks, and begin to train the module among some ranks; collective."""
         _optimizer_hooks.install()
+        # Patch torch.distributed.checkpoint to load the strategy's state, and Join to call join().
         _dcp.load_saved_entries()
         _torch_compat.replace_join(DistributedDataParallel)
         self._comm = comm
-        self._origin = _Origin(comm, comm.size)
+        self._origin = _Origin(comm, comm.size)  # lets a copy of the wrapper start on these ranks
         # Warnings about an object that a restarted rank did not get end with this advice.
         get_registry(comm).advice = "call model.register(name=...) with it on the DDP wrapper"
         self._wrapped = WrappedModule(
@@ -394,7 +395,10 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     @property
     def reducer(self) -> types.SimpleNamespace:  # type: ignore[override]
-        """What Lightning calls before each backward pass of manual optimization."""
+        """A stand-in for PyTorch's reducer, which Lightning calls in manual optimization.
+
+        Its ``prepare_for_backward`` makes the next backward pass communicate.
+        """
 
         def prepare_for_backward(outputs: object) -> None:
             if self._wrapped is not None:

@@ -31,9 +31,8 @@ def check_agreement(comm: Communicator, lines: Sequence[str], *, vote: bool = Fa
         ContractError: Names a rank, and the first line in which it differs from rank 0.
     """
     first_half, second_half = digest_numbers(list(lines))
-    own_digest = np.array(
-        [first_half, second_half & ~1 | vote], np.uint64
-    )  # the vote is its last bit
+    # The vote replaces the last bit of the 128-bit hash.
+    own_digest = np.array([first_half, second_half & ~1 | vote], np.uint64)
     # The maximum of the inverted bits gives their minimum; the two are equal if all ranks agree.
     highest, inverted_lowest = comm.allreduce((own_digest, ~own_digest), "max")
     # The shift drops the vote's bit, which may differ. Its minimum is the AND of all votes.

@@ -42,7 +42,7 @@ def round_like(x: Buckets, like: Buckets) -> Buckets:
 
 def _retype(bucket: Bucket, flat: torch.Tensor) -> Bucket:
     """Return a bucket over ``flat``, of any dtype, with the element offsets of ``bucket``."""
-    buffer, leaf = open_resident(flat, 0)
+    buffer, leaf = open_resident(flat, 0)  # its memory, and a description with its dtype
     align = bucket.layout.align
     # The alignment is in bytes, so it must scale with the element size to keep the offsets.
     if align > 1:
@@ -170,6 +170,7 @@ def dense(x: Buckets) -> Buckets:
 
 def as_buckets(flats: Sequence[torch.Tensor]) -> Buckets:
     """Return one bucket for each flat array, without a copy."""
+    # Each gives its memory, on its own device, and the description of its shape and dtype.
     opened = [open_resident(flat, 0) for flat in flats]
     return Buckets._from_list(
         [Bucket(buffer, layout_of([leaf], 1), (i,)) for i, (buffer, leaf) in enumerate(opened)]

@@ -40,14 +40,15 @@ class LaunchWatch:
     """
 
     def __init__(self, comm: Communicator) -> None:
+        """Watch backward passes for foreign NCCL calls, which could deadlock with a replica's."""
         ops = comm._operations
         self._ops = ops
         world = cast(GroupMember, ops).world
-        self._rank = world(comm.rank)
+        self._rank = world(comm.rank)  # ranks are numbered as in the whole run
         self._peers = {*map(world, range(comm.size))} - {self._rank}
-        self._own_launches = 0
-        self._is_alone = True
-        self._has_asked = False
+        self._own_launches = 0  # calls made through launch()
+        self._is_alone = True  # false for good once a pass has had another's call
+        self._has_asked = False  # whether may_launch() was called in this pass
         _watches[next(_numbers)] = self
 
     def may_launch(self) -> bool:

@@ -56,14 +56,15 @@ class Parameters:
         room: Callable[[Buffer], Buffer],
         align: int,
     ) -> None:
-        self._align = align
-        self._room = room
+        """Move an optimizer's trained parameters into flat buffers, of which they become views."""
+        self._align = align  # of each parameter [byte]
+        self._room = room  # returns the memory for a flat buffer, given zeros like it
         self._optimizer = optimizer
         self._names = names
-        self.keeps_frozen = False
+        self.keeps_frozen = False  # whether a parameter stays in the buffers when it is frozen
         self.all = parameters_of(optimizer)
         self.trained: list[torch.nn.Parameter] = []
-        self._views: list[_ParameterView] = []
+        self._views: list[_ParameterView] = []  # to notice a parameter whose data is replaced
         self.lay_out(self.trainable())
 
     def name(self, parameter: torch.nn.Parameter) -> str:
@@ -91,6 +92,7 @@ class Parameters:
 
     def is_converted(self) -> bool:
         """Return whether the dtype, device or shape of a parameter has changed."""
+        # A parameter that still has the address of its view of the flat buffer is not examined.
         return any(
             parameter.data_ptr() != address and _find_difference(parameter, view)
             for parameter, view, address in self._views

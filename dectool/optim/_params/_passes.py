@@ -184,24 +184,31 @@ class BackwardPasses:
     """
 
     def __init__(self, comm: Communicator, flops: float | None) -> None:
+        """Follow the backward passes of a replica, to report them and to charge their time.
+
+        A simulated rank computes first, and its clock advances later, in :meth:`settle`.
+        """
         self._comm = comm
         self._flops = flops
+        # The listener, held weakly.
         self._events: Callable[[], BackwardEvents | None] = lambda: None
-        self._end: Callable[[], None] = lambda: None
-        self.ready_at: Sequence[float] = ()
-        self.in_no_sync = False
-        self.joining = False
+        self._end: Callable[[], None] = lambda: None  # tells it that a pass has ended
+        self.ready_at: Sequence[float] = ()  # per parameter, the share of a pass until its gradient
+        self.in_no_sync = False  # whether gradients only accumulate
+        self.joining = False  # whether the program is inside join()
         self.reports_end = False
-        self.gradients = 0
-        self.launches: LaunchWatch | None = None
-        self._latest: _Pass | None = None
-        self._ending: _Pass | None = None
-        self._next: _Pass | None = None
-        self._reached: dict[_Pass, None] = {}
+        self.gradients = 0  # their number in the latest pass
+        self.launches: LaunchWatch | None = None  # tells whether hooks may start NCCL calls
+        self._latest: _Pass | None = None  # the pass of the latest gradient
+        self._ending: _Pass | None = None  # the last whose end event was scheduled
+        self._next: _Pass | None = None  # one whose forward part is being charged
+        self._reached: dict[_Pass, None] = {}  # those not yet settled, as an ordered set
+        # By id, as are the next set and the hooks.
         self._watched: dict[int, torch.nn.Parameter] = {}
-        self._owned_elsewhere: set[int] = set()
+        self._owned_elsewhere: set[int] = set()  # reported to another optimizer instead
+        # GPU hooks run on another thread.
         self._program_thread = threading.get_ident()
-        self._number = next(_numbers)
+        self._number = next(_numbers)  # orders the end callbacks of several optimizers
         self._handles: dict[int, Any] = {}
         weakref.finalize(self, _remove_hooks, self._handles)
 
@@ -246,7 +253,7 @@ class BackwardPasses:
         self._events = weakref.ref(events)
         self.reports_end = end
         if end:
-            _report_finished_passes()
+            _report_finished_passes()  # subscribes to backward(), to run the end callbacks
             # backward() may be called from compiled code, which must not trace the strategy.
             self._end = torch.compiler.disable(bind_weakly(events.on_pass_end))  # type: ignore[no-untyped-call]
 
@@ -269,6 +276,7 @@ class BackwardPasses:
         """
         is_in_pass = _torch_compat.is_in_running_pass
         call = _running.get(self._program_thread)
+        # If the graph lacks even ``ready``, or the pass is not followed, nothing can be concluded.
         if is_in_pass(parameter) or not is_in_pass(ready) or call is None or self._latest is None:
             return False
         # A nested pass, as in reentrant checkpointing, may reach parameters outside of the graph.
@@ -343,7 +351,7 @@ class BackwardPasses:
         Args:
             until: Share of the last pass that is to have passed; processes have it all behind them.
         """
-        _tracker.forget()
+        _tracker.forget()  # releases the frame of backward(), which keeps the loss alive
         passes = [*self._reached]
         if until == 1.0:
             self._reached.clear()

@@ -53,10 +53,14 @@ class BucketSpan:
     """
 
     def __init__(self, x: Buckets, buffer: int, start: int, stop: int) -> None:
+        """Describe the elements ``start`` to ``stop`` of the flat buffer ``x[buffer]``.
+
+        They are counted without the padding between parameters, and are sent as one bucket.
+        """
         self.buffer = buffer
         self.numel = stop - start
-        self.parts: list[ParameterSlice] = []
-        self._runs = _flat.runs(x[buffer], start, stop)
+        self.parts: list[ParameterSlice] = []  # the pieces of parameters in the range
+        self._runs = _flat.runs(x[buffer], start, stop)  # its slices of the padded buffer
         bucket = x[buffer]
         counts = bucket.layout.groups[0].counts
         edges = [0, *itertools.accumulate(counts)]
@@ -122,9 +126,10 @@ def _edges(counts: Sequence[int], most: int, unsplit: int) -> Iterator[int]:
     end = position
     for count in reversed(counts):
         if end - position + count > most:
-            yield (end := position)
+            yield (end := position)  # the tensor does not fit, so close the bucket
         position -= count
         if count > most:
+            # Cut it into the fewest nearly equal pieces, and yield the start of each.
             pieces = -(-count // unsplit)
             yield from (position + count * k // pieces for k in range(pieces))
             end = position

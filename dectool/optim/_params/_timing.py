@@ -61,13 +61,14 @@ class Costs:
     """
 
     def __init__(self, clock: Clock) -> None:
-        self._clock = weakref.proxy(clock)
-        self._seconds: Number = 0.0
-        self._bytes: Number = 0.0
-        self._paused: Stamp | None = None
-        self.timings: list[Timing] | None = None
-        self.recorded: list[Recorded] = []
-        self.last_dry_step: DryStep | None = None
+        """Count a rank's training time and bytes: the clock's totals, less what is left out."""
+        self._clock = weakref.proxy(clock)  # weak, since it is this object's key in _costs
+        self._seconds: Number = 0.0  # left out so far, as for evaluations
+        self._bytes: Number = 0.0  # left out so far
+        self._paused: Stamp | None = None  # the clock at the start of a running pause
+        self.timings: list[Timing] | None = None  # of each optimizer; None outside a comparison
+        self.recorded: list[Recorded] = []  # results of Record.curves, in a comparison
+        self.last_dry_step: DryStep | None = None  # the last step replayed after a restart
 
     def spent(self) -> Spent:
         """Return the totals until now."""
@@ -126,14 +127,20 @@ class Timing:
     """
 
     def __init__(self, comm: Communicator, *, reported: bool) -> None:
+        """Time a replica's steps, if it is ``reported`` or in a comparison of strategies.
+
+        A comparison has set ``costs.timings`` to a list, and this object adds itself to it. Dry
+        steps are those that a restarted rank replays without effect.
+        """
         self.costs = costs_of(comm)
+        # Reads the clock; None turns the timing off.
         self._stamp = comm._clock.stamp if reported or self.costs.timings is not None else None
-        self._last: Number | None = None
-        self._inside = False
+        self._last: Number | None = None  # when the last step ended [s]
+        self._inside = False  # whether the strategy runs, and no computation within it
         self.steps = 0
-        self.durations: deque[Number] = deque(maxlen=100_000)
-        self.exposed: Number = 0.0
-        self.marks: list[Spent] = []
+        self.durations: deque[Number] = deque(maxlen=100_000)  # of the latest steps [s]
+        self.exposed: Number = 0.0  # communication time that no computation hid [s]
+        self.marks: list[Spent] = []  # costs at the start and after each step, in a comparison
         self._dry_steps = 0
         if self.costs.timings is not None:
             if not (self.costs.timings or comm._operations.rejoining):
@@ -182,6 +189,7 @@ class Timing:
         yield
         self._dry_steps += 1
         self.costs.last_dry_step = DryStep(self._dry_steps, position())
+        # For a comparison, training starts only after the last dry step.
         for timing in self.costs.timings or ():
             timing.marks = [self.costs.spent()]
 
@@ -196,5 +204,5 @@ class Timing:
             self.steps += 1
             if last is not None:
                 self.durations.append(self._last - last)
-            if self.marks:
+            if self.marks:  # only a comparison has put a first entry there
                 self.marks.append(self.costs.spent())

@@ -57,26 +57,34 @@ class Checkpointer:
         *,
         averages: bool,
     ) -> None:
+        """Set up a rank's periodic and final checkpoints, from which an elastic run resumes.
+
+        A position is a count of optimizer steps. A site is a group of ranks that were started
+        together, and share a checkpoint directory.
+        """
         self._comm = comm
-        self._world = comm if workers is None else workers.world
+        self._world = comm if workers is None else workers.world  # all ranks, also under FSDP
         self._site = site = cast(Site, comm._operations.site)
         self._progress = progress
         self._workers = workers
-        self._averages = averages
+        self._averages = averages  # whether a rank without a file resumes from the mean model
         self._identity = RunIdentity(site, progress.rank, site.size, comm._clock.seed)
+        # None until the run is known, or if it keeps no checkpoints.
         self.session: RunSession | None = None
-        self.resumes_from: str | None = None
-        self._place: RunState | None = None  # that of the last step, if it can be saved
-        self._is_mid_iteration = False
-        self._rng_states: deque[tuple[int, dict[str, Any]]] = deque(maxlen=2)  # with the position
-        self._due_at = time.monotonic() + site.options.every
-        self._handled_position = 0
-        self._written: Part | None = None
-        self._writing: threading.Event | None = None
-        self._has_changed_options = False
+        self.resumes_from: str | None = None  # the checkpoint that is being resumed
+        # Where the program was at the end of the last step, or None if that cannot be saved.
+        self._place: RunState | None = None
+        self._is_mid_iteration = False  # whether another optimizer has yet to step
+        # Position and RNG states after the last two steps that could be saved.
+        self._rng_states: deque[tuple[int, dict[str, Any]]] = deque(maxlen=2)
+        self._due_at = time.monotonic() + site.options.every  # of the next periodic save
+        self._handled_position = 0  # the last at which a save was due, or the run resumed
+        self._written: Part | None = None  # describes this rank's last file
+        self._writing: threading.Event | None = None  # set when the background write is done
+        self._has_changed_options = False  # whether a forced resume has changed any
         self._training = cast(Training, comm._operations.training)
-        self._has_stopped = False
-        self._forward_hook: RemovableHandle | None = None
+        self._has_stopped = False  # whether it has saved and left after a signal
+        self._forward_hook: RemovableHandle | None = None  # then ends the program
 
     # -- the start -------------------------------------------------------------------------------
 
@@ -138,7 +146,7 @@ class Checkpointer:
         """
         self.resumes_from = None
         self._handled_position = position
-        self._site.pass_step(position)
+        self._site.pass_step(position)  # tells the site of the step, without stopping at it
         self._rng_states.clear()
         if rng is not None:
             self._rng_states.append((position, rng))
@@ -261,6 +269,7 @@ class Checkpointer:
             self._unwind()
 
     def _unwind(self) -> NoReturn:
+        """Raise ``StopRequested`` to end the program after a signal, and note that it is ending."""
         if self._forward_hook is not None:
             self._forward_hook.remove()
         self._training.is_unwinding = True
@@ -349,6 +358,7 @@ class Checkpointer:
         saved = {number: stepper.save(is_late=is_late) for number, stepper in steppers.items()}
         entries = {number: stepper.state for number, stepper in saved.items()}
         state = self._progress.assemble(place, entries, whole=True)
+        # As in optim.save, the first optimizer is at the top level, and the others have names.
         first, *others = [part for stepper in saved.values() for part in stepper.parts]
         # The RNG state of the step before is saved too: on a resume, the last replayed iteration
         # may draw the batch of the first real one.

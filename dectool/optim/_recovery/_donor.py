@@ -38,10 +38,16 @@ class Donor:
         *,
         by_node: bool,
     ) -> None:
+        """Prepare a training rank to hand the run's state to ranks that rejoin.
+
+        With ``by_node`` the ranks of a node, and under FSDP those of a worker, hold one replica.
+        They are declared to the backend as a unit that fails and rejoins as a whole.
+        """
         self._ops = ops
         self._progress = progress
         self._checkpointer = checkpointer
-        # Simulated shards cannot rejoin, so they have nothing to agree on.
+        # The ranks of this FSDP worker, which must agree on when to serve. Simulated ones, which
+        # have no site, cannot rejoin and need not agree.
         self._own_worker = workers.own if workers is not None and ops.site is not None else None
         self._has_state = not by_node or ops.node.rank == 0  # that rank has the state of its node
         if by_node and ops.node.size > 1:
@@ -50,7 +56,7 @@ class Donor:
             own = cast(Fallible, workers.own._operations)
             own.fail_together(range(own.size))
             if own.size > 1:
-                own.hold_shards()
+                own.hold_shards()  # each rank then gets its state from a holder of the same shard
 
     def serve(self, number: int) -> None:
         """Answer the ranks that have asked, at the end of a step of one stepper."""

@@ -72,12 +72,14 @@ class StartFinder:
         *,
         averages: bool,
     ) -> None:
+        """Prepare the starting ranks ``group`` to find the checkpoint from which they continue."""
         self._group = group
-        self._site = site
+        self._site = site  # the ranks that share this one's checkpoint directory
         self._directory = site.directory
-        self._size = size
-        self._shard = shard
-        self._averages = averages
+        self._size = size  # of the whole run, including absent ranks
+        self._shard = shard  # what this rank holds under FSDP
+        self._averages = averages  # whether a rank without a file gets the mean model
+        # One rank per site prints warnings: the lowest of those that are present.
         self._logs = group.rank == min({*site.ranks, group.rank} & {*group.ranks})
 
     def _warn(self, text: str, *values: object) -> None:
@@ -118,6 +120,7 @@ class StartFinder:
         group = self._group
         steps = gather_steps(group, self._directory)
         files = self._directory.list_format1_files(beside=False)
+        # The files of dectool 0.4 are pairs of step and path, the newest first.
         format1_step = max(group.gather(files[0][0] if files else 0).values())
         highest_saved_step = max([format1_step, *(m.step for m in steps.values() if m.saved_ranks)])
         damaged = [s.path for s in self._directory.list_steps() if s.is_damaged]

@@ -91,14 +91,18 @@ class RunIdentity:
     """
 
     def __init__(self, site: Site, rank: int, size: int, seed: int) -> None:
+        """Prepare a rank's part in deciding whether to continue a saved run or begin a new one.
+
+        A site is a group of ranks that were started together, and share a checkpoint directory.
+        """
         self._site = site
         self._directory = site.directory
         self._rank = rank
         self._size = size
-        self._seed = seed
-        self._logs = False
-        self.record: RunRecord | None = None
-        self.mode: str = site.options.resume
+        self._seed = seed  # part of the file name of a checkpoint of format 1
+        self._logs = False  # whether this rank prints its site's warnings
+        self.record: RunRecord | None = None  # the run's description, once that is decided
+        self.mode: str = site.options.resume  # whether to resume: "auto", "force" or "never"
 
     def _warn(self, text: str, *values: object) -> None:
         if self._logs:
@@ -150,6 +154,7 @@ class RunIdentity:
         record = self._directory.read_record()
         paths = self._list_checkpoints()
         step = self._find_step()
+        # Checkpoints without a record are taken for this run's, unless the user restarts.
         is_same = self.mode != "never" if record is None else record.id == session.run
         group.run(lambda: self._check_command(record) if is_same else None)
         group.run(lambda: self._set_aside(record, paths, step) if paths and not is_same else None)
@@ -294,10 +299,11 @@ class RunIdentity:
         site = self._site
         command = site.command
         code = command.hash_code([*command.sent_code, *_list_modules(command.root)])
+        # Record the script as it was when this process began; it may have been edited since.
         if command.script:
             code[command.script] = site.script_hash
         self.record = RunRecord(session.run, session.replaces, self._size, command.settings, code)
-        with suppress(OSError):  # the survey has warned
+        with suppress(OSError):  # _survey has warned of an unusable directory
             self._directory.write_record(self.record)
 
     def retire_later_steps(self, session: RunSession) -> None:

@@ -53,18 +53,25 @@ class Joiner:
     def __init__(
         self, comm: Communicator, progress: Progress, checkpointer: Checkpointer | None
     ) -> None:
+        """Prepare a rank to enter the run; one that rejoins waits here for a peer's answer.
+
+        It gets there by *dry* steps, which replay its loop without effect, up to the step of a
+        state from a peer or a checkpoint.
+        """
         self._comm = comm
         self._ops = ops = cast(Fallible, comm._operations)
         self._training = ops.training
         self._progress = progress
         self._checkpointer = checkpointer
-        self._received: RunState | None = None
+        self._received: RunState | None = None  # the state that the dry steps lead up to
+        # If ranks have loaded different steps, the step count of the furthest after one more.
         self._newest_position = 0
-        self._has_skipped_ahead = False
+        self._has_skipped_ahead = False  # whether the loop has jumped over dry steps
         self._has_taken_dry_step = False
+        # Only real processes have a checkpointer, and must first look for a state to resume.
         self.phase = Phase.TRAINING if checkpointer is None else Phase.FOUNDING
         if ops.rejoining:
-            self._request_state(joins=False)
+            self._request_state(joins=False)  # only a description of the run, for catching up
 
     @property
     def is_dry(self) -> bool:
@@ -187,7 +194,9 @@ class Joiner:
         if self.phase is Phase.SHARING:
             self._share_loaded_state(number)
         received = cast(RunState, self._received)
-        if not self._has_skipped_ahead:  # a script may have resumed its own step counter
+        # A script may have resumed its own step counter. Comparing its variables with the peer's
+        # shows by how many steps its loop is further than the count of steps in this process.
+        if not self._has_skipped_ahead:
             progress.positions[number] += measure_lead(received["counters"], progress.total)
         if self.phase is Phase.RESTORING and not self._has_taken_dry_step:
             self._check_options(received)  # before a long replay
@@ -217,7 +226,8 @@ class Joiner:
         and restarts; otherwise this raises a ``ContractError``.
         """
         if self._ops.survivors is not None:
-            self._ops.leave()
+            self._ops.leave()  # does not return
+        # "after" holds the number of a stepper, and its step count at which the state was taken.
         raise ContractError(
             f"the program has loaded a checkpoint of step {self._progress.total - 1} while the run "
             f"resumes from step {state['after'][1]}; load it before the training loop"
@@ -282,7 +292,9 @@ class Joiner:
         # dry step. That matters only if other ranks have real ones, so not when all resume.
         self._training.holds_dry_values = not was_restoring
         if self._ops.survivors is not None:
-            if was_restoring:  # dry steps have not counted, and all ranks add the same
+            # Neighbor operations are numbered by step, and dry steps have not counted. When all
+            # resume, all add the same; a rank that rejoins has got its numbers on admission.
+            if was_restoring:
                 self._ops.advance(progress.total)
             self._ops.resume()
         # A checkpoint has the strategy's exact state. Resuming it is collective, so it comes only
@@ -300,6 +312,7 @@ class Joiner:
         if rng is not None:
             progress = self._progress
             restore_rng(self._comm, progress.steppers[number].device, rng)
+            # Load no objects, and keep no states for generators that are registered later.
             progress.registry.load(None, rng["registered"], skipped=(), has_stepped=lambda: True)
 
     # -- skipping dry steps ----------------------------------------------------------------------

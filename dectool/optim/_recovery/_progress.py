@@ -32,17 +32,23 @@ class Progress:
     """
 
     def __init__(self, comm: Communicator) -> None:
+        """Track how far a rank has trained, so that a restarted rank can get to the same point.
+
+        A stepper is a model with its optimizers and its strategy. Each has a number that is the
+        same on all ranks.
+        """
         self._ops = cast(Fallible, comm._operations)
         self.rank = self._ops.me
         self.steppers = weakref.WeakValueDictionary[int, Trainable]()
-        self.positions: dict[int, int] = {}
-        self.registry = get_registry(comm)
-        self.counters = StepCounters()
-        self.iterations = Iterations(comm, self.registry.generators)
+        self.positions: dict[int, int] = {}  # the steps that each stepper has ended
+        self.registry = get_registry(comm)  # further objects that the user has registered
+        self.counters = StepCounters()  # the script's own variables that count steps
+        self.iterations = Iterations(comm, self.registry.generators)  # those of comm.steps
+        # Returns the number of a framework's training loop and its counters, if there is one.
         self.describe_framework: Callable[[], tuple[int, object] | None] = lambda: None
-        self._numbers = itertools.count()
-        self._steps_counted = 0
-        self._last_steps: dict[int, int] = {}  # that count at each one's last step
+        self._numbers = itertools.count()  # for new steppers
+        self._steps_counted = 0  # of all steppers in this process, without skipped-over ones
+        self._last_steps: dict[int, int] = {}  # that count at each stepper's last step
 
     def add(self, stepper: Trainable) -> int:
         """Follow a new stepper, and return its number."""

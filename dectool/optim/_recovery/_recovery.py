@@ -39,6 +39,7 @@ def get_recovery(
         return None
     if comm._operations.survivors is not None and ops.missing != "error":
         check_tolerance(strategy, ops)
+    # ``loop`` is where the backend keeps the rank's recovery, which also drives comm.steps.
     if training.loop is None:
         by_node = strategy.tolerance.by_node
         training.loop = Recovery(
@@ -66,6 +67,11 @@ class Recovery:
         by_node: bool = False,
         replicas_differ: bool = True,
     ) -> None:
+        """Set up a rank's checkpoints, and both sides of a rejoin after a failure.
+
+        The donor hands this rank's state to restarted ranks. The joiner brings this rank into the
+        run, from a peer's state or a checkpoint.
+        """
         self._ops = ops = cast(Fallible, comm._operations)
         self._training = ops.training
         self.progress = progress = Progress(comm)
@@ -78,16 +84,18 @@ class Recovery:
             # From here on, neighbor operations are numbered by step, which a rejoining rank can
             # match.
             ops.advance(0)
+            # Workers or nodes must fail as a whole only if the others continue without them.
             units = workers if ops.survives else None
             by_node = by_node and ops.survives
             self._donor = Donor(ops, progress, self._checkpointer, units, by_node=by_node)
         self._joiner = Joiner(comm, progress, self._checkpointer)
+        # Whether a rank can enter a running program: a real process, or by a simulated fault.
         self._can_restart = ops.site is not None or not ops.hazards.isdisjoint(RETURNS)
-        self._is_in_loop = False
-        self._has_left_loop_early = False
-        self._framework_loops = 0
+        self._is_in_loop = False  # whether the program is inside comm.steps
+        self._has_left_loop_early = False  # by break or by an exception
+        self._framework_loops = 0  # how many training loops of frameworks have begun
         self._is_in_step = False
-        self._skips_step = False
+        self._skips_step = False  # whether all ranks skip this step, for non-finite gradients
 
     @property
     def is_dry(self) -> bool:
@@ -169,7 +177,7 @@ class Recovery:
         _ambient.begin_pass(trains=False)  # the step may have made the rank dry
         progress.count_step(number)
         if self._donor is not None:
-            self._ops.advance(1)
+            self._ops.advance(1)  # neighbor operations are numbered by step
         # A rank that still replays its loop has no state to save or to hand over.
         if self._joiner.is_dry:
             if checkpointer is not None:
@@ -198,6 +206,7 @@ class Recovery:
         """
         progress = self.progress
         # A joiner skips to the start of an iteration of comm.steps, which may be a whole epoch.
+        # The marks are the starts of the last two iterations, so their distance is its length.
         starts = [sum(mark.positions.values()) for mark in progress.iterations.marks]
         is_short = len(starts) == 2 and starts[1] - starts[0] <= len(progress.steppers)
         self._training.position = None if is_short else progress.total
@@ -206,6 +215,7 @@ class Recovery:
     def close(self, *, finished: bool) -> None:
         """Save the last step if that is of use, and mark a run that has finished; never raises."""
         if self._checkpointer is not None:
+            # The state is not the run's within a step, or while the rank only replays its loop.
             self._checkpointer.close(
                 finished=finished,
                 can_save=not (self._is_in_step or self._joiner.is_dry),
@@ -224,6 +234,7 @@ class Recovery:
         Returns:
             A peer's result of ``describe``, from which the framework must continue, or ``None``.
         """
+        # Loops are numbered, so that a rank takes a peer's counters only for the same loop.
         self._framework_loops += 1
         loop = self._framework_loops
         self.progress.describe_framework = lambda: (loop, describe())
