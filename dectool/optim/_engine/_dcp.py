@@ -73,6 +73,7 @@ def pop_entry(state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any] | N
     """
     groups = state.get("param_groups")
     first = dict(groups[0]) if isinstance(groups, list) and groups else {}
+    # KEY holds the strategy's state, and RECORD what one rank of a sharded model has saved.
     for key in (KEY, RECORD):
         if groups and isinstance(first.get(key), bytes):
             entry = read_entry(first.pop(key))
@@ -173,6 +174,7 @@ def load_saved_entries() -> None:
 
 def _find_groups(value: object, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:
     """Yield the parameter groups in nested containers, with their paths."""
+    # A group is an item of a "param_groups" list, so that key is next to last in its path.
     if isinstance(value, dict) and path[-2:-1] == ("param_groups",):
         yield path, value
     elif isinstance(value, (Mapping, list)):

@@ -38,6 +38,7 @@ def warn_of_ddp(modules: Iterable[object]) -> None:
 
 def warn_of_same_batches(digests: Sequence[int]) -> None:
     """Warn if all of several ranks have the same :attr:`FirstBatch.digest`."""
+    # A digest of 0 means that the batch is unknown.
     if len(digests) > 1 and len(set(digests)) == 1 and digests[0]:
         warnings.warn(
             f"all {len(digests)} ranks got the same first batch; shard the data, for "
@@ -59,7 +60,9 @@ class FirstBatch:
 
     def __init__(self, model: torch.nn.Module | None) -> None:
         """Hook the forward pass under ``dectool run``, or if a training framework is imported."""
+        # Whether compare() has yet to warn of ranks that got the same first batch.
         self.pending = True
+        # A hash of this rank's first batch; 0 while it is unknown.
         self.digest = 0
         self._handles: list[RemovableHandle] = []
         watched = _ambient.script is not None or not sys.modules.keys().isdisjoint(_FRAMEWORKS)

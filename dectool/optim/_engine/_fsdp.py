@@ -142,11 +142,16 @@ class ShardOptimizer(torch.optim.Optimizer):
     """
 
     def __init__(self, inner: torch.optim.Optimizer, model: torch.nn.Module, workers: WorkerGroups):
+        """Wrap an FSDP model's optimizer, so that a strategy sees plain copies of the shards."""
         self.inner = inner
         self.workers = workers
         self._model = model
+        # By sharded parameter, the copy of its local shard, and the hook that passes on its
+        # gradient.
         self._copies: dict[torch.Tensor, torch.nn.Parameter] = {}
         self._hooks: dict[torch.Tensor, RemovableHandle] = {}
+        # The stepper sets these callbacks: for a copy whose gradient is ready, before the copies
+        # are overwritten, and when they have received the progress of local steps.
         self.on_gradient_ready: Callable[[torch.Tensor], None] = lambda copy: None
         self.before_read: Callable[[], None] = lambda: None
         self.on_caught_up: Callable[[], None] = lambda: None
@@ -160,6 +165,7 @@ class ShardOptimizer(torch.optim.Optimizer):
         for module in model.modules():  # stale copies would make local steps look like a load
             module.register_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
             _torch_compat.before_load_state_dict(module, hook)
+        # A stand-in for the model that has only its buffers, as plain local tensors.
         self.module = torch.nn.Module()
         for k, buffer in enumerate(model.buffers()):
             self.module.register_buffer(f"buffer{k}", local(buffer))

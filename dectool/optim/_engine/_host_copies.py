@@ -50,6 +50,7 @@ def warn_of_host_copies(strategy: object, r: Replica) -> None:
         )
         gpu_dtypes = {name: resident_with(get(spec)) for name, spec in _KERNELS.items()}
         names = [name for name, dtypes in gpu_dtypes.items() if set(cpu_only) <= set(dtypes)]
+        # Join the names as "a, b or c".
         fix = " or ".join(filter(None, [", ".join(names[:-1]), *names[-1:]])) or "no compressor"
     else:
         return

@@ -55,18 +55,19 @@ class Iterations:
     Args:
         comm: The communicator.
         generators: The registered random generators by name, kept up to date by the caller.
-
-    Attributes:
-        loop: Number of the current loop.
-        marks: The last two iterations.
     """
 
     def __init__(self, comm: Communicator, generators: Mapping[str, object]) -> None:
+        """Record where ``comm.steps`` iterations start, for a rank that rejoins or resumes."""
         self._comm = comm
         self._generators = generators
+        # Weak references to this rank's data loaders, in the order of their creation.
         self._loaders = cast(Training, comm._operations.training).loaders
+        # By name, a hash of each random generator's state at the start of the present loop.
         self._origins: dict[str, str] = {}
+        # The index of the present loop; -1 before the first.
         self.loop = -1
+        # The loader positions and random states at the start of the last two iterations.
         self.marks: deque[IterationStart] = deque(maxlen=2)
 
     def begin_loop(self) -> None:
@@ -113,6 +114,8 @@ class Iterations:
         ):
             comm.rng(purpose.removeprefix(_SHARED), shared=purpose.startswith(_SHARED))
         for name, rng in self._find_streams().items():
+            # A generator is common if it is a shared one of the communicator, or had the same state
+            # as the peer's at the start of the loop.
             began_equal = self._origins.get(name, "") == mark.origins.get(name)
             if name in mark.streams and (is_own or began_equal or _SHARED in name):
                 _set_rng_state(rng, mark.streams[name])

@@ -78,13 +78,19 @@ class Join:
     """
 
     def __init__(self, stepper: StrategyStepper) -> None:
+        """Track ranks that run out of batches at different steps inside ``join()``."""
         self._stepper: StrategyStepper = weakref.proxy(stepper)
         self._r = stepper.r
+        # The number of steps in which this rank was idle, and whether any rank's scheduler has
+        # fallen behind for that reason. Both outlast a block.
         self.missed = 0
         self.lagging = False
+        # Whether this rank, and whether any rank, has run out of batches in the present block.
         self._idle = False
         self._uneven = False
+        # The number, from 1, of the last step in which this rank had a batch.
         self._last_step = 0
+        # The learning rates and other scheduled options at the start of the block.
         self._first_options: list[float] = []
 
     @contextmanager
@@ -96,6 +102,7 @@ class Join:
         """
         r = self._r
         self._stepper.resume_from_newest_state()  # collective; an idle rank takes no step
+        # Several optimizers may be inside join() at once; an announcement names one by its index.
         blocks = _open_blocks.setdefault(r.comm, [])
         blocks.append(self)
         r.passes.joining = True
@@ -104,6 +111,8 @@ class Join:
             yield
             with torch.no_grad():
                 self._follow_training_ranks(blocks)
+                # Only if ranks have run out at different times can their loss scales or schedules
+                # differ.
                 if self._uneven:
                     self._finish_uneven_block()
         finally:
@@ -120,6 +129,7 @@ class Join:
         r = self._r
         sync = self._stepper.sync
         if r.passes.joining and not self._idle:
+            # The index tells idle ranks which of several optimizers inside join() is meant.
             index = _open_blocks[r.comm].index(self)
             message = JoinMessage(event, index, done=sync.done, pending=sync.pending is not None)
             self._uneven |= message.allreduce(r.comm).is_idle
@@ -128,6 +138,8 @@ class Join:
 
     def _follow_training_ranks(self, blocks: list[Join]) -> None:
         """Take part in what the training ranks announce, until all ranks are idle."""
+        # Messages are reduced by their maximum, so NOTHING results only if no rank trains. `block`
+        # is the index of the optimizer that the event is for.
         idle = JoinMessage(JoinEvent.NOTHING, is_idle=True)
         while (message := idle.allreduce(self._r.comm)).event is not JoinEvent.NOTHING:
             block = blocks[message.block]
@@ -169,6 +181,8 @@ class Join:
         if self._idle:
             stepper.drop_gradients()
         stepper.loss_scale.share_scaler_state(self._last_step)
+        # Ranks that must apply identical updates (replicas) need equal learning rates. If any has a
+        # schedule, `lagging` makes them share their options before every later step.
         if stepper.replicas is not None:
             # PyTorch's schedulers add "initial_lr" to each parameter group.
             scheduled = any("initial_lr" in group for group in self._r.optimizer.param_groups)
@@ -197,6 +211,7 @@ class Join:
             # broadcasts its gradients. The root is -1 if all replicas are idle.
             root = int(allreduce_survivors(replicas, -1 if self._idle else replicas.rank, "max"))
             if root >= 0:
+                # The message holds flags that tell which gradients exist, and then the gradients.
                 message = Buckets(r.message_layout, bucket_bytes=None, align=ALIGN)
                 for index, flat in enumerate(message.views):
                     r.copy_gradient(index, flat)

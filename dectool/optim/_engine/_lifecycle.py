@@ -56,9 +56,11 @@ class Lifecycle:
     def __init__(
         self, r: Replica, strategy: Strategy, model: torch.nn.Module | None, *, follows_module: bool
     ) -> None:
+        """Hold a strategy's state, which is empty until :meth:`start` creates it."""
         self._r = r
         self._model = model
-        # Such a strategy's step ends before the optimizer changes the weights.
+        # Whether the optimizer's update happens within the strategy's step. It comes afterwards if
+        # DistributedDataParallel only averages gradients, so changed weights then imply no load.
         self._sees_updates = not (follows_module and strategy.only_averages_gradients)
         self._strategy = strategy
         check_kinds(strategy)
@@ -72,7 +74,9 @@ class Lifecycle:
         self.state = State()
         self.started = False
         hooked = None if follows_module else model  # a wrapper reports its forward passes
+        # Sends the strategy's messages ahead of the step, while gradients are computed.
         self.overlap = Overlap(r, hooked, strategy, lambda: strategy.send_early(r, self.state))
+        # Notices when the program loads weights; only a strategy with state has one.
         self._loads: LoadDetector | None = None
         # A loaded state_dict that waits for resume(), which is collective.
         self._loaded: dict[str, Any] | None = None
@@ -87,6 +91,7 @@ class Lifecycle:
         """
         r = self._r
         strategy = self._strategy
+        # If the weights may differ, fields that hold the start of a round are averaged over ranks.
         self.state = r.start(strategy.init) if equal else start_from_mean(strategy, r)
         # Only a strategy with state must be reset when the program loads weights.
         if has_state(strategy, r, self.state):
@@ -109,9 +114,11 @@ class Lifecycle:
             load is not WeightLoad.NONE
             and self._any_rank("weights", load is WeightLoad.NEW_VALUES)[0]
         ):
+            # Reset the fields that depend on the old weights, such as the start of a round.
             self.state = self._strategy.reanchored(r, self.state)
             changed = True
         if outdated:
+            # Rebuild the flat buffers for the new set of parameters, and adapt the state to them.
             r.refresh()
             self.state = self._strategy.resized(r, self.state)
             changed = True
@@ -225,6 +232,7 @@ class Lifecycle:
             return dict(_serialization.encode(self._loaded, "strategy"))
         r = self._r
         trained = set(self._r.trained)
+        # Make the names in comm.windows refer to this strategy's windows, not another optimizer's.
         r.show_windows()
         # Inside averaged(), the weights are replaced only temporarily, which is no load.
         detects_loads = self._loads is not None and not self.overlap.paused
@@ -249,6 +257,7 @@ class Lifecycle:
             "world_size": int(r.comm.size),
             "trained": {i: p.numel() for i, p in enumerate(r.parameters.all) if p in trained},
             "auto_bytes": r.auto_bytes,
+            # These tell a resume whether the model has the weights that this state belongs to.
             "weights": fingerprint(r.parameters.all) if detects_loads else None,
             "weights_replaced": load is WeightLoad.NEW_VALUES,
             **encoded,
@@ -289,8 +298,10 @@ class Lifecycle:
         """Keep a copy of saved state for :meth:`resume`, without communication."""
         self.finish_average()
         self._r.k = saved["step"]
+        # Messages that were sent ahead of the next step belong to the old state.
         self.overlap.forget()
         # A strategy that is stateless on all ranks has nothing to resume, and needs no collective.
+        # One that does not declare its state fields (`kinds` is None) may have state elsewhere.
         if self._loads is not None or self._strategy.kinds is None or saved["state"] or self.state:
             self._loaded = _serialization.encode(dict(saved), "strategy")
         if self._loads is not None:
@@ -311,7 +322,9 @@ class Lifecycle:
     def resume(self) -> None:
         """Continue from loaded state, if there is any, with the current weights; collective."""
         self.finish_average()
+        # Make the names in comm.windows refer to this strategy's windows, not another optimizer's.
         self._r.show_windows()
+        # Weights that were loaded after the state make its weight-dependent fields stale.
         self._notice_later_load()
         saved = self._loaded
         self._loaded = None
@@ -336,6 +349,8 @@ class Lifecycle:
             saved["step"] > 0,
             "results" in saved,
         )
+        # Wait for the messages that the old state has in flight, and move reassigned parameters
+        # back into the flat buffers.
         finish(self.state)
         r.parameters.take_back()
         # The state has the layout of the parameters that were trained when it was saved.
@@ -346,6 +361,7 @@ class Lifecycle:
         if not has_stepped:
             self.state = start_from_mean(strategy, r)
             return
+        # Continue with the saved automatic bucket size.
         r.keep_buckets(saved)
         # Reopen the strategy's windows, if any, in the size of the new layout.
         if layout_changed:

@@ -46,9 +46,12 @@ class LoadDetector:
     """
 
     def __init__(self, r: Replica, model: torch.nn.Module | None, *, by_value: bool) -> None:
+        """Start watching for loads of weights, after which a strategy must reset its state."""
+        # Whether a large change of the values counts as a load, even if no hook has run.
         self._by_value = by_value
         self._r = r
         self._model = model
+        # The load_state_dict hooks. restart() registers them, and creates the other attributes.
         self._handles: list[RemovableHandle] = []
         self.restart()
 
@@ -80,6 +83,7 @@ class LoadDetector:
             for module in ([] if self._model is None else self._model.modules())
             if not trained.isdisjoint(module.parameters(recurse=False))
         ]
+        # Samples (before, after) of the last step, and of the program's edits before that step.
         self._last_step: tuple[_Sample, _Sample] | None = None
         self._last_edit: tuple[_Sample, _Sample] | None = None
         self._set_reference(self.sample())
@@ -94,6 +98,7 @@ class LoadDetector:
         It also keeps the samples before and after this step, and before and after the program's own
         edits between the last two steps. A load must be a larger change than either.
         """
+        # Edits lie between the end of the previous step and `_reference`, the latest poll's sample.
         if self._last_step is not None:
             self._last_edit = self._last_step[1], self._reference
         self._last_step = self._reference, self.sample()
@@ -122,7 +127,10 @@ class LoadDetector:
     def _set_reference(self, sample: _Sample) -> None:
         """Make a sample the one that later polls compare with, and forget earlier loads."""
         self._reference = sample
+        # On a GPU, the sum of the version counters shows a change without waiting for the device.
         self._version = self._versions() if self._r.on_device else 0
+        # The sample before the first load_state_dict since, and whether a further one has found
+        # other weights in place, as when an EMA is swapped in and out.
         self._before_first_load: _Sample | None = None
         self._was_swapped = False
 
@@ -150,6 +158,8 @@ class LoadDetector:
         # No hook has seen a change, but the program may have copied weights in directly.
         if not unchanged and self._was_replaced(now):
             return WeightLoad.NEW_VALUES
+        # The values are those of before. A load of equal values is still reported, since it may be
+        # new to other ranks, unless it only ended a swap.
         return (
             WeightLoad.NONE if before_load is None or self._was_swapped else WeightLoad.SAME_VALUES
         )

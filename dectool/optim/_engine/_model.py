@@ -42,18 +42,23 @@ class ModelTensors:
         buffers: str,
         ignored: Collection[str] = (),
     ) -> None:
+        """Describe the tensors that a wrapper keeps consistent across ranks; no communication."""
         if buffers not in ("own", "mean", "first"):
             raise ArgumentError(f"buffers={buffers!r} must be 'own', 'mean' or 'first'")
         if buffers != "own" and module is None:
             raise ArgumentError(f"buffers={buffers!r} needs the model; pass model=model")
         self.module = module
+        # Filled by check_and_broadcast(), without the parameters whose names are `ignored`.
         self.names: dict[torch.nn.Parameter, str] = {}
         self.optimizer = optimizer
         self.comm = comm
         self.strategy = strategy
+        # Whether new tensors are overwritten with those of the first rank.
         self.broadcast = broadcast
+        # Whether buffers stay local ("own"), are averaged ("mean") or are broadcast ("first").
         self._buffers = buffers
         self._ignored = ignored
+        # The optimizer's parameters at the last check, to notice when it gains some.
         self._optimized: list[torch.nn.Parameter] = []
 
     @property

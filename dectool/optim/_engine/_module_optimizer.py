@@ -28,15 +28,17 @@ class ModuleOptimizer(torch.optim.Optimizer):
 
     Args:
         parameters: The parameters.
-
-    Attributes:
-        take_step: If set, the next :meth:`step` calls it instead of the optimizers.
     """
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter]) -> None:
+        """Stand for the script's optimizers of these parameters, which :meth:`bind` adds."""
+        # If set, the next step() calls this once instead of the optimizers.
         self.take_step: Callable[[], None] | None = None
+        # The script's optimizers, held weakly so that the script can drop them.
         self._bound: list[weakref.ref[torch.optim.Optimizer]] = []
+        # For each parameter, the script's parameter group that has trained it last.
         self._options: dict[torch.Tensor, dict[str, Any]] = {}
+        # The cached result of `param_groups`.
         self._groups: list[Any] = []
         self.select(list(parameters))
 

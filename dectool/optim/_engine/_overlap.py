@@ -64,13 +64,18 @@ class Overlap:
         strategy: Strategy,
         send: Callable[[], Waitable | None],
     ) -> None:
+        """Set up sending a strategy's messages early, while the gradients are computed."""
         self._r = r
         self._send = send
+        # The model's checksums when it was sent, and the parameters' version counters before the
+        # first step. They and the guard detect edits between sending and the step.
         self._sent_checksums: list[Any] = []
         self._versions: list[int] = []
         self._guard = ChangeGuard()
+        # The edges (source, destination) that NCCL has connected, and the graphs they came from.
         self._connected: set[tuple[int, int]] = set()
         self._used_graphs: weakref.WeakSet[Topology] = weakref.WeakSet()
+        # The topology and the request of the messages that were started for the next step.
         self._graph: Topology | None = None
         self._request: Waitable | None = None
         self._may_send_early: bool | None = False  # None until a step has been observed
@@ -80,6 +85,7 @@ class Overlap:
             return
         self._may_send_early = None
         if r.by_nccl:
+            # Track a backward pass's NCCL calls, which all ranks must issue in the same order.
             r.passes.watch_launches()
         # On a GPU, a forward pass of one rank alone would start an NCCL transfer that hangs.
         if model is not None and not r.on_device:
@@ -120,6 +126,7 @@ class Overlap:
         r = self._r
         if self._has_early_messages and r.comm._clock.virtual and self._request is None:
             self._request = self._send()
+            # With these, the step drops the request if the parameters have changed meanwhile.
             self._sent_checksums = self._checksums(self._request)
 
     def _checksums(self, request: Waitable | None) -> list[Any]:
@@ -146,6 +153,8 @@ class Overlap:
         if r.on_device:
             self._connected |= self._find_new_edges()
             self._used_graphs.add(r.comm.topology)
+        # None means undecided. Early sending is allowed from now on if neither the version counters
+        # nor the values have changed since begin().
         if self._may_send_early is None:
             if graph is not None:  # else this step had no forward pass, or a load after it
                 untouched = self._versions == [*map(version, r.trained)]
@@ -203,7 +212,9 @@ class GraphSplits:
     """
 
     def __init__(self, r: Replica, model: torch.nn.Module) -> None:
+        """Pose as the active DDP module in each forward pass, so that Dynamo cuts the graph."""
         self.bucket_bytes_cap = r.auto_bytes
+        # A stack of the DDP modules that were active before, which the end of a pass restores.
         self._outer: list[object] = []
         model.register_forward_pre_hook(ModuleHook(bind_weakly(self._enter), optional=True))
         leave = ModuleHook(bind_weakly(self._leave), optional=True)

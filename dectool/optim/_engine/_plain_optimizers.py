@@ -56,7 +56,9 @@ def watch(
 ) -> None:
     """Register hooks of ``state_dict`` and ``load_state_dict``, once for each optimizer."""
     if optimizer not in _watched:
+        # The weak dictionary serves as a set.
         _watched[optimizer] = None
+        # An outer optimizer that wraps this one, like Lookahead, must save what the hook adds.
         _patch_state_dict()
         optimizer.register_state_dict_post_hook(after_save)
         optimizer.register_load_state_dict_post_hook(after_load)
@@ -68,7 +70,7 @@ omits_strategies: ContextVar[bool] = ContextVar("omits_strategies", default=Fals
 
 @contextmanager
 def without_strategies() -> Iterator[None]:
-    """Set :data:`omits_strategies` within the block."""
+    """Make an optimizer's ``state_dict`` omit the strategy's state within the block."""
     token = omits_strategies.set(True)
     try:
         yield
@@ -175,6 +177,7 @@ def _patch_at_import() -> None:
 
     @LOADED_STATE.replace(Optimizer, "load_state_dict")
     def load_state_dict(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
+        # `restored` and `_has_keep_hooks` are weak dictionaries that serve as sets.
         restored[optimizer] = None
         state_dict, entry = _dcp.pop_entry(state_dict)
         if entry is None:

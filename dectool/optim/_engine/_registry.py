@@ -78,23 +78,24 @@ def _has_state(value: object) -> bool:
 
 @final
 class ObjectRegistry:
-    """The objects of one rank.
-
-    Attributes:
-        generators: The registered random generators, whose state belongs to this rank alone.
-        lost: Names of copies of the model that cannot be restored.
-        advice: For warnings, how the program can register an object; its wrapper sets this.
-    """
+    """The objects of one rank."""
 
     def __init__(self) -> None:
+        """Hold the program's objects that a checkpoint or a rejoining rank must restore."""
+        # Objects that the program has registered, and copies of the model, such as an EMA, that
+        # were found among its variables; both by name.
         self._objects: dict[str, Any] = {}
         self._model_copies: MutableMapping[str, Any] = weakref.WeakValueDictionary()
+        # Registered random generators, whose state belongs to this rank alone.
         self.generators: dict[str, Any] = {}
+        # For warnings: the names of copies that cannot be restored, and how to register an object,
+        # which the wrapper sets.
         self.lost: list[str] = []
         self.advice: str | None = None
         # Loaded states of objects and generators that the program has not registered yet.
         self._unclaimed: dict[str, object] = {}
         self._unclaimed_generators: dict[str, object] = {}
+        # Tells whether training has gone on since the load, which makes those states stale.
         self._has_stepped: Callable[[], bool] = lambda: True
 
     def explain_registering(self) -> str:
@@ -293,9 +294,11 @@ def _capture_or_warn(objects: Mapping[str, object]) -> dict[str, object]:
 
 def _make_storable(name: str, state: object) -> object:
     """Return a state with :class:`Opaque` for the parts that cannot be stored."""
+    # flatten() is the serializer of checkpoints; here it only tests whether the state fits.
     try:
         flatten({name: state})
     except ArgumentTypeError as error:
+        # A lenient round trip replaces the parts that cannot be stored by placeholders.
         state = unflatten(*flatten(state, lenient=True))
         flatten({name: state})  # raises for meta tensors, which only a message can carry
         _warn(f"the checkpoint omits a part of the registered {name!r}: {error}")

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 def save(stepper: StrategyStepper, path: Path) -> None:
     """Write the model and the optimizers as a plain PyTorch checkpoint, without communication."""
+    # Bring the weights up to date: complete an average in flight, and copy FSDP's shards.
     stepper.lifecycle.finish_average()
     stepper.read_shards()
     module = stepper.model.module
@@ -79,6 +80,7 @@ def capture(stepper: StrategyStepper) -> dict[str, Any]:
     """Return the state of a stepper at the end of a step, without that of its strategy."""
     r = stepper.r
     optimizers = stepper.model.list_optimizers()
+    # Bring the weights up to date: complete an average in flight, and copy FSDP's shards.
     stepper.lifecycle.finish_average()
     stepper.read_shards()
     tensors = list_tensors(stepper)
@@ -98,6 +100,7 @@ def capture(stepper: StrategyStepper) -> dict[str, Any]:
         "scaler": None if scaler is None else scaler.state_dict(),
         "loss_scale_factor": stepper.loss_scale.factor,
         "auto_bytes": r.auto_bytes,
+        # The order in which gradient buckets are sent, and whether that order is final.
         "buckets": None if buckets is None else (list(buckets.order), buckets.ordered),
     }
 
@@ -125,6 +128,7 @@ def restore(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
         ContractError: The peer has other tensors or optimizers.
     """
     r = stepper.r
+    # Take in parameters that were added or reassigned, so that the comparison below sees all.
     stepper.adopt_parameters()
     r.parameters.take_back()
     tensors = list_tensors(stepper)
@@ -146,6 +150,7 @@ def restore(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
     # Rebuild the flat buffers for the parameters that were trained, before values are written.
     trained = {tensors[name] for name in saved["trained"]}
     r.lay_out([p for p in parameters_of(r.optimizer) if p in trained])
+    # Continue with the peer's automatic bucket size, which all ranks must share.
     r.keep_buckets(saved)
     restore_model(stepper, saved)
     for name, gradient in saved["gradients"].items():

@@ -76,6 +76,7 @@ class StrategyStepper:
         follows_module: bool = False,
         loaded: Mapping[str, Any] | None = None,
     ) -> None:
+        """Check that the ranks agree, and build the parts that run a strategy; collective."""
         optimizer = model.optimizer
         comm = model.comm
         strategy = model.strategy
@@ -87,6 +88,7 @@ class StrategyStepper:
         if check:
             check_topology(strategy, comm)
         shards = model.shards
+        # Lets ranks rejoin and runs resume; None if this run does neither.
         self._recovery = get_recovery(comm, strategy, shards and shards.workers)
         identity = _serialization.describe(_serialization.identity(strategy))
         # Descriptions that all ranks must have in common, or the check below raises.
@@ -97,12 +99,16 @@ class StrategyStepper:
                 1, f"{type(inner).__name__} with the state of {len(inner.state)} parameters"
             )
         all_loaded = model.check_and_broadcast(settings, vote=loaded is not None)
+        # A strategy that declares its state fields (`kinds`) gets aligned, padded flat buffers.
         declared = strategy.kinds is not None
         r = Replica(comm, optimizer, model.names, flops, declared=declared, sync=sync)
         self.r = r
+        # Whether this serves DistributedDataParallel, and not DistributedOptimizer.
         self._follows_module = follows_module
         # The number, from 1, of the step in progress; 0 between steps.
         self._running_step = 0
+        # Whether the strategy averages gradients, whether that ends each backward pass, and whether
+        # that is all it does, so that a step never averages.
         self.averages = averages_gradients(strategy)
         self._after_backward = self.averages and r.sync == "backward"
         self._only_in_backward = follows_module and strategy.only_averages_gradients
@@ -114,13 +120,16 @@ class StrategyStepper:
             # A rank that rejoins or resumes needs its weights before the strategy starts from them.
             self._recovery.restore_model(r.number)
         self.lifecycle = Lifecycle(r, strategy, model.module, follows_module=follows_module)
+        # Under DistributedDataParallel, other strategies need the optimizer, and wait for start().
         if self.averages or not follows_module:
             self.lifecycle.start(equal=model.broadcast)
+        # The ranks that apply the same update as this one in every step, if any.
         self.replicas = strategy.replica_group(r)
         self.loss_scale = LossScale()
         self.sync = GradientSync(r, strategy, self.lifecycle, self.loss_scale)
         self.join = Join(self)
         self.first_batch = FirstBatch(model.module)
+        # Receive the events of each backward pass, including its end if the average runs there.
         r.passes.report_to(self, end=self._after_backward)
         warn_of_host_copies(strategy, r)
         # Cut a compiled graph at the buckets, so that gradients are ready during the pass.
@@ -134,6 +143,8 @@ class StrategyStepper:
         # A state that only some ranks have loaded is dropped: resuming from it is collective.
         if loaded is not None and all_loaded and self.lifecycle.accepts(loaded):
             self.load_state_dict(loaded)
+        # Under FSDP the strategy works on plain copies of the shards. Connect those to the hooks,
+        # and pass the broadcast or restored weights on to the model.
         if shards is not None:
             shards.on_gradient_ready = bind_weakly(r.passes.record)
             shards.before_read = bind_weakly(self.lifecycle.overlap.wait_for_transfers)
@@ -150,6 +161,8 @@ class StrategyStepper:
         self.resume_from_newest_state()
         with self.shards_synced():
             self.adopt_parameters()
+            # The program may have reassigned or frozen parameters since, so rebuild the flat
+            # buffers.
             self.r.parameters.take_back()
             self.r.lay_out(self.r.parameters.trainable())
             if self._recovery is not None:
@@ -221,6 +234,7 @@ class StrategyStepper:
         shards = self.model.shards
         if shards is None:
             return nullcontext()
+        # When the copies later receive the progress of local steps, that is no load of weights.
         shards.on_caught_up = bind_weakly(self.lifecycle.accept_weights)
         is_local = self.strategy._is_local_step(r.k)
         changed = r.parameters.outdated() or self.model.has_new_parameters()
@@ -274,12 +288,15 @@ class StrategyStepper:
         If every backward pass ends with an average, ``again`` has no effect. A rank that is
         catching up after a restart (``is_dry``) sends nothing.
         """
+        # Bring the weights up to date first: complete an average that the last step has left in
+        # flight, and load the newest state if this run resumes.
         self.lifecycle.finish_average()
         self.resume_from_newest_state()
         if self.is_dry:
             return
         if self.averages and (not self.sync.done or (again and not self._after_backward)):
             with self.r.timing.strategy(), self.shards_synced():
+                # Inside join(), ranks without batches must take part in the average.
                 self.join.announce(JoinEvent.SYNCHRONIZE)
                 self.prepare()
                 self.sync.average()
@@ -299,7 +316,8 @@ class StrategyStepper:
     def spread_overflow(self) -> None:
         """Make all replicas' gradients NaN if any is not finite, so that they all skip the step.
 
-        Averaged gradients have that property anyway. Without replicas, nothing happens.
+        Replicas are ranks that must apply the same update. Averaged gradients have that property
+        anyway. Without replicas, nothing happens.
         """
         r = self.r
         voters = self.replicas
@@ -308,6 +326,7 @@ class StrategyStepper:
         with torch.no_grad():
             gradients = [p.grad for p in r.trained if p.grad is not None]
             overflow = not all(gradient.isfinite().all() for gradient in gradients)
+            # Inside join(), ranks without batches must take part in the vote.
             self.join.announce(JoinEvent.VOTE_OF_REPLICAS)
             if self.loss_scale.vote(voters, overflow, averaged=False):
                 for gradient in gradients:
@@ -361,6 +380,7 @@ class StrategyStepper:
         elif scale is not None:
             # The reciprocal is taken in float64, as GradScaler does.
             self._unscale_own(scale.double().reciprocal().float())
+            # Unscaling is no edit by the program, so it must not cause a warning.
             self.sync.accept_edits()
         self.step()
         return True
@@ -377,6 +397,7 @@ class StrategyStepper:
         if self.is_dry:
             self.sync.discard()
             self.lifecycle.overlap.forget()
+            # A simulated clock still advances by the time of the backward pass.
             self.r.compute()
             return
         self._running_step = self.r.k + 1
@@ -400,7 +421,8 @@ class StrategyStepper:
         if (recovery := self._recovery) is None:
             return
         r = self.r
-        # This rank is catching up and may jump to a peer's step, which its timing must follow.
+        # A restarted rank catches up in dry steps, which have no effect. At the end of one it may
+        # jump to a peer's step (its `position`), which its timing must follow.
         if r.comm._operations.rejoining:
             with r.timing.ending_dry_step(lambda: recovery.progress.positions[r.number]):
                 recovery.end_step(r.number)
@@ -415,13 +437,19 @@ class StrategyStepper:
     def _step(self) -> None:
         """Issue the collectives of a step, in the order that all ranks share."""
         self.r.comm._operations.check_devices()  # after an abort, the weights are not valid
+        # Inside join(), ranks without batches take part in the step, with the same options.
         self.join.announce(JoinEvent.STEP)
         self.prepare()
         self.join.before_step()
+        # Average the gradients unless that has happened, or is left to the backward pass alone.
         if self.averages and not (self.sync.done or self._only_in_backward):
             self.sync.average()
+        # The state from that average, such as error feedback, counts only now that the step is
+        # taken.
         self.sync.commit()
         self.r.select_graph(self.r.k)
+        # Under DistributedDataParallel (`_follows_module`), buffers are shared at the end of a
+        # round of local steps; under DistributedOptimizer, after every step.
         length = self.strategy.round_length
         if self._follows_module and length is not None and (self.r.k + 1) % length == 0:
             # Before the step, so that they do not wait behind a model that stays in flight.
@@ -433,6 +461,7 @@ class StrategyStepper:
     def drop_gradients(self, set_to_none: bool = True) -> None:
         """Reset the gradients, and forget that they were averaged."""
         self.sync.discard()
+        # Take the gradient hooks back from another optimizer that shares parameters.
         self.r.passes.claim()
         if set_to_none:  # not every optimizer takes the argument
             self.r.optimizer.zero_grad()
@@ -454,6 +483,8 @@ class StrategyStepper:
         """Set the model to the mean over ranks, and restore this rank's own after the block."""
         overlap = self.lifecycle.overlap
         with torch.no_grad(), self.shards_synced():
+            # The iterate is the strategy's estimate of the solution, which may differ from the
+            # model.
             iterate = self.lifecycle.iterate()
             tensors = [*self.r.trained, *self.model.buffers()]
             originals = [tensor.clone() for tensor in tensors]
@@ -503,6 +534,7 @@ class StrategyStepper:
 
     def state_dict(self, *, copy: bool = True) -> dict[str, Any]:
         """Return everything but the wrapped optimizer's state; without ``copy``, live tensors."""
+        # Under FSDP, refresh the copies of the shards, on which the strategy works.
         self.read_shards()
         recovery = self._recovery
         # The position also counts skipped steps, and is saved only if it differs from `r.k`.
@@ -511,14 +543,17 @@ class StrategyStepper:
             **({} if position == self.r.k else {"position": position}),
             **self.lifecycle.state_dict(copy=copy),
             "loss_scale_factor": self.loss_scale.factor,
+            # The steps in which this rank was idle, and whether any scheduler has missed steps.
             "join": (self.join.missed, self.join.lagging),
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Load a result of :meth:`state_dict`."""
+        # Under FSDP, refresh the copies of the shards, since the model may have been loaded too.
         self.read_shards()
         self.sync.discard()
         if self._recovery is not None:
+            # The position counts skipped steps too, and is saved only if it differs from the step.
             self._recovery.set_position(self.r.number, saved.get("position", saved["step"]))
             # The rank will get a newer state, from a peer or from the run's checkpoint.
             if self._recovery.awaits_state:

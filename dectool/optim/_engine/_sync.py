@@ -34,25 +34,27 @@ class GradientSync:
         strategy: The strategy.
         lifecycle: Owner of the committed state.
         loss_scale: The optimizer's loss scale.
-
-    Attributes:
-        done: Whether the gradients are averaged and no backward pass has added to them since.
-        pending: The state after the averages since the last step; ``None`` if there were none.
     """
 
     def __init__(
         self, r: Replica, strategy: Strategy, lifecycle: Lifecycle, loss_scale: LossScale
     ) -> None:
+        """Track whether the gradients are averaged, and whether the program edits them before."""
         self._r = r
         self._loss_scale = loss_scale
         self._strategy = strategy
         self._lifecycle = lifecycle
+        # Whether the gradients are averaged, and no backward pass has added to them since.
         self.done = False
+        # The strategy's state after the averages since the last step, until a step commits it.
         self.pending: State | None = None
+        # To detect edits such as clipping: the fingerprint of each gradient as the backward pass
+        # left it, and the version counter of each gradient storage, by its address.
         self._baselines: dict[torch.Tensor, object] = {}
         self._versions: dict[int, int] = {}
+        # The number of averages so far; only the first few compare checksums.
         self._averages = 0
-        # With buckets, they check for edits themselves.
+        # Edits matter only if the average comes at the step. Buckets check for them on their own.
         self._watches_edits = r.sync == "step" and r.comm.size > 1 and not r.has_buckets
 
     @property
@@ -79,6 +81,7 @@ class GradientSync:
         self._versions.clear()
         self._averages += 1
         r.select_graph(r.k)
+        # A simulation starts the strategy's model exchange here, to overlap with the backward pass.
         self._lifecycle.overlap.before_gradient_average()
         # Error feedback is kept at the first loss scale, so convert the gradients to it and back.
         factor = self._factor()
@@ -94,7 +97,10 @@ class GradientSync:
         self.done = True
 
     def commit(self) -> None:
-        """Make the pending state the strategy's state."""
+        """Make the state from the gradient averages the strategy's, since a step is now taken.
+
+        Until then it is only ``pending``, so that a skipped step leaves error feedback unchanged.
+        """
         if self.pending is not None:
             self._lifecycle.state = self.pending
         self.done = False
@@ -125,11 +131,10 @@ class GradientSync:
         self.done = False
         r = self._r
         buckets = self._r.pipeline.buckets
-        # model.zero_grad() bypasses the optimizer, so dropped gradients show only here.
-        has_state_to_drop = self.pending is not None and (self.pending or r.passes.joining)
-        if (has_state_to_drop or (buckets is not None and buckets.begun)) and self._was_cleared(
-            first
-        ):
+        # model.zero_grad() bypasses the optimizer, so dropped gradients show only here. An empty
+        # pending state matters only inside join(), where idle ranks are told that there is one.
+        has_pending = self.pending is not None and (self.pending or r.passes.joining)
+        if (has_pending or (buckets is not None and buckets.begun)) and self._was_cleared(first):
             self.discard()
 
     def send(self, parameter: torch.Tensor, backward: object) -> None:
@@ -144,6 +149,7 @@ class GradientSync:
         if buckets is None or self._r.passes.in_no_sync or self._lifecycle.overlap.paused:
             return
         if not buckets.has_seen(backward):
+            # Error feedback is kept at the first loss scale; the factor converts gradients to it.
             buckets.factor = self._factor()
             buckets.begin_pass(backward, self._state)
         buckets.mark_ready(parameter)
@@ -176,6 +182,8 @@ class GradientSync:
         """Return whether a gradient's fingerprint or version differs from its baseline."""
         if self._fingerprint(gradient) != mark:
             return True
+        # A mark of None means that this gradient cannot be tracked. Version counters are kept by
+        # storage, since the views of one buffer share theirs.
         return mark is not None and (
             self._versions.get(gradient.untyped_storage().data_ptr()) != version(gradient)
         )

@@ -44,7 +44,9 @@ class StepperState:
     """See :class:`Trainable` for the methods; the stepper owns this object."""
 
     def __init__(self, stepper: StrategyStepper) -> None:
+        """Give recovery access to a stepper's state, for checkpoints and ranks that rejoin."""
         self._reference = weakref.ref(stepper)
+        # The number of steps in a row that were skipped for a non-finite mean gradient.
         self._consecutive_skips = 0
         self._step_end: _StepEnd | None = None
 
@@ -112,7 +114,7 @@ class StepperState:
         if is_skipped:
             # Raise if the weights are the cause, or if too many steps in a row were skipped.
             _health.check_finite(r, gradients=self._consecutive_skips > _MAX_SKIPS)
-            # Only the lowest rank that is still alive logs it.
+            # Only the lowest live rank logs it: the one for which all lower ranks are gone.
             if set(range(r.comm.rank)) <= set(r.comm.gone):
                 logger.warning("step %d is skipped, since its mean gradient is not finite", r.k)
         return is_skipped
@@ -120,7 +122,11 @@ class StepperState:
     # -- for a rank that rejoins -----------------------------------------------------------------
 
     def capture_shown(self) -> dict[str, Any] | None:
-        """Return the model if there are windows, which neighbors read as soon as they are open."""
+        """Return what a rejoining rank needs before it is admitted, or ``None``.
+
+        That is the model if the strategy has one-sided windows: the rank opens them with its
+        weights, and neighbors read them at once.
+        """
         stepper = self._stepper
         if not stepper.r.windows:
             return None
@@ -128,7 +134,11 @@ class StepperState:
         return {"tensors": _snapshot.list_tensors(stepper)}
 
     def capture(self) -> dict[str, Any]:
-        """Return the state, with the part of the strategy's that another rank needs."""
+        """Return the training state for a rank that rejoins.
+
+        Of the strategy's state it has what ``hand_over`` selects, or nothing if the strategy has
+        not started yet.
+        """
         stepper = self._stepper
         lifecycle = stepper.lifecycle
         state = _snapshot.capture(stepper)
@@ -144,6 +154,7 @@ class StepperState:
         """Record the schedules, which change after a step, and a sample of the weights."""
         stepper = self._stepper
         optimizers = stepper.model.list_optimizers()
+        # A checkpoint may be written as the program exits, so keep these objects alive for it.
         kept = stepper, optimizers, _snapshot.find_schedulers(stepper.r)
         self._step_end = _StepEnd(_snapshot.capture_schedules(stepper), self._sample(), kept)
 
@@ -174,10 +185,8 @@ class StepperState:
         stepper = self._stepper
         step_end = self._step_end
         if is_late and step_end is not None:
-            sample = self._sample()
-            if len(sample) != len(step_end.sample) or not all(
-                map(torch.equal, sample, step_end.sample)
-            ):
+            now = self._sample()
+            if len(now) != len(step_end.sample) or not all(map(torch.equal, now, step_end.sample)):
                 raise BackendError("the program has changed the weights after that step")
         # Schedulers may have stepped since, so use their state from the end of the step.
         state = _snapshot.capture(stepper) | ({} if step_end is None else step_end.schedules)
@@ -219,6 +228,8 @@ class StepperState:
     def list_differences(self, saved: Mapping[str, Any]) -> list[str]:
         """Describe the options and the strategy of a saved state that differ from this run's."""
         stepper = self._stepper
+        # A checkpoint has the options with which each optimizer was created, and under "saved" the
+        # state_dict of the strategy.
         pairs = zip(stepper.model.list_optimizers(), saved["initial_options"], strict=False)
         changes = [change for pair in pairs for change in _initial_options.list_changes(*pair)]
         # Several parameter groups may have the same change, which is listed once.

@@ -94,5 +94,7 @@ def find_workers(
     # consecutive ranks: its size if workers are contiguous, 1 if they are interleaved.
     stride = next((k for k, rank in enumerate(members) if rank != members[0] + k), len(members))
     num_workers = world.size // len(members)
+    # Peers are the ranks that hold the same shard, one per worker. Go back from this rank by its
+    # worker's index, rank // stride % num_workers, to the peer in worker 0.
     first_peer = world.rank - world.rank // stride % num_workers * stride
     return divide(world, range(first_peer, first_peer + num_workers * stride, stride), topology)
