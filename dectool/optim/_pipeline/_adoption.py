@@ -33,14 +33,17 @@ class MeanMemory:
     def __init__(
         self, trained: Sequence[torch.Tensor], spans: Sequence[BucketSpan], spare: int
     ) -> None:
+        """Lay out the tensors that receive the mean gradients, one for each dtype."""
         self._trained = trained
         self._spans = spans
+        # Elements in front of the first bucket, for the flags that tell which gradients exist.
         self._spare = spare
         # The start of each bucket in its flat buffer, and the size and dtype of each buffer.
         self._offsets: list[int] = []
         self._sizes: dict[int, tuple[int, torch.dtype]] = {}
         for span in spans:
             dtype = trained[span.parts[0].parameter].dtype
+            # A bucket starts at the size that its buffer has so far, 0 for a new buffer.
             self._offsets.append(start := self._sizes.get(span.buffer, (0,))[0])
             self._sizes[span.buffer] = start + span.numel, dtype
         # A pool of two arrays per buffer: with zero_grad(set_to_none=False), the gradients still

@@ -38,24 +38,27 @@ class DeferredAverage:
     Args:
         r: The replica.
         model: The model.
-
-    Attributes:
-        done: Called once, when the current exchange is complete.
     """
 
     def __init__(self, r: FlatModel, model: torch.nn.Module) -> None:
         """Hook each module with parameters, so that it gets their average before it uses them."""
         self._r = r
         self._model = model
+        # The average that the last step has left in flight, and a checksum of each of its buckets,
+        # by which the guard detects edits of the parameters meanwhile.
         self._exchange: Exchange | None = None
         self._sums: list[Any] = []
         self._guard = ChangeGuard()
+        # The modules whose forward() has run, and for each the number of buckets that it needs.
         self._called: set[torch.nn.Module] = set()
         self._needs: dict[torch.nn.Module, int] = {}
+        # The buckets and the number of called modules for which `_needs` was computed.
         self._planned: Any = None
+        # Called once, when the exchange is complete.
         self.done: Callable[[], None] | None = None
         # A compiled model calls this hook too, between its graphs.
         forward = torch.compiler.disable(bind_weakly(self._before_forward))  # type: ignore[no-untyped-call]
+        # This hook completes the whole average before a state_dict is read or loaded.
         access = ModuleHook(bind_weakly(self._before_access))
         self._access = access
         self._modules = {m for m in model.modules() if next(m.parameters(), None) is not None}
@@ -64,6 +67,7 @@ class DeferredAverage:
             module.register_forward_pre_hook(ModuleHook(forward), prepend=True)
             module.register_state_dict_pre_hook(access)  # type: ignore[no-untyped-call]
             _torch_compat.before_load_state_dict(module, access)
+        # Let finish_averages() find this object, and call it when a module is cast or moved.
         _existing.add(self)
         _torch_compat.report_conversions(finish_averages)
 

@@ -65,16 +65,16 @@ class Exchange(abc.ABC):
         blocking: Whether a bucket is applied before the next starts. That needs the least memory,
             and loses nothing where communication and computation take the same cores.
         order: Indices of the buckets in the order in which they start; default: ascending.
-
-    Attributes:
-        waiting: Indices of the buckets that have not started.
     """
 
     def __init__(
         self, spans: Sequence[BucketSpan], *, blocking: bool, order: Sequence[int] | None = None
     ) -> None:
+        """Queue all buckets; with ``blocking``, each is applied before the next starts."""
         self.spans = spans
         self.blocking = blocking
+        # The indices of the buckets that have not started, and the buckets that have started but
+        # are not applied yet, both in the order of sending.
         self.waiting = deque(range(len(spans)) if order is None else order)
         self.in_flight: deque[BucketInFlight] = deque()
 

@@ -55,11 +55,17 @@ class PendingGather:
     is_copy = False
 
     def __init__(self, comm: Communicator, value: Parts) -> None:
+        """Start sending this rank's message to all other ranks, without waiting."""
+        # Whether the run continues after a rank is lost. The gather then involves only the live
+        # ranks (`members`); otherwise it is an exchange on the complete graph.
         survives = comm._operations.survives
         if survives:  # a collective of device arrays among the survivors would block
             value = [[part if part.is_meta else part.cpu() for part in parts] for parts in value]
+        # `inserted` completes the others' messages. It differs from `value` only after
+        # take_result() has replaced the result by that of another rank.
         self.value = self.inserted = value
         self._comm = comm
+        # Set by wait(): the others' messages, and the index of `inserted` among them.
         self._result: tuple[Parts, int] | None = None
         self._survives = survives
         if survives:
@@ -79,6 +85,7 @@ class PendingGather:
         if self._result is None:
             others = self._request.wait()
             rank = self._comm.rank
+            # If ranks may be lost, only the live ones have a row, so the place is not the rank.
             self._result = others, (self._comm.members.index(rank) if self._survives else rank)
         return self._result
 
@@ -89,7 +96,11 @@ class PendingGather:
 
     @classmethod
     def of_finished(cls, value: Parts, others: Parts, place: int, inserted: Parts) -> Self:
-        """Return a copy of another rank's gather."""
+        """Return a completed gather from another rank's :meth:`finished`, for a rank that rejoins.
+
+        ``value`` is that rank's message, ``others`` are those that it has received, and
+        ``inserted`` is the one that belongs among them at the index ``place``.
+        """
         # Bypass __init__, which would start a new gather.
         pending = cls.__new__(cls)
         pending.value = value

@@ -36,6 +36,9 @@ class ModelExchange(Exchange):
     def __init__(
         self, r: FlatModel, topology: Topology, x: Buckets | None = None, *, later: bool = False
     ) -> None:
+        """Prepare an exchange of the model, or of ``x``, with the neighbors on a graph."""
+        # If the caller waits at once (not `later`), one bucket at a time needs the least memory.
+        # Buckets are then in flight together only where that is faster (`concurrent`).
         blocking = not later and (len(r.spans) == 1 or not r.concurrent)
         super().__init__(r.spans, blocking=blocking)
         self._r = r
@@ -73,7 +76,9 @@ class NodeAverage(ModelExchange):
     def __init__(
         self, r: FlatModel, topology: Topology, compressor: Compressor | None, *, later: bool
     ) -> None:
-        # Unless NCCL connects all ranks, a non-blocking call would go through the host.
+        """Prepare the exchange; ``later`` means that the program computes before it waits."""
+        # Unless NCCL connects all ranks, a non-blocking call would go through the host, so
+        # the exchange blocks in that case.
         staged = r.on_device and not r.by_nccl
         super().__init__(r, topology, later=later and not staged)
         self.blocking |= staged
@@ -150,6 +155,7 @@ class CompressedAverage(ModelExchange):
         gamma: float = 1.0,
         **options: Any,
     ) -> None:
+        """Prepare one exchange of compressed differences, which updates ``s`` in place."""
         super().__init__(r, topology, **options)
         # The neighbors' estimates were summed with another W, so all estimates restart from zero.
         if s and s.graph != (graph := _identify(topology)):
@@ -157,7 +163,10 @@ class CompressedAverage(ModelExchange):
                 flat.zero_()
             s.graph[:] = graph
         self._compressor = compressor
+        # `sent` is the neighbors' estimate of this rank's x, `pull` the weighted sum of their
+        # estimates minus this one, and `graph` a hash of W. An empty state keeps no estimates.
         self._s = s
+        # The step size of the move toward the neighbors.
         self._gamma = gamma
         self._rng = r.comm.rng("compression", r.k) if compressor.uses_rng else None
         # This rank's compressed pieces of each bucket in flight, which apply() needs too.
@@ -183,6 +192,7 @@ class CompressedAverage(ModelExchange):
                 sent = torch.split(span.read(self._s.sent), piece_size)
                 pieces = ((a - b).to(x.dtype) for a, b in zip(pieces, sent, strict=True))
             payloads = [_compress(C, piece, self._rng) for piece in pieces]
+            # The message is the bytes of all pieces, one after the other, in a plain array.
             wire = join([payload.stored[0] for payload in payloads])
             wire = wire.flat if is_on_device(wire) else wire
             self._own[k] = payloads
@@ -248,6 +258,7 @@ def _compress(C: Compressor, x: torch.Tensor, rng: Any) -> Payload:
     """Compress a piece; :class:`BlockTopK` on a GPU uses PyTorch operations."""
     if type(C) is not BlockTopK or not lives_on_device(x):
         return C.compress(x, rng)
+    # A payload holds the bytes as one row of a device buffer, and a description of x.
     codes: Any = device_arrays().opened(_codecs.encode_topk(C, x), 0)
     return Payload(C, codes[None], open_resident(x, 0)[1])
 
@@ -256,13 +267,19 @@ def _decompress(payload: Payload, like: torch.Tensor) -> Any:
     """Decompress a piece; a :class:`BlockTopK` payload on a GPU gets the form of ``like``."""
     C = payload.compressor
     if type(C) is BlockTopK and is_on_device(payload.stored):
+        # The bytes are the only row of the stored buffer.
         return _codecs.decode_topk(C, payload.stored.flat[0], like)
     return C.decompress(payload)
 
 
 def _as_payload(data: Any, own: Payload, like: torch.Tensor) -> Payload:
-    """Return a neighbor's bytes for the same piece as a payload, without a copy."""
+    """Return a neighbor's bytes for the same piece as a payload, without a copy.
+
+    ``own`` is this rank's payload of that piece. It supplies what the bytes lack: the compressor,
+    and the description (``leaf``) of the uncompressed array.
+    """
     if not is_on_device(own.stored):
         return Payload.from_bytes(data, own.compressor, like)
+    # On a device, a payload holds its bytes as one row of a buffer.
     codes: Any = device_arrays().opened(data, 0)
     return Payload(own.compressor, codes[None], own.leaf)

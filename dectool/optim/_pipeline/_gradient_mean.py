@@ -32,8 +32,10 @@ class GradientMean(Mean):
     def __init__(
         self, buckets: GradientBuckets, s: State, factor: float, *, blocking: bool, early: bool
     ) -> None:
+        """Prepare one average of the gradients; no bucket is sent yet."""
         r = buckets.r
         how = buckets.how
+        # Buckets that stay in flight use a duplicate communicator, apart from other calls.
         comm = buckets.comm if blocking else r.apart
         error = r.scratch() if how.error_feedback else None
         super().__init__(
@@ -41,12 +43,17 @@ class GradientMean(Mean):
         )
         self._r = r
         self._scratch = buckets.scratch
+        # Whether buckets start inside the backward pass, which may still add to a gradient.
         self._early = early
+        # Converts the gradients to the loss scale at which the error feedback is kept.
         self._factor = factor if how.error_feedback else 1.0
         # Indices of the parameters that had no gradient, and were given zeros to receive the mean.
         self._missing: set[int] = set()
+        # The mean of the flags that tell which gradients exist, if they travel in the first bucket
+        # (`_fused`).
         self._flags: torch.Tensor | None = None
         self._fused = buckets.fused
+        # If set, gradients are sent without a copy, and `_means` from it receives their means.
         self._memory = buckets.memory
         # By parameter index, whether its gradient shares its storage with no other tensor.
         self._is_alone: dict[int, bool] = {}
@@ -74,7 +81,11 @@ class GradientMean(Mean):
         return views
 
     def _list_values(self, k: int) -> list[torch.Tensor]:
-        """Return the gradients of bucket k, behind the flags if those travel in it."""
+        """Return the gradients of bucket k, behind the flags if those travel in it.
+
+        The flags, one per parameter, tell which gradients exist on this rank.
+        """
+        # A missing gradient is not set to zeros while the backward pass may still produce it.
         parts = self._parts(k, writing=not self._early)
         if self._fused and k == 0:
             parts.insert(0, self._own_flags(()).to(parts[0].dtype))
@@ -111,12 +122,16 @@ class GradientMean(Mean):
         return self._record_sum(_gather(parts, self._scratch[key][:size]))
 
     def add(self, k: int, error: torch.Tensor, out: torch.Tensor) -> None:
-        """Add the gradients of bucket k to their errors."""
+        """Write ``error`` plus the gradients of bucket k to ``out``, for error feedback.
+
+        ``_factor`` converts the gradients to the loss scale at which the errors are kept.
+        """
         parts = self._parts(k)
         if len(parts) == 1:
             torch.add(error, parts[0], alpha=self._factor, out=out)
         else:
             torch.add(error, _gather(parts, out), alpha=self._factor, out=out)
+        # Compression may hide an overflow, so finish() looks for one in this sum.
         self._record_sum(out)
 
     def _record_sum(self, values: torch.Tensor) -> torch.Tensor:
@@ -181,14 +196,11 @@ class GradientMean(Mean):
         """
         request = None
         if not self._fused:
-            own_flags = self._own_flags(arrived)
+            sent = self._own_flags(arrived)
             if self._sums:
                 # Zero times a non-finite sum is NaN, which the flags carry to all ranks.
-                own_flags = (
-                    own_flags
-                    + 0.0 * torch.stack([total.real.float() for total in self._sums]).sum()
-                )
-            request = self._start_flags(own_flags)
+                sent = sent + 0.0 * torch.stack([total.real.float() for total in self._sums]).sum()
+            request = self._start_flags(sent)
         self.wait()
         if self._memory is not None:  # only now, since a parameter may span several buckets
             self._memory.adopt(self._means, self._is_alone)
@@ -236,13 +248,16 @@ class PersistentMean(GradientMean):
     def start(self, k: int) -> Request[Any]:
         """Copy the gradients to bucket k, and start its mean."""
         bucket = self._persistent.buckets[k]
+        # The first bucket also carries the flags that tell which gradients exist.
         if self._fused and k == 0:
             bucket.flags.copy_(self._own_flags(()))
+        # A missing gradient is not set to zeros while the backward pass may still produce it.
         return bucket.start(self._list_gradients(k, writing=not self._early))
 
     def apply(self, k: int, result: Any) -> None:
         """Copy the mean of bucket k to the gradients."""
         bucket = self._persistent.buckets[k]
+        # The first bucket has also averaged the flags that tell which gradients exist.
         if self._fused and k == 0:
             self._flags = bucket.flags
         copy_all(self._list_gradients(k, writing=True), bucket.views)

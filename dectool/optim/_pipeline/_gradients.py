@@ -41,23 +41,24 @@ class GradientBuckets:
         comm: The ranks to average over.
         most: Largest size of a bucket [byte], "auto", or ``None`` for one bucket per dtype.
         how: The reduction.
-
-    Attributes:
-        factor: Undoes changes of the loss scale, for error feedback.
-        fused: Whether flags travel in front of the gradients, as they do in a single exact message.
-        memory: Receives the means, if gradients are sent from where they are.
     """
 
     def __init__(
         self, r: FlatModel, comm: Communicator, most: int | str | None, how: MeanOptions
     ) -> None:
+        """Set up the buckets in which a model's gradients are averaged in every step."""
         self.r = r
         self.comm = comm
+        # The largest size of a bucket in bytes, "auto", or None for one bucket per dtype.
         self._most = most
         self.how = how
+        # Error feedback multiplies the gradients by this, to undo changes of the loss scale.
         self.factor = 1.0
+        # Detects edits of a gradient after it was sent.
         self._guard = ChangeGuard()
+        # Discarded averages that are still in flight; the next average waits for them.
         self._abandoned: list[GradientMean] = []
+        # Whether several buckets may be in flight at once.
         self._concurrent = most is not None and r.concurrent
         self.lay_out()
 
@@ -72,21 +73,28 @@ class GradientBuckets:
         self.order = list(reversed(range(len(self.spans))))
         self.ordered = self.whole or not (self.how.overlap and self.how.reorder)
         self._place_parameters()
+        # Memory that is reused across steps: for gathering gradients, and for direct NCCL calls.
         self.scratch: dict[Any, torch.Tensor] = {}
         self._persistent: PersistentBuckets | None = None
+        # The class that performs an average; the first average chooses it.
         self._kind: type[GradientMean] | None = None
         how = self.how
         ops = self.comm._operations
+        # Whether the flags that tell which gradients exist travel in front of the first bucket.
         self.fused = self.whole and how.compressor is None and bool(self.spans)
         is_plain = not how.error_feedback and isinstance(how.compressor, Cast | None)
+        # If the backend sends host arrays without a copy (`has_streams`), the gradients are not
+        # gathered, and `memory` receives their means, behind room for any fused flags.
         self.memory = None
         if is_plain and not r.on_device and MeanMemory.fits(r.trained) and ops.has_streams:
             self.memory = MeanMemory(r.trained, self.spans, len(r.trained) * self.fused)
         self._indices = {id(parameter): i for i, parameter in enumerate(r.trained)}
+        # Whether gradient hooks may start buckets while the backward pass is still running.
         self._can_use_hooks = how.overlap and self._concurrent and not self.whole and r.overlaps
         # On a GPU, hooks start buckets only after the first average has connected NCCL.
         self._in_hooks = self._can_use_hooks and not r.on_device
         if self._can_use_hooks and r.by_nccl:
+            # Track the pass's other NCCL calls, since all ranks must issue them in the same order.
             r.passes.watch_launches()
         self._begin()
 
@@ -251,6 +259,8 @@ class GradientBuckets:
         """
         r = self.r
         arrived = list(self._arrived)
+        # If the average runs at the end of the backward pass, no user code can have edited the
+        # gradients since they were sent.
         if not r.passes.reports_end:
             self._check()
         # A gradient has grown since its bucket may have been sent, so send all of them again.

@@ -82,11 +82,14 @@ class Mean(Exchange):
         blocking: bool,
         order: Sequence[int] | None = None,
     ) -> None:
+        """Prepare one average over all ranks, bucket by bucket."""
         super().__init__(spans, blocking=blocking, order=order)
+        # The step number, from which a random compressor gets new random numbers in each step.
         self._k = r.k
         self._comm = comm
         self._how = how
         self._s = s
+        # Receives this rank's next compression errors; None without error feedback.
         self._error = error
         # The error of compressing each bucket's mean; dropped if the number of buckets has changed.
         self._mean_error: list[Any] = [None] * len(spans)
@@ -120,6 +123,7 @@ class Mean(Exchange):
         span = self.spans[k]
         if self._error is None:
             draws = self._k * len(self.spans) + k
+            # With `parts`, the values are sent from those tensors, and x only receives the mean.
             x, parts = self.borrow(k)
             return _stages.mean(
                 comm, x, how.algorithm, how.compressor, draws, blocking=self.blocking, parts=parts
@@ -135,6 +139,7 @@ class Mean(Exchange):
             self._s.draws + k * (comm.size + 1),
             hierarchical=how.algorithm in ("auto", "hierarchical"),
             blocking=self.blocking,
+            # The ranks that were alive when this error arose; apply() notes them on the tensor.
             owners=getattr(self._mean_error[k], "owners", None),
         )
 
@@ -219,6 +224,8 @@ def start_average(
     s = State() if s is None else s
     how = MeanOptions(compressor=compressor)
     error = None if compressor is None else s.get("error")
+    # If the caller waits at once, one bucket at a time needs the least memory. Buckets are then in
+    # flight together only where that is faster (`concurrent`).
     blocking = not later and (len(spans) == 1 or not r.concurrent)
     mean_class = _WholeBufferMean if is_unbucketed and on_gpus else _InPlaceMean
     mean = mean_class(r, r.comm, how, s, error, spans, blocking=blocking)

@@ -42,8 +42,11 @@ class PersistentBucket:
         parameters: Sequence[torch.Tensor] = (),
         flags: int = 0,
     ) -> None:
+        """Prepare a reusable all-reduce of ``flat``, and views of its parts."""
         self._flat = flat
         self.parameters = parameters
+        # The leading elements tell which gradients exist. The rest holds the gradients: one view
+        # per parameter, or a single flat view if the bucket is only a part of a parameter.
         self.flags = flat[:flags]
         self.views = [flat[flags:]]
         if parameters:
@@ -82,10 +85,13 @@ class PersistentBuckets:
         *,
         fused: bool,
     ) -> None:
+        """Allocate gradient buckets that NCCL all-reduces in place in every step."""
         trained = r.trained
         cast_dtype = (
             getattr(torch, how.compressor.dtype) if isinstance(how.compressor, Cast) else None
         )
+        # One flag per parameter tells whether it has a gradient. The flags have this bucket of
+        # their own, unless they are `fused` into the front of the first bucket.
         self.flags = PersistentBucket(comm, trained[0].new_empty(len(trained), dtype=torch.float32))
         self.buckets = []
         for k, span in enumerate(spans):
@@ -112,4 +118,5 @@ class PersistentBuckets:
             return False
         ops = comm._operations
         # A run that survives the loss of ranks needs dectool's own collectives.
+        # The first flat buffer of the model shows the backend what kind of array it would get.
         return not ops.survives and ops.has_native_collectives([r.x[0].opened(0)])

@@ -18,16 +18,16 @@ class Pipeline:
 
     Args:
         comm: All ranks that train the model.
-
-    Attributes:
-        buckets: The buckets that the backward pass fills, if the strategy has asked for them.
-        deferred: Completes averages in the next forward pass, if the strategy needs that.
     """
 
     def __init__(self, comm: Communicator) -> None:
+        """Hold a model's communication state between steps; all of it is created on demand."""
         self._comm = comm
+        # The gradient buckets that the backward pass fills.
         self.buckets: GradientBuckets | None = None
+        # Completes an average of the models during the next forward pass.
         self.deferred: DeferredAverage | None = None
+        # Buckets that are sent after the backward pass, by communicator, size and options.
         self._after_backward: dict[Any, GradientBuckets] = {}
 
     def get_buckets(
