@@ -72,6 +72,7 @@ class Coordinatewise(OfAlgorithm):
             if isinstance(field, list):
                 field[k] = new[name]
             else:
+                # The algorithm returns a vector as Buckets with one buffer, or as a NumPy array.
                 value = new[name]
                 span.write(
                     field, value[0].flat if type(value) is Buckets else torch.as_tensor(value)

@@ -65,8 +65,11 @@ class OfAlgorithm(Strategy[State]):
         """Those that follow from what the algorithm declares."""
         algorithm = self.algorithm
         if not algorithm.asynchronous:
+            # LINEAR algorithms only add, scale and average their vectors, which counts as gossip.
             changes = GOSSIP if type(algorithm) in LINEAR else OTHER
             return Traits(changes, shards=algorithm.shards, needs_whole=algorithm.needs_whole)
+        # An algorithm that needs all ranks as neighbors ignores the topology. `tile=1` tells the
+        # planner that messages do not depend on the shapes of the tensors.
         uses_topology = algorithm.needs is not EVERYBODY
         return Traits(
             ASYNCHRONY,
@@ -159,6 +162,7 @@ def _as_in_model(r: Replica, point: Any) -> Any:
     """
     if not _flat.is_half(r.x):
         return point
+    # Bring the point into the layout of the model, one flat tensor per dtype, to round it there.
     if isinstance(point, Buckets):
         flats: Any = point.flats
     else:
@@ -293,19 +297,27 @@ class AlgorithmCoroutine:
     def __init__(
         self, algorithm: Algorithm, replica: Replica, past: ReplayState | None = None
     ) -> None:
+        """Prepare to run an algorithm from the model, or to replay it from a saved ``past``."""
         begun = ReplayState(replica.k, start=_point(replica).copy()) if past is None else past
+        # FSDP may leave a rank only empty shards, which few algorithms accept.
         self._algorithm = algorithm if any(map(torch.numel, replica.trained)) else _Idle()
         self._replica = replica
         # `_k` is the loop's step at which the next answer is expected; `_step` is the algorithm's.
         self._k = replica.k
         self._step = begun.step
+        # The algorithm's state at the start of its step. During its init, that is None, and
+        # `_start` holds the initial point.
         self._state = begun.state
         self._start = begun.start
+        # An answer is a gradient for the algorithm. A replay first gets the saved ones, and its
+        # next request leaves the restored model alone (`_resumes`).
         self._replayed_answers = list(begun.answers)
         self._resumes = past is not None
+        # The gradients given since the start of the step, which a checkpoint saves.
         self._answers: list[Any] = []
         # The point of the last gradient that was answered; compared with the iterate by identity.
         self._answered = begun.state.x if begun.state and begun.at_iterate else None
+        # The point at which the algorithm waits for a gradient.
         self.asked: Any = begun.asked
 
     def start(self) -> State:
@@ -345,6 +357,8 @@ class AlgorithmCoroutine:
     @property
     def past(self) -> ReplayState:
         """The data needed to replay the algorithm up to this point."""
+        # Saving loses the identity of arrays, so record whether the last gradient was taken at the
+        # iterate x; the property `iterate` depends on that.
         at_iterate = self._state is not None and self._state.x is self._answered
         # The point must be saved if the model cannot supply it: after an edit, or if rounded.
         asked = self.asked if self.moved or _flat.is_half(self._replica.x) else None

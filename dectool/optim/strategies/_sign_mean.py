@@ -41,6 +41,7 @@ def sign_mean(
     if values[0].is_meta:  # only the messages matter, and meta arithmetic is slow
         packed = values[0].new_empty(sum(block_bytes), dtype=torch.uint8)
         norms = values[0].new_empty(0)
+        # The norms get the widest dtype of the values, as torch.stack gives them below.
         for dtype in {z.dtype for z in values}:
             norms = norms.new_empty(len(values), dtype=torch.promote_types(norms.dtype, dtype))
         comm.alltoall((packed.repeat(n, 1), norms.repeat(n, 1)))

@@ -34,10 +34,13 @@ class Tiles:
     """
 
     def __init__(self, shape: torch.Size, height: int, width: int) -> None:
+        """Divide a tensor, read as a matrix with its first axis as rows, into equal tiles."""
         rows = shape[0] if len(shape) > 1 else 1
         columns = math.prod(shape) // rows
+        # The sides are the largest divisors up to the given ones, so no tile is partial.
         self.height = _largest_divisor(rows, height)
         self.width = _largest_divisor(columns, width)
+        # The number of tiles side by side, the elements of a tile, and the number of all tiles.
         self._across = columns // self.width
         self.size = self.height * self.width
         self.count = rows * columns // self.size
@@ -72,10 +75,8 @@ class Tiles:
         indices = indices.view(-1, tiles_per_row, k)
         tile_rows = torch.arange(len(indices), device=indices.device)
         row = height * tile_rows[:, None, None] + indices // width
-        column = (
-            width * torch.arange(tiles_per_row, device=indices.device)[:, None] + indices % width
-        )
-        return (row * (tiles_per_row * width) + column).flatten()
+        col = width * torch.arange(tiles_per_row, device=indices.device)[:, None] + indices % width
+        return (row * (tiles_per_row * width) + col).flatten()
 
 
 def _largest_divisor(length: int, limit: int) -> int:

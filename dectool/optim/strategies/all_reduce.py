@@ -79,6 +79,8 @@ class AllReduce(Strategy[State]):
     @property
     def traits(self) -> Traits:
         """Without compression, the updates are those of DDP."""
+        # For the planner: how training differs from DDP, whether all nodes do the same at the same
+        # time (`symmetric`), and whether the first step is like all others (`starts_steady`).
         return Traits(
             NOTHING if isinstance(self.compressor, Identity | None) else COMPRESSED,
             symmetric=self.algorithm in (*FAMILIES, "ring"),

@@ -78,7 +78,10 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
     def traits(self) -> Traits:
         """It is asynchronous with a quorum."""
         if self.quorum is None:
+            # Rounds may differ in length, so ranks do not all do the same at the same time.
             return Traits(RARE, symmetric=False, shards="elements")
+        # Ranks report to rank 0, whatever the topology, and fast ones do not wait. `tile=1` tells
+        # the planner that messages do not depend on the shapes of the tensors.
         return Traits(
             ASYNCHRONY,
             uses_topology=False,
@@ -92,6 +95,8 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
     @property
     def tolerance(self) -> Tolerance:
         """With a quorum it needs rank 0 and all reports; a rejoin needs equal rounds."""
+        # The faults that end the run: "loss" is a lost message, "join" a rank that starts late.
+        # With one `every` per rank, a rank cannot continue the round of a peer.
         fatal = set() if np.ndim(self.every) == 0 else {"restart", "join"}
         if self.quorum is not None:
             fatal |= {"loss", "join", "loss of rank 0"}
@@ -125,6 +130,7 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         for name, x in (("model", s.start), ("momentum", s.m), ("reports", s.m)):
             r.comm.window(x.flats, f"{self.name} {name}", star, zero_init=True)
         r.comm.window(np.zeros(3), f"{self.name} tally", star)
+        # `version` counts the outer steps of the global model that this rank has last loaded.
         return s.replace(version=0)
 
     def step(self, r: Replica, s: _DecoupledState) -> _DecoupledState:
@@ -145,7 +151,10 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         weight = float(s.steps * batch**2)
         if self.quorum is not None:
             return self._report(r, s, weight)
+        # The pseudo-gradient d = x⁰ - x.
         d = change(s.start, r.position(s.start))
+        # allreduce returns the mean weight, so the share is n wᵢ. The mean over ranks that follows
+        # divides by n, which gives Σ wᵢ dᵢ.
         share = weight / r.comm.allreduce(weight)
         by_pieces(lambda d: d.mul_(share), d)
         average(r, d)
@@ -199,6 +208,7 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
             # If the global model has not changed, this rank continues from its own.
             if has_quorum or version != s.version:
                 r.x = d.of(model._read_into(d.flats, 0))
+        # The next round starts at the model.
         by_pieces(torch.Tensor.copy_, s.start, r.x)
         return s.replace(steps=0, version=int(version))
 

@@ -110,15 +110,16 @@ class DeMo(Strategy[_DeMoState]):
             for i, blocks in blocks_by_index.items()
         }
         has_gradients = np.array([p.grad is not None for p in r.trained])
+        # One all-gather carries the (indices, values) of every chunk of every parameter, and
+        # returns them in the same order, with a row for each rank.
         message = [chunk for chunks in sent.values() for chunk in chunks]
         received, has_gradient_by_rank = allgather_members(r.comm, (message, has_gradients))
         rows = iter(received)
         for i, blocks in blocks_by_index.items():
             p = r.trained[i]
             gathered = [next(rows) for _ in sent[i]]
-            if (
-                p.is_meta or not has_gradient_by_rank[:, i].any()
-            ):  # PyTorch skips parameters without a gradient
+            # PyTorch's optimizers skip a parameter without a gradient too.
+            if p.is_meta or not has_gradient_by_rank[:, i].any():
                 continue
             # Another rank has a gradient, so update δ now, which _extract has put off.
             if p.grad is None:
@@ -170,9 +171,12 @@ class _Blocks:
     """
 
     def __init__(self, p: torch.Tensor, keep: int, chunk: int) -> None:
+        """Prepare the two-dimensional discrete cosine transform (DCT) of a weight's blocks."""
         self.tiles = Tiles(p.shape, chunk, chunk)
+        # The number of frequencies that are sent of each block.
         self._keep = min(keep, self.tiles.size)
         dtype = torch.promote_types(p.dtype, torch.float32)
+        # The DCT of a block B is L B Rᵀ, with these matrices for its height and its width.
         self._left, self._right = (
             _cosines(side, dtype, p.device) for side in (self.tiles.height, self.tiles.width)
         )

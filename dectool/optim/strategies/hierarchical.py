@@ -65,6 +65,8 @@ class Hierarchical(Strategy):
     @property
     def traits(self) -> Traits:
         """Nodes gossip."""
+        # The planner treats a node as one worker on this graph. `tile=1` tells it that messages do
+        # not depend on the shapes of the tensors, and `needs_whole` is why FSDP is refused.
         return Traits(
             GOSSIP,
             topology=self.topology,
@@ -91,6 +93,7 @@ class Hierarchical(Strategy):
     def step(self, r: Replica, s: State) -> State:
         """Take the optimizer's step, after the average for "awc" and before it for "atc"."""
         if self.update == "awc":
+            # Wait for the average, which may have started during the forward pass.
             r.while_computing(lambda: cast("Waitable", self.send_early(r, s)))
         r.descend()
         # With overlap=True, the next forward pass completes the average.

@@ -79,11 +79,13 @@ class _PairStep(Exchange):
     """The outer step with one partner, bucket by bucket."""
 
     def __init__(self, strategy: NoLoCo, r: Replica, s: OuterState, peer: int) -> None:
+        """Prepare the outer step with the rank ``peer``, which updates ``s`` in place."""
         super().__init__(r.spans, blocking=not r.concurrent)
         self._strategy = strategy
         self._comm = r.comm
         self._s = s
         self._peer = peer
+        # The pseudo-gradient x⁰ - x. It may overwrite the model, which the caller then sets to x⁰.
         self._d = change(s.start, r.position(s.start))
 
     def start(self, k: int) -> Request[Any]:

@@ -95,6 +95,7 @@ class OneBitAdam(FrozenAdam):
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> AdamState:
         """Return the saved state; convert that of checkpoint format 1."""
+        # Only format 1 has this key. Otherwise just move the errors to the device of the model.
         if "mean_error" not in saved:
             device = r.trained[0].device
             return AdamState(**saved).replace(
@@ -126,10 +127,12 @@ def mean_of_signs(comm: Any, z: torch.Tensor, error: Any) -> tuple[Any, Any, Any
     residual = z.clone()
     mean = torch.empty_like(z)
     block = server_error(comm, z)
-    # The error has the full length of a block, even where the tensor ends before that.
+    # The error has the full length of a block, even where the tensor ends before that. A block
+    # has ⌈d / n⌉ elements, rounded up to a multiple of 8, so that its signs fill whole bytes.
     next_error = np.zeros(8 * -(-len(z) // (8 * comm.size))) + error
     block.copy_(torch.from_numpy(next_error[: len(block)]))
     sign_mean(comm, [residual], [block], [mean])
     if not z.is_meta:
         next_error[: len(block)] = block.cpu().double().numpy()
+    # sign_mean has left the compression error in `residual`, so the difference is C(z).
     return mean, z - residual, next_error

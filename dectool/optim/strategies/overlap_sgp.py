@@ -73,10 +73,13 @@ class OverlapSGP(OnWindow):
         new model x is the numerator over the push-sum weight. The memory of g is reused.
         """
         g *= -1.0
+        # u is the numerator minus the step.
         u = window._add_value_to(g, 1.0) if s.s is None else g + s.s
         s = self.algorithm._push(r.comm, window, u, s)
+        # Sum the share that this rank has kept and those that have arrived, in the memory of u.
         x = window._collect_into(u)
         x /= window.weight
+        # s=None marks that the window holds the numerator from now on.
         return s.replace(x=x, s=None, w=np.array([window.weight]), k=s.k + 1)
 
     def saved(self, r: Replica, s: State) -> dict[str, Any]:

@@ -52,7 +52,10 @@ class PerNode(Strategy):
     def traits(self) -> Traits:
         """Those of the strategy between nodes."""
         traits: Traits = self.between.traits
+        # Only a strategy that gossips or is asynchronous uses the graph of the nodes.
         graph = self.topology if traits.changes in (GOSSIP, ASYNCHRONY) else traits.topology
+        # The ranks of a node average in every step, so all need the same number of steps.
+        # `needs_whole` is why FSDP is refused.
         return traits._replace(
             topology=graph,
             by_node=True,
@@ -108,6 +111,7 @@ class PerNode(Strategy):
 
     def step(self, r: Replica, s: State) -> State:
         """Take the step between nodes, and broadcast the model within them."""
+        # Only the first rank of each node runs the inner strategy, whose state is `s.between`.
         s = self._on_leader(r, self.between.step, s.between)
         # The strategy has consumed the early request on a copy of the replica, so clear it here.
         r.started = None

@@ -80,6 +80,7 @@ class QAdam(FrozenAdam):
         groups = r.groups
         # The all-reduce covers the whole buffer, so the m of other tensors is put back after it.
         unchanged = {i: m[i].clone() for i in set(range(len(m))).difference(tensors)}
+        # Meta tensors have no values to update, but their all-reduce is still simulated.
         for i in () if r.trained[0].is_meta else tensors:
             b1 = float(groups[i]["betas"][0])
             m[i].mul_(b1).add_(r.flat_gradient(i), alpha=1 - b1)

@@ -159,6 +159,7 @@ class SparseLoCo(Periodic[_SparseState]):
 
     def outer(self, r: Replica, s: _SparseState) -> _SparseState:
         """Take the outer step; without a delay, exchange the largest entries first."""
+        # Apply the messages that were sent earlier, as they are with a delay.
         s = self._complete_flight(r, s)
         if not self.delay:
             gather = PendingGather(r.comm, self._compress(r, s))
@@ -177,6 +178,7 @@ class SparseLoCo(Periodic[_SparseState]):
         s = _SparseState(start=saved["start"], error=saved["error"])
         if "flight" not in saved:
             return s
+        # The saved message has a list of arrays for each parameter; move those to its device.
         rows = zip(_tensors(r), saved["flight"], strict=True)
         message = [[part.to(p.device) for part in parts] for (p,), parts in rows]
         return s.replace(flight=PendingGather(r.comm, message))
@@ -190,6 +192,8 @@ class SparseLoCo(Periodic[_SparseState]):
     def take_over(self, r: Replica, s: _SparseState, given: dict[str, Any]) -> _SparseState:
         """Continue a peer's round; the model is the peer's, and so is the message that it holds."""
         s = super().take_over(r, s, given)
+        # The peer adds this key if it had an exchange in flight, which it has completed for this
+        # rank.
         if "gather" not in given:
             return s
         return s.replace(flight=PendingGather.of_finished(**given["gather"]))
@@ -241,6 +245,8 @@ class SparseLoCo(Periodic[_SparseState]):
         is then set to the new x⁰ plus that progress. Otherwise the model is left to the caller.
         """
         others, place = gather.wait()
+        # Charge a simulated clock with decoding one model per other rank. Each array in `others`
+        # has a row for each of those ranks.
         r.comm._clock.spend("decompress", (len(others[0][0]) if others else 0) * r.x.nbytes)
         tensors = _tensors(r, r.x, s.start)
         parts = zip(tensors, gather.value, gather.inserted, others, strict=True)
