@@ -65,15 +65,19 @@ class ScriptClock:
     """
 
     def __init__(self, clock: RemoteClock) -> None:
+        """Follow a simulated rank's clock; only the calling thread moves it."""
         self.clock = clock
         self.stopwatch = clock.stopwatch
         self.slept = 0.0
-        self._thread: int | None = threading.get_ident()
-        self._shown = 0.0
-        self._extra = 0.0
-        self._ticks = 0
-        self._ticked_at = 0.0
+        self._thread: int | None = threading.get_ident()  # None once it is detached
+        self._shown = 0.0  # the latest reading [s]; later ones are never below it
+        self._extra = 0.0  # the ticks that readings have added, which only the script sees [s]
+        self._ticks = 0  # consecutive readings at the same simulated time
+        self._ticked_at = 0.0  # that time [s]
+        # The last sleep: the caller's code and instruction, and clock.latest after it. An equal
+        # triple at the next sleep shows a polling loop.
         self._sleep: tuple[CodeType | None, int, float] | None = None
+        # The real perf_counter() when it began to run in real time, or None before that.
         self._detached_at: float | None = None
 
     def detach(self) -> None:
@@ -188,8 +192,7 @@ def wait_until(done: Callable[[], object], timeout: float) -> bool:
         _stop.check()
         if waited >= timeout:
             return False
-        # Each interval is 2% of the wait so far, which bounds both the delay and the number of
-        # polls.
+        # Each interval is 2% of the wait so far, which bounds the delay and the number of polls.
         waited += (seconds := max(2e-5, waited / 50))
         if active is None:
             time.sleep(min(seconds, _LONGEST_POLL))
@@ -211,6 +214,7 @@ class _ClockFunction:
 
     def __call__(self, *args: object) -> object:
         """Call the simulated function, or the real one if the caller needs real timeouts."""
+        # No simulated script is running in this process.
         if active is None:
             return self._real(*args)
         try:
@@ -293,6 +297,7 @@ def read_zeros() -> dict[str, float]:
         _zeros.update({name: _real[name]() for name in ("time", "monotonic", "perf_counter")})
         for name in ("REALTIME", "MONOTONIC", "MONOTONIC_RAW", "BOOTTIME"):
             if (number := _real.get(f"CLOCK_{name}")) is not None:
+                # The key is the name and the tuple of arguments, as _create_reader looks it up.
                 _zeros[f"clock_gettime{(number,)}"] = _real["clock_gettime"](number)
     return _zeros
 
@@ -328,6 +333,7 @@ def start(clock: RemoteClock, *, measured: bool) -> None:
     """Make the clocks follow that of a rank, and begin to charge its work."""
     global active
     active = ScriptClock(clock)
+    # A forked child cannot talk to the simulator, so its clock runs in real time.
     os.register_at_fork(after_in_child=active.detach)
     clock.stopwatch.start(measured=measured)
 

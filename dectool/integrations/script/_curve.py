@@ -38,25 +38,26 @@ class CurveRecorder:
     """
 
     def __init__(self, rank: _state.RankContext) -> None:
-        """Start recording; from now on, each strategy adds its timing to ``_timings``.
-
-        ``_marks`` gets the cumulative time, bytes and exposed communication, once before the first
-        step and then after each. ``_stepped`` has the ids of the optimizers that have stepped in
-        this iteration.
-        """
+        """Start to record a rank's loss, costs and output for each training step."""
         self._rank = rank
         self._costs = costs_of(rank.comm)
+        # A list here makes each strategy that is created from now on add its timing to it.
         self._costs.timings = []
         self._timings = self._costs.timings
+        # A rank that has restarted after a crash returns no log.
         self._is_late = rank.comm._operations.rejoining
         self._first = 0  # steps before the log begins
+        # The cumulative time, bytes and exposed communication: before the first step, and after
+        # each.
         self._marks: list[Spent] = []
+        # One for each step; None if it had no scalar loss.
         self._losses: list[torch.Tensor | float | None] = []
-        self._loss: torch.Tensor | None = None
+        self._loss: torch.Tensor | None = None  # the sum over the current step's passes so far
+        # The ids of the optimizers that have stepped in this iteration.
         self._stepped: set[int] = set()
         self._offsets = [0]  # where the output begins, and where each step ends in it
-        self._file: int | None = None
-        self._output = b""
+        self._file: int | None = None  # the descriptor of the file that captures the output
+        self._output = b""  # that file's contents, once the capture has ended
 
     @property
     def steps(self) -> int:
@@ -99,7 +100,7 @@ class CurveRecorder:
             self._loss = None
             if optimizer is not None and self._stepped and id(optimizer) not in self._stepped:
                 # Another optimizer of the same iteration, so this extends the last step.
-                if not self._losses:  # which was dry
+                if not self._losses:  # that step was a replay to catch up, and was discarded
                     self._stepped.add(id(optimizer))
                     return
                 last = self._losses.pop()
@@ -125,6 +126,7 @@ class CurveRecorder:
         The costs are cumulative, so the latest value of each is the maximum over this log and the
         strategies' own records.
         """
+        # The first mark precedes all steps, so there is nothing to add to it.
         if len(self._marks) > 1:
             strategy_marks = [timing.marks[-1] for timing in self._timings if timing.steps]
             columns = zip(self._marks[-1], *strategy_marks, strict=True)
@@ -165,8 +167,7 @@ class CurveRecorder:
         losses = {k: float(loss) for k, loss in numbered if loss is not None}
         marks = np.array(self._marks, np.float64)
         timeline = self._rank.comm._clock.timeline
-        # The tape records how the marks were computed, so they can be recomputed for another
-        # network.
+        # The tape records how the marks were computed, to recompute them for another network.
         tape = None
         if timeline is not None and timeline.keeps_tape:
             tape = timeline.export(number for mark in self._marks for number in mark)

@@ -33,6 +33,7 @@ def conclude(rank: RankContext, observed: Observed) -> Observed:
     # _with_all_checks has compared them.
     dropped = observed.steps.dropped
     observed = observed._replace(steps=observed.steps._replace(dropped={}))
+    # A rank that has never trained with the others has nothing to compare with them.
     if not (rank.optimizers and worker.mailbox.me.has_joined):
         return observed
     if not worker.await_members():
@@ -80,6 +81,7 @@ def _allgather(rank: RankContext, value: object) -> list[Any]:
 def _save_without_rank_0(rank: RankContext) -> None:
     """Save the final model on the lowest surviving rank, as scripts save theirs on rank 0."""
     comm = rank.comm
+    # A rank that is still catching up lacks the run's model, and rank 0 saves by itself.
     if comm.rejoining or not comm.rank:
         return
     # All lower ranks are lost, and this one holds the whole model rather than an FSDP shard.

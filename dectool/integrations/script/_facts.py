@@ -26,10 +26,11 @@ class FactRecorder:
     """The facts of one rank, whose steps a :class:`CurveRecorder` counts."""
 
     def __init__(self, curve: CurveRecorder) -> None:
+        """Collect what a study needs to know of a script: options, model size, logged values."""
         self._curve = curve
-        self._options: dict[tuple[str, ...], float] = {}
-        self._scalars: dict[str, list[tuple[int, float]]] = {}
-        self._optimizers = weakref.WeakSet[torch.optim.Optimizer]()
+        self._options: dict[tuple[str, ...], float] = {}  # values by an option's spellings
+        self._scalars: dict[str, list[tuple[int, float]]] = {}  # by tag, pairs of step and value
+        self._optimizers = weakref.WeakSet[torch.optim.Optimizer]()  # those that are already noted
         self._parameters: dict[int, tuple[list[int], int]] = {}  # shape and bytes, by identity
 
     def record_losses(self, losses: list[torch.Tensor]) -> None:

@@ -57,7 +57,8 @@ def protect_files(rank: _state.RankContext) -> Iterator[None]:
         return
     comm = rank.comm
     ops = rank.comm._operations
-    # A real rank may become dry later, when it resumes from the run's checkpoint.
+    # A real rank may become dry later: if the run lets ranks restart or join (RETURNS), or when it
+    # resumes from the run's checkpoint. A simulated one is dry from its start or never.
     can_rejoin = isinstance(ops, Fallible) and not ops.hazards.isdisjoint(RETURNS)
     can_be_dry = can_rejoin or ops.site is not None
     if not can_be_dry or (rank.options.simulated and not comm.rejoining):

@@ -288,9 +288,9 @@ def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
         return
     costs = []
     for site in first.call_sites:
+        # A collective that is called in more than half of the steps, and in at least three.
         if 2 * site.steps > steps and site.steps > 2 and site.operation not in ("send", "recv"):
-            # The mean wait over the ranks; the first two fields of a site are its operation and
-            # line.
+            # The mean wait over the ranks. site[:2] is the operation and the line.
             seconds = mean(
                 sum(other.seconds for other in observed.report.call_sites if other[:2] == site[:2])
                 for observed in ranks

@@ -61,8 +61,10 @@ class _Flow:
         self._is_main = is_main
         nodes = list(ast.walk(tree))
         self._parents = {child: node for node in nodes for child in ast.iter_child_nodes(node)}
+        # The names that the file assigns or defines anywhere; they may shadow built-ins.
         self._bound = {name for node in nodes for name in _list_bound(node)}
         declarations = (node for node in nodes if isinstance(node, (ast.Global, ast.Nonlocal)))
+        # The names that are declared global or nonlocal, whose uses are searched in the whole file.
         self._shared = {name for node in declarations for name in node.names}
         # The nodes that depend on the value, and the calls that print it (an ordered set).
         self._reached: set[ast.AST] = set()
@@ -131,11 +133,13 @@ class _Flow:
         if name in self._bound:
             raise _EscapeError
         if name in _PURE or _CALENDAR.fullmatch(name) or _find_template(call) is not None:
+            # A key function, which **kwargs may hide, would get the value and could do anything.
             if any(keyword.arg in (None, "key") for keyword in call.keywords):
                 raise _EscapeError
             return [call]
         if _DISPLAYS.fullmatch(name):
             return []
+        # Printing to any other file, or with **kwargs that may name one, counts as an escape.
         files = {ast.unparse(k.value) for k in call.keywords if k.arg in (None, "file")}
         is_printed = _PRINTS.fullmatch(name) or _LOGS.fullmatch(name)
         if not is_printed or files - {"sys.stdout", "sys.stderr"}:
@@ -180,6 +184,7 @@ class _Flow:
         nodes = list(ast.walk(self._find_scope(target)))
         for call in (node for node in nodes if isinstance(node, ast.Call)):
             name = call.func.id if isinstance(call.func, ast.Name) else ""
+            # vars(x) reads an object's attributes; only vars() exposes the variables.
             if name in _REFLECTION and not (name == "vars" and call.args):
                 raise _EscapeError
         names = (node for node in nodes if isinstance(node, ast.Name) and node.id == target.id)
@@ -211,6 +216,7 @@ class _Flow:
             yield from self._split_percent(call.args[0], call.args[1:])
         else:
             for position, argument in enumerate(call.args):
+                # print() puts a space before each argument but the first.
                 yield " " * bool(position)
                 yield from self._split(argument)
 

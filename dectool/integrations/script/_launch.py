@@ -130,9 +130,6 @@ def launch(
 
     That keeps the patches out of the caller's process. ``last`` says that the caller's process ends
     after this run, so it can be patched itself.
-
-    A simulation patches the process that forks its ranks. That is a new one, unless this is the
-    ``last`` thing that the caller's does.
     """
     if last and options.strategy is not None:
         with pause_collection():
@@ -177,6 +174,7 @@ def _launch_here(
         size, ranks_per_node or (len(slots) if slots else None), network, settings.get("hosts")
     )
     compute = settings.get("compute") if isinstance(settings.get("compute"), ComputeModel) else None
+    # Such a compute model times the script's PyTorch operators, not whole steps.
     counts_operators = simulated and compute is not None and compute.needs_work
     gpus = list_gpus(compute, size)
     tree = _source.parse(file)
@@ -229,6 +227,7 @@ def _launch_here(
     shared = tempfile.TemporaryDirectory(prefix="dectool-script-") if simulated else nullcontext()
     with shared as directory, cleanup_on_sigterm(lambda: shared.__exit__(None, None, None)):
         arguments = options, directory
+        # A script has global state, so each simulated rank needs its own process.
         backend = "sim-processes" if simulated else backend
         result = run(program, size, backend=backend, args=arguments, **settings)
     ranks = result.values
@@ -265,6 +264,7 @@ def count_ranks(n: int | None, settings: dict[str, Any]) -> int:
     network = settings.get("network")
     hosts = settings.get("hosts")
     if n is None and topology is None and (hosts or getattr(network, "node_sizes", None)):
+        # Asking for unlimited ranks fills every slot of the hosts or nodes.
         n = sum(map(len, Nodes.requested(sys.maxsize, None, network, hosts).members))
     return checked_size(n, topology)
 

@@ -91,9 +91,8 @@ def _named(frame: FrameType, line: int) -> str:
     """
     file = frame.f_code.co_filename
     for root in (os.getcwd(), *sorted(sys.path, key=len, reverse=True)):
-        if file.startswith(prefix := os.path.join(root, "")) and "site-packages" not in (
-            rest := file.removeprefix(prefix)
-        ):
+        prefix = os.path.join(root, "")
+        if file.startswith(prefix) and "site-packages" not in (rest := file.removeprefix(prefix)):
             return f"{rest}, line {line}"
     return f"{file}, line {line}"
 
@@ -231,6 +230,7 @@ def _advice(error: Exception, options: Options) -> str | None:
                 "this needs a real GPU: the virtual GPU cannot run CUDA kernels or extensions, so "
                 "turn the feature off in the script's options"
             )
+    # An out-of-memory error also names CUDA, but means that there is a GPU.
     elif "memory" not in text and any(word in text.lower() for word in ("cuda", "gpu", "nccl")):
         if not has_device():
             return "without a GPU, run a script with --cuda-is-cpu"

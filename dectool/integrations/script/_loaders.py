@@ -121,9 +121,11 @@ def _fetch(iterator: object, fetch: Callable[[], object], *, restart: bool) -> o
         data = fetch()
     outstanding = _torch_compat.outstanding_batches(iterator)
     ready = timeline.ready_at(outstanding, measured=stopwatch.times_host)
+    # If no batch has taken time so far, none can have made the rank wait.
     if timeline.takes_time:
         if _readings.active is not None:
             _readings.active.note_loader()
+        # The rank waits until the batch is ready; `owed` is time still to be added to its clock.
         stopwatch.owed += max(0.0, float(ready) - clock.clock.peek())
     if stopwatch.times_host:
         stopwatch.owed += time.thread_time() - began  # to unpickle the batch

@@ -77,6 +77,7 @@ class _Series:
         if (earlier := ranks.get(rank)) is not None and not earlier.is_partial:
             if pair.is_partial:
                 return
+            # Two NaNs are never close, but are no sign of ambiguity.
             is_finite = math.isfinite(earlier.value) or math.isfinite(pair.value)
             if is_finite and not math.isclose(earlier.value, pair.value, rel_tol=_ROUNDING):
                 self.rivals[step] = earlier
@@ -143,9 +144,10 @@ class Metrics:
 
     def __init__(self, patterns: Sequence[str]) -> None:
         self.names: list[str] = []
+        # By column, the user's regular expression and the group that captures the value.
         self._groups: dict[str, tuple[re.Pattern[str], int]] = {}
-        self._keys: dict[str, str] = {}  # by column
-        self._parsed: dict[int, _Parsed] = {}
+        self._keys: dict[str, str] = {}  # by column, the normalized name to look for
+        self._parsed: dict[int, _Parsed] = {}  # the cache of _parse, by the id of rank 0's output
         for text in patterns:
             if not _PLAIN_NAME.fullmatch(text):
                 self._add_pattern(text)
@@ -158,6 +160,7 @@ class Metrics:
                 raise ArgumentError(f"metric '{text}' is given twice; omit one of them")
             self.names.append(column)
             if column != "loss":
+                # A user who asks for "printed_loss" means what the script prints as "loss".
                 self._keys[column] = key.removeprefix("printed_") if key == column else key
 
     def _add_pattern(self, text: str) -> None:
@@ -349,6 +352,7 @@ def _order(series: _Series) -> tuple[object, ...]:
     one value per step. The name breaks ties.
     """
     is_training = not _pairs.is_held_out(series.label)
+    # In most steps, it was printed with several different values.
     is_ambiguous = 2 * len(series.rivals) > len(series.pairs)
     doubts = series.last.is_partial, series.is_timed, is_ambiguous
     return is_training, *doubts, *_pairs.order_by_name(series.label)
@@ -362,6 +366,7 @@ def _look_up(key: str, by_key: Mapping[str, _Series]) -> _Series | None:
     """
     keys = {key, f"{key}_epoch"}  # Lightning's name for the mean of a value that it logs by step
     exact = [series for label, series in by_key.items() if keys & {label, to_key(series.name)}]
+    # A label that looks like no metric is only accepted if nothing else matches.
     exact = [series for series in exact if not _pairs.is_excluded(series.label)] or exact
     by_suffix = [
         series
@@ -408,6 +413,7 @@ def _collect_records(
 ) -> dict[str, Any]:
     """Return the records of a run that has some values by rank, column and step."""
     logs = [
+        # A mark is a rank's cumulative time, bytes and exposed communication; they are stored flat.
         RankLog(np.reshape(log["marks"], (-1, 3)), values.get(rank, {}), int(log.get("first", 0)))
         for rank, log in enumerate(outcome["logs"].values())
     ]

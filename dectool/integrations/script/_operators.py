@@ -32,7 +32,7 @@ class _CompiledCode:
     """Recognizes the forward and backward operators of compiled code, which runs eagerly here."""
 
     def __init__(self) -> None:
-        self._depth = 0
+        self._depth = 0  # compiled calls in progress, which may be nested
         self._bounds: list[int] = []  # alternately the first autograd node of a call, and the next
 
     def install(self) -> None:
@@ -70,12 +70,14 @@ class _CompiledCode:
                 self._depth -= 1
                 if not self._depth and first < (end := _torch_compat.next_node_number()):
                     self._bounds += first, end
+                    # Keep only the latest calls, whose backward passes may still come.
                     del self._bounds[:-_REMEMBERED]
 
         return run
 
     def is_running(self) -> bool:
         """Return whether the present operator belongs to compiled code."""
+        # A forward operator runs within a compiled call; a backward one is known by its node.
         if self._depth or not self._bounds:
             return bool(self._depth)
         node = _torch_compat.get_running_node_number()
@@ -92,11 +94,13 @@ class _OperatorTimer:
     """
 
     def __init__(self, model: ComputeModel, comm: Communicator) -> None:
+        """Model the time of a simulated rank from the PyTorch operators that it runs."""
         self._times = ComputeTimes(model, comm.size, comm._clock.seed)
         self._rank = comm.rank
+        # The rank's end of the simulation; it tells whether a background operation is running.
         self._peer = comm._clock.peer  # type: ignore[attr-defined]
-        self._gpu = model.gpu(comm.rank)
-        self._steps = 0
+        self._gpu = model.gpu(comm.rank)  # None if the model only counts FLOPs
+        self._steps = 0  # completed training steps
         # Number of optimizer steps in progress, which may be nested.
         self._depth = 0
         # Drawn anew for each step: a factor on the GPU's times, or without a GPU, seconds per FLOP.
@@ -134,8 +138,7 @@ class _OperatorTimer:
     ) -> StepArguments:
         """Note that an optimizer step begins; return its arguments with the closure wrapped.
 
-        Operators within a step are timed as a fused update, but the passes of a closure must not
-        be.
+        Operators within a step are timed as a fused update, but a closure's passes must not be.
         """
         self._depth += 1
         args, named = arguments
@@ -159,6 +162,7 @@ class _OperatorTimer:
         return run
 
     def end_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Wait for the modeled device after a training step, and draw the next step's speed."""
         # Steps nest when an optimizer wraps another; only the outermost ends a training step.
         self._depth = max(0, self._depth - 1)
         if not self._depth:

@@ -126,6 +126,9 @@ def find_pairs(text: str) -> Iterator[Pair]:
                     is_partial |= not line[end:start].rstrip(" :[(").lower().endswith("epoch")
                 elif gap.name and (value := _evaluate(token, is_partial)) is not None:
                     label = gap.name
+                    # Prefix the heading, unless the name itself says training or evaluation, or the
+                    # line already has that label. "best" always stays, as it marks no current
+                    # value.
                     if gap.heading.lower() == "best":
                         label = f"{gap.heading} {label}"
                     elif heading and not gap.has_split and f"{heading} {label}" not in labels:
@@ -170,6 +173,7 @@ def _read_gap(text: str) -> _Gap:
     name = ""
     for _ in range(_MOST_WORDS):
         word = _NAME.search(rest)
+        # Walking backward, stop at anything but a space between words, and at a full stop.
         if word is None or (name and not word[0].endswith(" ")) or word[0].endswith(". "):
             break
         name = word[0] + name

@@ -239,6 +239,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
             from dectool.integrations.script.gpu._runtime import properties
 
             properties.describe(options.gpus[comm.rank])
+        # The compute model times the script's operators, so they must be observed.
         if options.counted is not None:
             from dectool.integrations.script import _operators
 
@@ -257,6 +258,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
                 _start_recording(rank, stack)
             stack.enter_context(locate_warnings())
             stack.enter_context(_file_calls.protect_files(rank))
+            # This is one of the short runs of `dectool run --check`.
             if options.trial is not None:
                 from dectool.integrations.script.check._trial import recording
 
@@ -430,10 +432,12 @@ def _observe(rank: RankContext) -> Observed:
 
     _training.check_strategy(rank, "ended without")
     _saving.note_replica(rank)
+    # Whether the strategy makes all ranks wait in every step anyway; true without one.
     waits = all(averages_gradients(optimizer._strategy) for optimizer in rank.optimizers)
     observed = Observed(_training.with_steps(report, rank), _saving.replicas, waits)
     observed = observed._replace(doubts=tuple(rank.doubts))
     observed = observed._replace(sync_batch_norm=_training.has_sync_batch_norm(rank))
+    # Under FSDP, the rank within the worker tells which shard this one holds.
     observed = observed._replace(shard=rank.workers.own.rank if rank.workers else None)
     _step_counts.counter.compare(rank)
     observed = observed._replace(steps=_step_counts.counter.findings)
@@ -444,12 +448,13 @@ def _observe(rank: RankContext) -> Observed:
         report = observed.report._replace(consensus_distance=distance)
     else:
         counter = cast(RankSteps, get_counter())
-        if not comm.restarts:  # its dry steps do not count for a model that it has since replaced
+        # A restarted rank's count is unreliable: the steps that it has replayed to catch up do not
+        # count for a model that it has since replaced.
+        if not comm.restarts:
             observed = observed._replace(step_count=counter.count())
         if comm.backend == "elastic":
             return _elastic.conclude(rank, observed)
-        # Meet first, or the collectives below could be matched with a round of a rank that trains
-        # on.
+        # Meet first, or the collectives below could match a round of a rank that still trains.
         counter.compare_at_end()
         report = _training.with_consensus(observed.report, rank)
     # After the consensus distance, which completes an average that is in flight.

@@ -65,9 +65,11 @@ class ClockWatch:
     """The places at which a rank's code has read the clock, or waited by it."""
 
     def __init__(self) -> None:
+        """Track a rank's use of the clock, to tell if the run can be timed for other networks."""
+        # By code object and instruction offset: the reader's module, and what it has read.
         self._places: dict[tuple[CodeType, int], tuple[str, str]] = {}
-        self._obstacle = ""
-        self._doubt = ""
+        self._obstacle = ""  # why the run certainly depends on the network, if it does
+        self._doubt = ""  # why it may depend on it
 
     def note_reading(self, what: str = "the clock") -> None:
         """Record which code is reading ``what``: the innermost caller outside of dectool's clocks.
@@ -122,6 +124,7 @@ class ClockWatch:
                 library = module.partition(".")[0]
                 if place := _search(_READ_BACK.get(library), sources):
                     doubts.append(f"{place} may act on the time that {library} reads")
+            # dectool acts on what it reads, and other quantities are not traced through the source.
             elif module.startswith("dectool.") or what not in ("the clock", "the bytes sent"):
                 obstacle = f"{line} reads {what}"
             else:

@@ -98,6 +98,7 @@ def _watch_wrapped(wrapped: _module.WrappedModule) -> None:
         # Without the initial broadcast, the script has asked for different replicas, except under
         # FSDP.
         model.starts_equal = wrapped._broadcast or wrapped.workers is not None
+        # Buffers are compared at the end only if the wrapper keeps them equal.
         model.shares_buffers = wrapped._shares_buffers
         if wrapped.workers is None and len(model.peers) > 1:
             # A teacher that is local to the script's main function is gone before the run ends.
@@ -139,9 +140,11 @@ def _before_training(wrapped: _module.WrappedModule) -> None:
         return
     start = _start(model, wrapped.module)
     steppers = [engine.stepper for engine in wrapped.engines]
-    if any(stepper.is_dry for stepper in steppers):  # it has yet to get the model of a peer
+    # A restarted rank that is replaying steps ("dry") has yet to get the model of a peer.
+    if any(stepper.is_dry for stepper in steppers):
         start = {}
-    elif any(stepper.r.k for stepper in steppers):  # it may have resumed within a round
+    # After a step, it may have resumed within a round, where trained tensors differ.
+    elif any(stepper.r.k for stepper in steppers):
         start = {name: digest for name, digest in start.items() if digest.is_frozen}
     model.start = start
     model.is_late = False
@@ -223,6 +226,7 @@ def _suggest_fix(rank: _state.RankContext) -> str | None:
     steppers = [o._stepper for o in rank.optimizers if o._stepper.differs_between_ranks]
     for stepper in reversed(steppers):
         period = stepper.strategy.round_length
+        # r.k counts the strategy's steps, so a remainder means that it has stopped within a round.
         if period is not None and (past := stepper.r.k % period):
             return f"stop at the end of a round: the last one had {past} of its {period} steps"
     if not steppers:
@@ -237,6 +241,7 @@ def _digest_optimizer(optimizer: DistributedOptimizer) -> dict[str, Digest]:
     """Return the digests of the model of an optimizer that the script has wrapped itself."""
     tensors = optimizer._tensors
     if tensors.module is not None and tensors.shards is None:
+        # With buffers="own", each rank keeps its buffers, so they may differ.
         return _digest_module(tensors.module, buffers=tensors._buffers != "own")
     return _digest_parameters(parameters_of(unwrap(tensors.optimizer)))
 
@@ -256,7 +261,8 @@ def collect(rank: _state.RankContext) -> list[ModelDigests]:
     with _clock.pause_timing(), torch.no_grad():
         for model in _models:
             start = model.start or {}
-            # The fallback, for a module that the script has deleted.
+            # The fallback, for a module that the script has deleted. A late one (first used after a
+            # step, and not trained) keeps its first digests.
             end = start if model.is_late else model.last
             module = model.module()
             # A sharded module without a forward pass is part of another, or was never used.

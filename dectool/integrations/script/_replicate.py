@@ -53,19 +53,23 @@ class _Replicated:
         ignored_modules: Collection[torch.nn.Module],
         options: dict[str, Any],
     ) -> None:
+        """Prepare a module of ``replicate()`` for the strategy; it is wrapped on first use."""
         rank = _state.current()
         self._module = module
         self._ignored_modules = ignored_modules
         self._strategy = rank.options.strategy
-        self._wrapper: DistributedDataParallel | None = None
+        self._wrapper: DistributedDataParallel | None = None  # created in the first forward pass
+        # Whether `forward` returns cached outputs, while a restarted rank catches up.
         self._is_dry = False
+        # replicate() takes one device_id, where DDP takes a list, or None on the CPU.
         if (device := options.pop("device_id", None)) is not None:
             options["device_ids"] = None if str(device) == "cpu" else [device]
         if rank.options.cuda_is_cpu:
             options["device_ids"] = None
         group = select_group(options)
         self._options = {**options, "process_group": group, "broadcast_buffers": False}
-        # The script loads its checkpoint and begins its loop before the first forward pass.
+        # The wrapper would set up checkpoint loading and recovery, but too late: the script loads
+        # its checkpoint and begins its loop before the first forward pass.
         _optimizer_hooks.install()
         _dcp.load_saved_entries()
         get_recovery(select_communicator(None, group), self._strategy, None)

@@ -54,11 +54,13 @@ class LossTrend:
     """
 
     def __init__(self, period: int, first: int = 0) -> None:
+        """Start an empty series, which is judged in windows of ``_WINDOW`` steps."""
         self._first_step = first
+        # The number of consecutive high windows that count as a rise; they must span a round.
         self._needed = max(_LASTS, math.ceil(period / _WINDOW))
-        self._pending: list[float] = []
-        self._first: _Level | None = None
-        self._high_windows = 0
+        self._pending: list[float] = []  # losses that do not fill a window yet
+        self._first: _Level | None = None  # the quartiles of the first window
+        self._high_windows = 0  # consecutive high windows, up to the latest
         self.best: _Level | None = None
         self.last: _Level | None = None
 
@@ -112,10 +114,12 @@ class _LossWatch:
     """
 
     def __init__(self, strategy: Any) -> None:
+        """Watch the training loss, to warn if the strategy's outer learning rate is too large."""
         self._strategy = strategy
-        self._period = int(np.max(strategy.every))
-        self._first_step = 0
-        self._passes: list[torch.Tensor] = []
+        self._period = int(np.max(strategy.every))  # steps of the longest round
+        self._first_step = 0  # steps before the series begin, in a resumed run
+        self._passes: list[torch.Tensor] = []  # losses since the last optimizer step
+        # By optimizer: its trend, and the losses of the steps that are not yet added to it.
         self._series = weakref.WeakKeyDictionary[
             torch.optim.Optimizer, tuple[LossTrend, list[torch.Tensor]]
         ]()

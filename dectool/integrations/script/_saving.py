@@ -97,7 +97,7 @@ def note_save(value: object) -> None:
     read the model's ``state_dict`` since the last step: FSDP and ``.cpu()`` return copies.
     """
     optimizer = _find_watched(_state.rank) if _state.rank else None
-    if optimizer is None or optimizer._comm.rejoining:  # a dry save leaves no file
+    if optimizer is None or optimizer._comm.rejoining:  # saves during a replay are discarded
         return
     leaves = [*find_leaves(value, depth=6)]  # a container may contain itself
     modules = [leaf for leaf in leaves if isinstance(leaf, torch.nn.Module)]

@@ -39,15 +39,19 @@ class _Sharding:
     """The workers of this rank's script, which its first sharded module decides."""
 
     def __init__(self) -> None:
-        self._training: ShardedTraining | None = None
-        self._peers: list[int] = []
-        self._meshes: dict[DeviceMesh, DeviceMesh] = {}
-        self._groups: list[ProcessGroup] = []
+        """Divide FSDP's ranks into workers, each of which shards one replica of the model."""
+        self._training: ShardedTraining | None = None  # created for the first sharded module
+        self._peers: list[int] = []  # the ranks that hold this rank's shard, one in each worker
+        self._meshes: dict[DeviceMesh, DeviceMesh] = {}  # by the script's mesh, this worker's part
+        self._groups: list[ProcessGroup] = []  # FSDP1's groups that already span one worker
+        # This worker's group for FSDP1, by whether the script has asked for a hybrid mode.
         self._created_groups: dict[bool, ProcessGroup] = {}
         # By the group of a worker, that over which the script has asked to shard, if it is larger.
         self._undivided: dict[ProcessGroup, ProcessGroup | None] = {}
+        # The groups of the FSDP1 modules for which the script has asked for a hybrid mode.
         self.hybrid_groups: set[ProcessGroup] = set()
-        self._is_wrapping = False
+        self._is_wrapping = False  # whether a constructor of FSDP1 is running
+        # The FSDP2 modules whose worker has only one rank.
         self._unsharded = weakref.WeakSet[torch.nn.Module]()
 
     @property
@@ -68,6 +72,7 @@ class _Sharding:
             for member in ranks
         ]
         count = len(set(owners))
+        # Compare with the layout in which each worker has one run of equal length.
         if owners != [owner for owner in dict.fromkeys(owners) for _ in range(len(ranks) // count)]:
             raise ArgumentError(
                 f"FSDP's ranks {ranks} would belong to the workers {owners}, which are not "
@@ -152,6 +157,7 @@ class _Sharding:
             self._groups.append(worker_group)
             if not is_hybrid and ranks_per_worker < size:
                 self._undivided[worker_group] = group
+            # The peers are the ranks at the same position in each worker.
             self._set_peers([*range(dist.get_rank() % ranks_per_worker, size, ranks_per_worker)])
         return self._created_groups[is_hybrid]
 
@@ -248,8 +254,7 @@ class _Sharding:
                     group, is_hybrid=sharding_name in _WITHIN
                 )
             if sharding_name in _WITHIN:
-                # The strategy takes over the replication of a hybrid mode, so only its sharding is
-                # left.
+                # The strategy replaces the replication of a hybrid mode, leaving its sharding.
                 arguments["sharding_strategy"] = fsdp.ShardingStrategy[_WITHIN[sharding_name]]
             is_inner = self._is_wrapping  # by the auto_wrap_policy of another
             self._is_wrapping = True
@@ -279,6 +284,7 @@ def find_worker_topology(rank: _state.RankContext, count: int) -> Topology | Sch
 
 
 def _refuse_pipeline(stage: torch.nn.Module) -> None:
+    """Raise when a pipeline stage is created, unless its module is wrapped in DDP."""
     if not isinstance(stage, torch.nn.parallel.DistributedDataParallel):
         raise UnsupportedOperation(
             "--strategy does not support pipeline parallelism, whose schedule runs the backward "

@@ -44,6 +44,7 @@ def locate(target: str | Path, *, module: bool) -> Path:
     roots = [os.getcwd(), *sys.path]
     # As with python -m, a package runs its __main__.
     for name in (f"{target}.__main__", str(target)):
+        # The last entry is the innermost module that was found; it may be only a parent package.
         if (files := _files(name, roots)) and files[-1][0] == name:
             return files[-1][1]
     raise ArgumentError(
@@ -242,6 +243,7 @@ def preload(file: Path, root: str, compat: str | None) -> None:
         if name is None:
             break
         first, *rest = name.split(".")
+        # Preload only known large packages, and none that a module of the user shadows.
         if first not in _SHARED or _files(first, [root]):
             continue
         # The script's own import raises again, where it may catch the error.

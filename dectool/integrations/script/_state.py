@@ -180,9 +180,13 @@ class RankContext:
         if on_call is not None:
             on_call(self, site, ranks, args)
         self.calls[site] += 1
+        # Without a strategy there are no steps; -1 equals the initial last_step, so none is
+        # counted.
         step = self.optimizers[-1]._replica.timing.steps if self.optimizers else -1
         step_count, last_step = self.steps.get(site, (0, -1))
         worker_ranks = self.workers.own._list_world_ranks() if self.workers else [self.comm.rank]
+        # Count each step once, and only if the call has reached beyond this worker. kept_lines are
+        # the lines whose collectives dectool has confined to the worker.
         if site[1] not in self.kept_lines and not {*ranks} <= {*worker_ranks}:
             step_count += step != last_step
             last_step = step

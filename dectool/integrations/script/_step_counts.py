@@ -86,14 +86,15 @@ class _EngineCheck:
     """
 
     def __init__(self, engine: DDPEngine, index: int, findings: StepFindings) -> None:
+        """Check that one instance of the strategy counts the same steps as the script."""
         self.engine = engine
         self.index = index
         self._findings = findings
-        self._seen = 0
-        self._has_stepped = False
-        self._missed = 0
-        self._missed_line = ""
-        self._is_over = False
+        self._seen = 0  # the strategy's step count at the last comparison
+        self._has_stepped = False  # whether a comparison has seen a call of optimizer.step
+        self._missed = 0  # the script's steps that the strategy has not counted
+        self._missed_line = ""  # the script's line of the first of them
+        self._is_over = False  # set after a warning or a replayed step; no more are checked
 
     def compare(self, calls: list[_Calls], pass_line: str) -> None:
         """Compare the strategy's steps since the last call with the script's, and warn.
@@ -166,6 +167,7 @@ class _EngineCheck:
         if period is not None and lead % period:
             # The end of the strategy's current round (rounded up), in the script's count of steps.
             first = max(1, -(-stepper.r.k // period)) * period + lead
+            # A negative lead may put that end before the script's first step.
             first += period if first < 1 else 0
             effect = (
                 f"rounds end at the script's steps {first}, {first + period}, ..., and a model "
@@ -193,15 +195,21 @@ class StepCounter:
     """
 
     def __init__(self) -> None:
+        """Count the script's calls of ``optimizer.step``, to compare them with the strategy's."""
         self.findings = StepFindings([], {})
+        # One for each strategy instance (engine) that has to infer the steps.
         self._checks: list[_EngineCheck] = []
-        self._known_engines = 0
+        self._known_engines = 0  # how many of rank.optimizers have been examined
+        # The calls since the last comparison, by the optimizer's id and the number of engines then.
         self._calls: dict[tuple[int, int], _Calls] = {}
-        self._optimizers: dict[int, _OptimizerInfo] = {}
+        self._optimizers: dict[int, _OptimizerInfo] = {}  # by the optimizer's id
+        # The optimizers that have taken a dummy step to create their state; used as a set.
         self._initialized = WeakIdKeyDictionary()
-        self._pass_line = ""
+        self._pass_line = ""  # the script's line of the last backward pass, under FSDP
+        # Each check's list of parameters. Holding them keeps their ids from being reused.
         self._selections: list[list[torch.nn.Parameter]] = []
-        self._version = 0
+        self._version = 0  # incremented when those lists change, to invalidate _find_checks' cache
+        # By a parameter's id, the checks of the engines that train it.
         self._owners: dict[int, list[_EngineCheck]] = {}
 
     def before_step(self, optimizer: torch.optim.Optimizer, arguments: StepArguments) -> None:
@@ -247,6 +255,8 @@ class StepCounter:
                 optimizer.param_groups,
                 calling_line(),
                 info.resumed_at,
+                # A fused optimizer under a GradScaler may skip the step by itself, and a step
+                # within a backward pass may be repeated after it.
                 is_optional="found_inf" in vars(optimizer) or _torch_compat.graph_task_id() != -1,
             )
         self._calls[key].count += 1
@@ -305,8 +315,7 @@ class StepCounter:
                 self._checks.append(_EngineCheck(handle.engine, index, self.findings))
         self._known_engines = len(rank.optimizers)
         selections = [check.engine.local.parameters for check in self._checks]
-        # An engine has a new list if its parameters have changed. The version invalidates the
-        # caches.
+        # An engine has a new list if its parameters have changed; the version invalidates caches.
         if [*map(id, selections)] != [*map(id, self._selections)]:
             self._selections = selections
             self._version += 1

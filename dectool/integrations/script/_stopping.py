@@ -30,10 +30,12 @@ class _StepWatch:
     """
 
     def __init__(self, *, has_native_groups: bool) -> None:
+        """Follow training steps, so that a requested stop takes effect between two of them."""
         self._has_native_groups = has_native_groups
-        self._has_stepped = False
-        self._has_gradients = False
-        self._iterations = 0
+        self._has_stepped = False  # whether any optimizer has stepped
+        self._has_gradients = False  # whether a pass has written gradients since the last step
+        self._iterations = 0  # steps that followed such a pass
+        # The monotonic time at which this rank has published its stop in the store [s].
         self._announced_at: float | None = None
 
     def before_backward(self, backward: _training_events.BackwardPass) -> None:
@@ -69,8 +71,6 @@ class _StepWatch:
         one iteration after the latest. That iteration's gradients need every rank, so whoever has
         ended it sees all keys. If some rank was never asked, this one stops after ``_ALONE``
         seconds.
-
-        That step's gradients need every rank, so whoever has ended it sees the keys of all.
         """
         # The host may be steps ahead of the collectives.
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]

@@ -181,7 +181,8 @@ class ScriptRunner(Trainable):
             args.append(filled(option + path, {**values, "dir": work}))
             if path.startswith(os.sep):
                 roots.append(filled(path, {**values, "dir": work}))
-        if isinstance(length := values.get("length"), Mapping):  # and not a swept value
+        # A mapping asks for another length of training; any other "length" is a swept value.
+        if isinstance(length := values.get("length"), Mapping):
             args = lengthen(args, length)
         # If the script gets the seed as an argument, the seeds that it sets need no offset.
         shift = 0 if self.uses("seed") else seed
@@ -200,7 +201,7 @@ def _prepare(options: Options) -> None:
         file = _source.locate(options.target, module=options.module)
         compat = _source.library(_source.parse(file), options.compat)
         prepare_simulated(options._replace(compat=compat), file)
-        importlib.import_module("dectool.backends._jobs._simulated")  # or each run would
+        importlib.import_module("dectool.backends._jobs._simulated")  # or each run would import it
         _prepared = options
 
 

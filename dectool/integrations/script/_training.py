@@ -119,10 +119,11 @@ class _StepTracker:
     """
 
     def __init__(self) -> None:
+        """Follow a rank's passes and steps, to time them and to check that it trains."""
         self.times = weakref.WeakKeyDictionary[torch.optim.Optimizer, list[Number]]()
         self.longest: list[Number] = []
-        self._stepped = False
-        self._bucket_bytes = 0
+        self._stepped = False  # whether an optimizer has stepped since the last backward pass
+        self._bucket_bytes = 0  # the gradient bytes that DDP sent in the last pass that sent any
 
     def on_backward(self, backward: BackwardPass) -> AbstractContextManager[None] | None:
         """Return a context that charges a backward pass to the simulated clock, if it needs one.
@@ -143,10 +144,11 @@ class _StepTracker:
         if clock is None or not clock.is_programs_thread():
             return None
         if stepped:
-            # A compute model that needs a FLOP count raises here, since only the optimizer has
-            # that.
+            # A compute model that needs a FLOP count raises here; only the optimizer has that.
             with suppress(ArgumentError):
                 clock.stopwatch.end_step(clock.clock.modeled)
+        # With a strategy, the pass is set aside for the optimizer to charge. Under PyTorch's DDP, a
+        # modeled time is spread over the buckets, and a measured one needs no help.
         if rank.optimizers:
             return self._measure_pass(clock)
         return None if clock.stopwatch.measured else self._model_pass(rank, clock)
@@ -178,6 +180,7 @@ class _StepTracker:
         def send(nbytes: int) -> None:
             nonlocal sent
             sent += nbytes
+            # In the first pass the total is unknown, so each bucket counts as the last.
             advance(FORWARD + (1 - FORWARD) * min(1.0, sent / (self._bucket_bytes or sent or 1)))
 
         rank.sent_in_pass = send

@@ -124,14 +124,16 @@ class FileWatch:
     """
 
     def __init__(self, run: str, roots: Sequence[str]) -> None:
+        """Record which of the user's files a run reads and writes, through an audit hook."""
         self._run = os.path.realpath(run)
         self._roots = roots
-        self._read: set[str] = set()
-        self._written: set[str] = set()
+        self._read: set[str] = set()  # real paths of the user's files that were opened to read
+        self._written: set[str] = set()  # those that were written, outside the run's directory
         sys.addaudithook(self._audit)
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
         """Note the files that are read, and protect the user's from writes; an audit hook."""
+        # The arguments of "open" are the path, the mode and the flags of os.open.
         if event == "open" and args[2] & _WRITES:
             self.before_write(args[0], keep=not args[2] & os.O_TRUNC)
         elif event == "open" and len(self._read) < _INPUTS and (path := _to_absolute(args[0])):
@@ -191,9 +193,8 @@ class FileWatch:
         modules = [module for name, module in [*sys.modules.items()] if _is_users(name, module)]
         code = {os.path.realpath(module.__file__ or "") for module in modules}
         read = {path for path in self._read | code if os.path.isfile(path)}
-        return {
-            path for path in read - self._written if not path.startswith(self._run)
-        }, self._written
+        inputs = {path for path in read - self._written if not path.startswith(self._run)}
+        return inputs, self._written
 
 
 def _is_users(name: str, module: object) -> bool:

@@ -34,6 +34,7 @@ def _watch_planner(planners: ModuleType) -> None:
         is_whole = any(str(key).startswith("dectool.") for key in planner.state_dict)
         if is_whole:
             _saving.note_full_checkpoint()
+        # A rank's number among the holders of its shard is that of its worker.
         elif workers and not workers.peers.rank:
             _saving.note_save(planner.state_dict)
         return create(planner)

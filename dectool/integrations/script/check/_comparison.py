@@ -79,6 +79,7 @@ def compare(first: Sequence[TrialRecord], second: Sequence[TrialRecord]) -> RunD
         )
     largest = RunDifference(0.0, 0.0, "")
     for difference in _find_differences(first, second):
+        # The excess is the distance as a multiple of what rounding explains.
         if difference.excess > 1:
             return difference
         largest = max(largest, difference)

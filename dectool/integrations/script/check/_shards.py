@@ -69,9 +69,10 @@ class ShardLayout:
     """
 
     def __init__(self, rank: int) -> None:
+        """Locate a rank's shards in the whole tensors, to compare runs that shard differently."""
         self._rank = rank
-        self._wrappers: Any = WeakIdKeyDictionary()
-        self._shared = 0
+        self._wrappers: Any = WeakIdKeyDictionary()  # by parameter, its innermost FSDP1 wrapper
+        self._shared = 0  # parameters that share() has handled; it numbers their files
 
     def add(self, root: torch.nn.Module) -> list[torch.Tensor]:
         """Note a model before its first forward pass, and return its sharded parameters."""

@@ -105,17 +105,22 @@ class _Recorder:
     """Follows the forward passes and the steps of a rank."""
 
     def __init__(self, rank: _state.RankContext, trial: _state.Trial) -> None:
+        """Record a short run of ``dectool run --check``, and stop it after enough steps."""
         self._rank = rank
         self._trial = trial
+        # The process and thread that run the script.
         self._program = os.getpid(), threading.get_ident()
         self._shards = ShardLayout(rank.comm.rank)
+        # Those of the models that are already noted.
         self._modules = weakref.WeakSet[torch.nn.Module]()
-        self._names: dict[int, str] = {}
+        self._names: dict[int, str] = {}  # names of the parameters, by their id
         self._records = weakref.WeakKeyDictionary[torch.optim.Optimizer, OptimizerRecord]()
+        # Sketches (small linear summaries) of the weights and the gradients before the running
+        # step; None if that step is not recorded.
         self._before: tuple[list[Sketch], list[Sketch]] | None = None
-        self._is_done = False
+        self._is_done = False  # whether enough steps have been recorded
         self.record = TrialRecord()
-        self.has_stopped = False
+        self.has_stopped = False  # whether the exception that stops the script has been raised
 
     def _stop_if_done(self) -> None:
         if self._is_done and self._has_taken_rounds():
@@ -133,6 +138,7 @@ class _Recorder:
             return True
         # Unlike an optimizer, a strategy also counts the steps that only some ranks skip.
         counts = [optimizer._replica.timing.steps for optimizer in self._rank.optimizers]
+        # Ignore the strategies that have not stepped; without any, use the optimizers' counts.
         counts = [*filter(None, counts)] or [record.count for record in self.record.optimizers]
         return max(counts) >= _MOST_RATIO * trial.steps or all(
             count >= trial.steps and count % trial.period == 0 for count in counts
@@ -167,6 +173,7 @@ class _Recorder:
         self.record.wrappers = [*dict.fromkeys(wrappers)]
         # A frozen model keeps its own weights, so that it shows if they have not reached a worker.
         sharded = [p for p in self._shards.add(root) if p.requires_grad]
+        # A parameter that already has a name was handled with an earlier model.
         sharded = [p for p in sharded if id(p) not in self._names]
         for name, parameter in root.named_parameters():
             self._names.setdefault(id(parameter), name.replace("_fsdp_wrapped_module.", ""))
@@ -253,6 +260,7 @@ class _Recorder:
             record.steps.append(StepSketches(record.count, weights, gradients, updates))
         records = self.record.optimizers
         recorded_counts = [len(other.steps) for other in records]
+        # Steps with a learning rate of zero (idle ones) do not count, up to a limit.
         most_steps = max(other.count - min(other.idle, MOST_IDLE_STEPS) for other in records)
         self._is_done = (
             not self._trial.compares

@@ -109,6 +109,7 @@ def check_script(options: Options, n: int | None, settings: Mapping[str, Any]) -
     Raises:
         ArgumentError: The script does not exist, or the strategy is invalid.
     """
+    # Called only to raise early if the script is missing or is not valid Python.
     _source.parse(_source.locate(options.target, module=options.module))
     # With measured times, a script that reads the clock would not be reproducible.
     settings = {**settings, "compute": settings.get("compute") or Constant(0.1)}
@@ -177,6 +178,7 @@ class _Checker:
                 "allreduce has started from those of the run without a strategy"
             )
         difference = compare(plain.records, averaged.records)
+        # The excess is the distance as a multiple of what rounding explains.
         if difference.excess <= 1:
             result.distance = difference.distance
         # The runs differ. Repeat the first, to tell a fault from a script that is not reproducible.

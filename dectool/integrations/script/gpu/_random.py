@@ -41,8 +41,10 @@ class _ShardSeeds:
 
     def __init__(self, device_mesh: object, run_state_sync: bool = True) -> None:
         """Check whether the ranks' generators agree; if not, create a common one from rank 0's."""
-        self._common: torch.Generator | None = None
+        self._common: torch.Generator | None = None  # None if the ranks' own generators agree
+        # Another value later shows that the script has seeded again.
         self._seed = torch.initial_seed()
+        # By a number that the rank's generator gave, the common number that replaces it.
         self._substitutes: dict[int, int] = {}
         if run_state_sync:
             # Draw from a copy, so that the script's random numbers are unchanged.

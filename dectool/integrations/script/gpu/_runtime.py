@@ -132,6 +132,7 @@ class Event:
         if self._time is None or end_event._time is None:
             raise ArgumentError("both events must be recorded before calculating elapsed time")
         if _readings.active is not None:
+            # A script may act on this time, as on that of any clock.
             _readings.active.note_reading()
         return 1e3 * (end_event._time - self._time)
 
@@ -192,8 +193,8 @@ class _Memory:
     """Statistics of the GPU's memory, for which that of the rank's process stands in."""
 
     def __init__(self) -> None:
-        self._inherited = 0
-        self._peak = 0
+        self._inherited = 0  # the resident bytes at the last rebase(), which do not count
+        self._peak = 0  # the largest reading since the last reset [byte]
 
     def rebase(self) -> None:
         """Count from the memory that the process has now."""

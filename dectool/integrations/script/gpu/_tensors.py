@@ -101,7 +101,8 @@ def _patch_loading() -> None:
     def restore(storage: Any, location: str) -> Any:
         return storage if location.startswith("cuda") else None
 
-    # It comes before CUDA's, for files from a GPU and for any map_location that names one.
+    # With priority 1, this deserializer is asked before CUDA's. It keeps on the CPU the storages of
+    # files from a GPU, and of any map_location that names one; None passes to the next.
     torch.serialization.register_package(1, lambda storage: None, restore)
     load = torch.load
 
@@ -116,6 +117,7 @@ def _patch_loading() -> None:
 
 
 def _patch_safetensors(module: ModuleType) -> None:
+    """Make ``safe_open`` load to the CPU where the script names a GPU."""
     opened = module.safe_open
 
     def safe_open(filename: str, framework: str, device: object = "cpu", **named: object) -> object:
