@@ -102,6 +102,7 @@ def average_copies(model: object, copies: Sequence[torch.nn.Module]) -> None:
         with torch.inference_mode(False), torch.no_grad():
             # The all-reduce works on copies on the training device; parts limit their memory.
             for part in in_parts([x for x in tensors if x.is_floating_point()]):
+                # The default reduction is the mean over the live ranks.
                 means = allreduce_survivors(
                     steppers[0].r.comm,
                     [x.to(steppers[0].r.trained[0].device, copy=True) for x in part],
@@ -113,6 +114,8 @@ def average_copies(model: object, copies: Sequence[torch.nn.Module]) -> None:
 def consensus_distance(model: object) -> float:
     """Return the root mean square distance of the ranks' models from their mean; collective."""
     with torch.inference_mode(False):
+        # The all-reduce returns the mean over the ranks. Each stepper (an instance of the strategy)
+        # covers a part of the parameters, so their squares add up.
         squares = (
             allreduce_survivors(stepper.r.comm, stepper.sum_squared_deviation())
             for stepper in _list_diverging(model)

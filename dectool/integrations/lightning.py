@@ -87,9 +87,12 @@ class DecentralizedStrategy(DDPStrategy):  # type: ignore[misc]
     ) -> None:
         self.comm = comm or init()
         self.strategy = _framework.choose_strategy(strategy)
+        # While it is open, the module holds the mean model instead of this rank's.
         self._mean = ExitStack()
+        # Holds the hooks that let a restarted rank skip to a peer's step, until teardown.
         self._loop = ExitStack()
-        self._validating = False
+        self._validating = False  # if so, the mean must stay in place after a save
+        # The hash of the checkpoint that Lightning has loaded; see _belongs.
         self._resumed: str | None = None
         super().__init__(**kwargs)
 

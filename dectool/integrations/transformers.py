@@ -85,6 +85,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 "this Trainer does not support deepspeed= or fsdp=; remove the argument, or use "
                 "fully_shard with optim.DistributedOptimizer in your own loop"
             )
+        # Gathering the token counts would make the ranks wait in every step, and only a mean of
+        # gradients needs them.
         if not averages_gradients(self.strategy):
             self.args.average_tokens_across_devices = False
 
@@ -118,6 +120,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def evaluation_loop(self, *args: object, **kwargs: object) -> Any:
         """Evaluate the mean model, or predict with it."""
+        # Measure it first: within the block, all ranks hold the same model.
         distance = _framework.consensus_distance(self._in_training)
         with _framework.averaged(self._in_training):
             output = super().evaluation_loop(*args, **kwargs)
@@ -136,6 +139,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         super().log(logs, *args, **kwargs)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        """Save each rank's model, optimizer and scheduler, since they may differ; collective."""
         path = Path(output_dir, _RANKS)
         _framework.save_ranks(
             path, self.model_wrapped, [self.optimizer], scheduler=self.lr_scheduler

@@ -47,7 +47,7 @@ def _restart_fetcher(fetcher: Any, count: int) -> None:
         and not isinstance(loader.dataset, data.IterableDataset)
         for loader in combined.flattened
     )
-    combined.reset()  # persistent workers would keep their sampler
+    combined.reset()  # shuts down persistent workers, whose iterator would keep the old sampler
     with ExitStack() as stack:
         for loader in combined.flattened if is_indexed else ():
             name = "sampler" if loader.batch_sampler is None else "batch_sampler"
@@ -55,13 +55,14 @@ def _restart_fetcher(fetcher: Any, count: int) -> None:
             # In this mode, a loader that is shorter than the epoch starts over.
             cycles = combined._mode == "max_size_cycle" and fetcher.length
             skipping = _SkippingSampler(attributes[name], count % len(loader) if cycles else count)
-            # Afterwards, restore the sampler. An iterator that keeps ours must not skip in later
-            # passes.
+            # Afterwards, restore the sampler. The iterator of persistent workers keeps ours, and
+            # must not skip in later passes.
             stack.callback(attributes.__setitem__, name, attributes[name])
             stack.callback(setattr, skipping, "count", 0)
             attributes[name] = skipping  # a DataLoader refuses the assignment of an attribute
         iter(fetcher)
     if is_indexed:
+        # The fetcher ends the epoch by this count, which must include the skipped batches.
         fetcher.fetched += count
     else:
         for _ in range(count):
@@ -120,6 +121,7 @@ class LightningLoop(FrameworkLoop):
         :meth:`_start_epoch` later skips the batches within the epoch.
         """
         fit = self._trainer.fit_loop
+        # Create the loaders and the fetcher early, since _is_skippable inspects them.
         fit.setup_data()
         self._can_skip = self._is_skippable()
         if (target := self._follow()) is not None:
@@ -134,8 +136,7 @@ class LightningLoop(FrameworkLoop):
             _set_progress(fit.epoch_progress, target["epoch"], target["epoch"])
             _set_progress(self._optimizer_progress, target["step"], 0)
             epoch_loop._batches_that_stepped = target["logged"]
-            # This makes Lightning reload the loaders, if it does so periodically, for the new
-            # epoch.
+            # With reload_dataloaders_every_n_epochs, this forces a reload for the new epoch.
             fit._last_train_dl_reload_epoch = float("-inf")
         return method()
 
@@ -159,11 +160,11 @@ class LightningLoop(FrameworkLoop):
         fetcher = self._trainer.fit_loop._data_fetcher
         return (
             trainer.lightning_module.automatic_optimization
-            and hasattr(fetcher, "prefetch_batches")  # or training_step takes the iterator
+            and hasattr(fetcher, "prefetch_batches")  # absent if training_step takes the iterator
             and not any(
                 hasattr(loader, "state_dict") for loader in fetcher.combined_loader.flattened
             )
-            # StochasticWeightAveraging loads the number of its models only before it starts.
+            # StochasticWeightAveraging ignores a loaded n_averaged once it has begun averaging.
             and not any(hasattr(callback, "swa_start") for callback in trainer.callbacks)
         )
 
@@ -188,8 +189,10 @@ class LightningLoop(FrameworkLoop):
             self._target = None
             self._unread = target["unread"]
             _restart_fetcher(fetcher, target["batch"] - self._unread)
+            # Lightning adds these too, and ends the epoch when the count reaches its length.
             fetcher.fetched += self._unread
             _set_progress(batches, target["batches"], target["batch"])
+            # Undo the forced reload of _run, so that later ones come in the peers' epochs.
             fit._last_train_dl_reload_epoch = target["reloaded"]
 
     def _report(self, method: Method) -> object:
@@ -214,13 +217,14 @@ class LightningLoop(FrameworkLoop):
         """Return Lightning's position at the start of this step; ``None`` forbids skipping.
 
         "batch" counts within the epoch and "batches" over the run. "logged" is the loggers' step,
-        and "reloaded" the epoch in which the loaders were last created.
+        and "reloaded" the epoch in which the training loaders were last created. For "unread", see
+        :meth:`_start_epoch`.
         """
         fit = self._trainer.fit_loop
         if not self._can_skip:
             return None
-        # With gradient accumulation, a rank that rejoins repeats only the last batch of the step
-        # (hence the - 1), since it discards the gradients of that step anyway.
+        # "ready" already includes the running batch, which a rank that rejoins repeats. With
+        # gradient accumulation it repeats only that one, since it discards the step's gradients.
         return {
             "epoch": fit.epoch_progress.current.processed,
             "step": self._optimizer_progress.total.completed,

@@ -36,10 +36,14 @@ class FrameworkLoop(ABC):
     _is_saved_by_framework = True  # so optim.save and optim.load leave it out
 
     def __init__(self, trainer: Any, comm: Communicator, stack: ExitStack) -> None:
-        self._trainer = trainer
+        """Prepare to follow one training loop; the subclass's ``attach`` installs the hooks."""
+        self._trainer = trainer  # None once the loop has ended
         self._comm = comm
         self._stack = stack
+        # A snapshot from the end of the last step, which state_dict() returns in place of the live
+        # state. It is taken before logging or evaluation changes that state.
         self._frozen: State | None = None
+        # Whether this rank has jumped to the step of a peer or a checkpoint.
         self._has_skipped = False
 
     @abstractmethod
@@ -77,6 +81,7 @@ class FrameworkLoop(ABC):
         if (recovery := find_recovery(self._comm)) is None:
             return None
         self._recovery = recovery
+        # The number of parameter groups at the start; skipping is only safe while it stays.
         self._groups = self._count_groups()
         # From now on, state_dict() is part of the state that a restarted peer receives.
         recovery.progress.registry.add({"trainer": self})
@@ -119,8 +124,7 @@ class FrameworkLoop(ABC):
     def load_state_dict(self, state: State) -> None:
         """Load a peer's state, at the end of the same step."""
         state = {**state, "log": json.loads(state["log"])}
-        # Once the loop has ended there is no trainer to update, so state_dict() returns this as it
-        # is.
+        # After the loop there is no trainer to update, so state_dict() returns this unchanged.
         self._frozen = state if self._trainer is None else None
         if self._trainer is not None:
             self._write_state(state)

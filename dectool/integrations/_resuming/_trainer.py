@@ -42,6 +42,7 @@ def _read_numbers(owner: object) -> State:
     def read(value: object) -> object:
         if type(value) in (int, float):
             return value
+        # The size limits leave out large tables, which would be copied with each snapshot.
         if isinstance(value, dict) and len(value) < 1000 and all(type(k) is str for k in value):
             return {key: read(item) for key, item in value.items()}
         if type(value) is list and len(value) < 100_000:
@@ -144,6 +145,7 @@ class TrainerLoop(FrameworkLoop):
         """
         trainer = self._trainer
         args = self._trainer.args
+        # Trainer tests `epoch == epochs_trained`, so it needs the int, not the _FirstEpoch.
         kwargs["epochs_trained"] = self._first.epoch
         if (target := self._target) is not None:
             self._target = None
@@ -159,8 +161,10 @@ class TrainerLoop(FrameworkLoop):
             def end_skip(load: Method, checkpoint: str) -> None:  # there is no file to load
                 args.ignore_data_skip = saved_ignore_data_skip
 
-            # Trainer calls this to load the checkpoint's RNG state, once it has decided to skip.
+            # Trainer calls this to load the checkpoint's RNG state, after it has read
+            # ignore_data_skip and skipped the batches. The option can be restored then.
             self._wrap(trainer, "_load_rng_state", end_skip)
+        # Only the first epoch may begin in the middle; its origin lies before the skipped steps.
         skips = kwargs["epoch"] == self._first.epoch and not args.ignore_data_skip
         batches = kwargs["steps_trained_in_current_epoch"] if skips else 0
         steps_in_epoch = batches // args.gradient_accumulation_steps
@@ -180,8 +184,7 @@ class TrainerLoop(FrameworkLoop):
             control.should_evaluate = False
             control.should_save = False
         if control.should_log or control.should_evaluate or control.should_save:
-            # A rank that resumes from this step repeats the call, so it needs the state from
-            # before.
+            # A rank that resumes from this step repeats the call, so it needs the prior state.
             self._freeze_state()
         return method(*args, **kwargs)
 
