@@ -44,6 +44,7 @@ def send_definitions_to_children(chosen: Callable[[Any], bool] = _is_missing_in_
             return NotImplemented
         if not hasattr(pickler, "definitions"):
             pickler.definitions = _DefinitionPickler()
+        # In the child, `pickler.definitions` unpickles as the _DefinitionUnpickler that loads this.
         return _DefinitionUnpickler.load, (pickler.definitions, pickler.definitions.dump(value))
 
     CHILD_PICKLER.set(ForkingPickler, "reducer_override", reduce)
@@ -66,6 +67,7 @@ class _DefinitionPickler:
 
         module = sys.modules[value.__module__]
         start = self._file.tell()
+        # Otherwise cloudpickle would store only the name of a definition in an importable module.
         cloudpickle.register_pickle_by_value(module)
         try:
             dump_with_names(self._pickler, value)
@@ -83,6 +85,7 @@ class _DefinitionUnpickler:
 
     def load(self, piece: bytes) -> Any:
         """Append the result of one ``dump`` to the stream, and return its definition."""
+        # One unpickler reads all pieces, since a later one may refer to objects of an earlier one.
         start = self._file.tell()
         self._file.write(piece)
         self._file.seek(start)

@@ -51,15 +51,18 @@ def failure_of(error: BaseException) -> Failure:
 
     The exception itself is included if it survives pickling; the traceback is sent as text.
     """
+    # These are no errors of the program: another rank has failed, or this one waited too long.
     if isinstance(error, (PeerFailed, StalledError)):
         return Failure("stopped" if isinstance(error, PeerFailed) else "stalled", None, str(error))
     text = "".join(traceback.format_exception(type(error), error, _trim_backend_frames(error)))
+    # The lines of the user's program in the traceback.
     lines = lines_of(error)
     message = "".join(traceback.format_exception_only(error))
     try:
         copy = unpickle(dumps(error), "this process")
     except Exception:
         copy = None
+    # An exception with its own pickling may come back as another type.
     copy = copy if type(copy) is type(error) else None
     return Failure("failed", copy, text, lines, message)
 
@@ -89,7 +92,8 @@ def error_of(
         hosts: Host of each rank, named in the message if there are several.
     """
     has_several_hosts = len(set(hosts.values())) > 1
-    # A stall usually follows from a death, and a death may follow from an exception.
+    # A stall usually follows from a death, and a death may follow from an exception. "failed" is an
+    # exception, "ended" the death of a process, and "stalled" a timeout.
     for kind in ("failed", "ended", "stalled"):
         for rank in sorted(failures, key=lambda rank: (_rank_as_cause(failures[rank]), rank)):
             if failures[rank].kind == kind:
@@ -147,6 +151,7 @@ def _rebuild_error(where: str, same_failures: str, failure: Failure) -> BaseExce
         error = left_by_exit(where, error)
     if error is None:
         error = BackendError(f"{where} failed: {failure.message.strip()}")
+    # Attach the rank's name and its traceback, which pickling has dropped.
     mark(error, where + same_failures, failure.lines, failure.text)
     return error
 

@@ -117,13 +117,22 @@ class ForkServer:
     """
 
     def __init__(self, env: Mapping[str, str], defaults: Mapping[str, str] = ONE_THREAD) -> None:
+        """Start the process that forks workers on request, and a thread that reads its reports.
+
+        ``env`` overrides this process's environment variables, and ``defaults`` fills in unset
+        ones.
+        """
         self._env = dict(env)
         self._socket, server_end = socket.socketpair()
+        # Requests are pickled over this copy of the socket; descriptors pass over the socket
+        # itself.
         self._connection = Connection(os.dup(self._socket.fileno()))
+        # Both are keyed by a worker's handle, which is the value of `_count` when it was requested.
         self._exit_callbacks: dict[int, Callable[[int], None]] = {}
         self._pids: dict[int, int] = {}
         self._count = 0
         self._send_lock = threading.Lock()  # runs in several threads may share it
+        # Stays None if the server is forked from the template, and so is not this process's child.
         self._process: subprocess.Popen[bytes] | None = None
         variables = {**defaults, **os.environ, **env}
         with server_end:
@@ -172,6 +181,7 @@ class ForkServer:
             self._count += 1
             self._exit_callbacks[self._count] = exited
             self._connection.send(_ForkRequest(self._count, name, pickled))
+            # Descriptors can only travel along with data, hence the dummy byte.
             socket.send_fds(self._socket, [b"\0"], descriptors)
             return self._count
 
@@ -202,6 +212,7 @@ class ForkServer:
 
     def close(self) -> None:
         """End the server and its workers."""
+        # At the end of its input, the server kills its workers and exits, which ends the reader.
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_WR)
         self._reader.join()

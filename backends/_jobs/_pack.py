@@ -162,6 +162,8 @@ def dump_with_names(pickler: Any, value: Any) -> None:
 def load_with_names(unpickler: pickle.Unpickler) -> Any:
     """Load the output of :func:`dump_with_names`, and register the names for pickle to find."""
     loaded = unpickler.load()
+    # The second pickle has the classes and functions that came by value. Each is set in its module,
+    # which is created if necessary, so that their instances can be pickled again.
     for (module, name), value in unpickler.load().items():
         setattr(sys.modules.setdefault(module, ModuleType(module)), name, value)
     return loaded

@@ -96,16 +96,28 @@ class DeadlockProbe:
         paths: Sequence[Callable[[int, Note], None]],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        """Create one rank's part in the protocol that proves a deadlock.
+
+        ``paths`` has a function for each route of ordinary messages, which sends a note (a message
+        of this protocol) behind them.
+        """
         self._rank = rank
         self._paths = paths
         self._clock = clock
+        # The explanation of the deadlock, once it is proven.
         self.verdict: str | None = None
+        # The unprocessed notes, as (source rank, index of the path, note).
         self._inbox: deque[tuple[int, int, Note]] = deque()
+        # The latest idle state, the number of that idle period, and when it began [s].
         self._state: IdleState | None = None
         self._epoch = 0
         self._idle_since = 0.0
+        # The tokens to pass on around the ring of ranks, as (group, rows). A group is a checksum of
+        # the membership, and each rank adds a row of [epoch, step count].
         self._tokens: list[Note] = []
         self._ring: int | None = None  # the group in which this rank's token is in flight
+        # The next four are used only by the lowest rank: when its token last returned [s], the rows
+        # of that lap, the rows that last started an attempt at a proof, and the number of attempts.
         self._returned_at = -PATIENCE
         self._last_lap: Note = []
         self._tried_lap: Note = []
@@ -173,6 +185,7 @@ class DeadlockProbe:
         row = [self._epoch, state.steps]
         held = [rows for its_group, rows in self._tokens if its_group == group]
         self._tokens = [token for token in self._tokens if token[0] != group]
+        # All ranks but the lowest only add their row. Tokens may take any path, so use the first.
         if ring_position:
             for rows in held:
                 self._paths[0](successor, ["token", group, [*rows, row]])

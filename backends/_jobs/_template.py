@@ -50,11 +50,13 @@ def keep_template(serve: Callable[[int], None]) -> Iterator[None]:
         ours.close()
         _run_in_session(partial(_fork_servers, theirs, serve))
     theirs.close()
+    # The template is used only by this process, with this environment and working directory.
     _active = _Template(ours, os.getpid(), dict(os.environ), os.getcwd())
     try:
         yield
     finally:
         _active = None
+        # The template exits at the end of its input.
         with ours, suppress(OSError):
             ours.shutdown(socket.SHUT_RDWR)
         os.waitpid(pid, 0)

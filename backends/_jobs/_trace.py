@@ -35,13 +35,21 @@ class TraceRecorder:
     """
 
     def __init__(self) -> None:
+        """Create an empty record of one rank's waits and messages, in ``perf_counter`` seconds."""
+        # The clock of rank 0 minus that of this process.
         self.offset = 0.0
+        # When the program began and ended; 0 until then.
         self.start = 0.0
         self.end = 0.0
+        # (kind, start, end, label) of each wait and background operation.
         self.spans: list[tuple[str, float, float, str]] = []
+        # (destination, channel, bytes, time); the bytes are None for a control message.
         self.sends: list[tuple[int, Channel, int | None, float]] = []
+        # (sources, channel, time) of messages that were received together.
         self.arrivals: list[tuple[tuple[int, ...], Channel, float]] = []
+        # (source, destination, bytes, start, end, channel) of transfers timed here at both ends.
         self.transfers: list[tuple[int, int, int, float, float, Channel]] = []
+        # (source, time, age, window) of each use of a neighbor's value in a window.
         self.uses: list[tuple[int, float, float, str]] = []
 
     def record_wait(self, start: float, sources: Iterable[int]) -> None:

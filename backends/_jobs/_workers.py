@@ -95,10 +95,16 @@ class WorkerPool:
     def __init__(
         self, owner: str, preload: Preload | None = None, *, is_single_use: bool = False
     ) -> None:
+        """Create a pool of worker processes for jobs; nothing starts before the first batch.
+
+        ``owner`` names the jobs' purpose in messages, and ``preload`` runs once before the forks.
+        With ``is_single_use``, each job gets a new process.
+        """
         self._owner = owner
         self._preload = preload
         self.is_single_use = is_single_use
         self._server: ForkServer | None = None
+        # The worker that was started last, to which signals are passed on.
         self._latest: _WorkerHandle | None = None
 
     def close(self) -> None:
@@ -193,8 +199,10 @@ def call_in_new_process(function: Callable[..., _T], *args: Any) -> _T:
     """
     workers = WorkerPool("the simulation")
     with Supervisor(workers.send_signal, None) as supervisor, closing(workers):
+        # One job yields one pair: its index, and a function that returns its value or raises.
         [(_, result)] = workers.run([partial(function, *args)], 1)
         # The process was ended by a signal that was passed on, which is a stop and no failure.
+        # `is_warned` means that a scheduler has sent its warning signal.
         if workers.was_terminated and (supervisor.is_stopping or supervisor.is_warned):
             supervisor.stop()
             raise RunStoppedError
@@ -213,14 +221,20 @@ class _WorkerHandle:
     def __init__(
         self, server: ForkServer, preload: Preload | None, jobs: bytes, output: Sequence[int]
     ) -> None:
+        """Have the server start a worker process for the pickled batch ``jobs``.
+
+        ``output`` has the descriptors for its standard output and standard error.
+        """
         self._server = server
         self._is_busy = False
+        # Its exit code, or the negated number of a signal; valid once `has_ended` is set.
         self.code = 0
         self.has_ended = threading.Event()
         self._socket, worker_end = socket.socketpair()
         self.connection = Connection(os.dup(self._socket.fileno()))
         with worker_end:
             descriptors = [worker_end.fileno(), *output]
+            # The number by which the server knows this worker.
             self._handle = server.fork(_serve, preload, descriptors, self._record_exit)
         # The pickled batch is sent with the first submission, and the worker keeps it.
         self._unsent_jobs: bytes | None = jobs
@@ -347,6 +361,7 @@ def _pack_error(error: BaseException, warned: Sequence[str]) -> bytes:
     """
     # This attribute is the traceback renderer for IPython, which is not sent.
     vars(error).pop("_render_traceback_", None)
+    # Pickle drops an exception's cause, so that is sent beside it.
     cause = next((earlier for earlier in chain(error) if earlier is not error), None)
     plain = BackendError(f"{type(error).__name__}: {error}")
     for outcome in (_JobResult(None, error, cause, warned), _JobResult(None, error, None, warned)):

@@ -51,6 +51,7 @@ class _WorkingArray:
     def __init__(self, x: _Array | Joined, *, in_place: bool) -> None:
         self._input = x if isinstance(x, Joined) else Joined([x])
         self.result = x if in_place and isinstance(x, np.ndarray) else self._input.find_room()
+        # Ranges (start, stop) of elements whose present values are still in the input.
         self._unwritten = [] if self.result is x else [(0, self._input.size)]
 
     def read(self, span: _Span) -> Joined:
@@ -101,14 +102,18 @@ class StreamedCollective:
         layout: Layout | None,
         in_place: bool,
     ) -> None:
+        """Prepare one rank's part in a collective on ``x``; an ``op`` of ``None`` only copies."""
         self._ops = ops
         self._values = _WorkingArray(x, in_place=in_place)
         self._dtype = dtype
         self._op = op
         self._operation = operation
         self._layout = layout
+        # Each call gets a channel of its own, from the number of earlier calls of this operation.
         self._channel: Channel = (*ops.context, operation, ops.count(operation))
+        # The first error in a reduction, which is raised only after all rounds have run.
         self._error: Exception | None = None
+        # Every transfer that has been started, with the round that sends it.
         self._outgoing: list[tuple[Round, OutgoingTransfer]] = []
 
     def run(self, steps: Sequence[Round], divisor: int = 1) -> _Array:
@@ -207,12 +212,15 @@ class StreamedCollective:
         ops = self._ops
         values = self._values
         description = f"rank {ops.rank} and rank {step.source} in {self._operation}"
+        # Raise if the sender has passed arrays of other shapes or dtypes.
         if self._layout is not None and message.layout is not self._layout:
             same_layout(self._layout, message.layout, description)
         target = values.result[slice(*step.receive)]
         if message.nbytes != target.nbytes:
             raise ContractError(f"{description} passed arrays of different sizes")
         local_operand = values.read(step.receive) if step.reduces and self._op is not None else None
+        # The sink stores or reduces each frame as it arrives. The lower rank's values are the left
+        # operand, so that two partners compute the same bits.
         sink = _SegmentSink(
             target, local_operand, self._op or "", self._dtype, step.source < ops.rank, divisor
         )
@@ -226,6 +234,7 @@ class StreamedCollective:
         # round's for the link, and arrive before they are needed.
         if following and following.dest == step.dest >= 0 and self._is_streamed(following):
             forwarded = self._send(following)
+            # The offset is where the received segment begins within the one that is sent next.
             sink.forward(forwarded, (step.receive[0] - following.send[0]) * target.itemsize)
         transfer = message.transfer
         try:
@@ -255,16 +264,24 @@ class _SegmentSink:
     def __init__(
         self, target: _Array, own: Joined | None, op: str, dtype: str, is_left: bool, divisor: int
     ) -> None:
+        """Create the consumer of a round's frames, which stores or reduces them into ``target``.
+
+        ``own`` has this rank's operand, or is ``None`` if the round only stores. ``is_left`` makes
+        the received values the left operand of ``op``, and the result is divided by ``divisor``.
+        """
         self._target = target
         self._own = own
         self._op = op
         self._dtype = dtype
         self._is_left = is_left
         self._divisor = divisor
+        # NumPy's error handling is set per thread, and receiving threads must use the program's.
         self._numpy_errstate = np.geterr()
         self._lock = threading.Lock()
+        # The byte positions of the finished frames, and the size of their prefix without gaps.
         self._frame_starts = set[int]()
         self._contiguous_bytes = 0
+        # The next round's sends of this segment, and the byte at which it begins in them.
         self._forwarded: Sequence[OutgoingTransfer] = ()
         self._offset = 0
 
@@ -284,6 +301,7 @@ class _SegmentSink:
         """
         target = self._target
         position = start // self._target.itemsize
+        # `_own` is this rank's operand of the reduction; a round without one only stores.
         if data is not None and self._own is None:
             target.view(np.uint8)[start:stop] = data
         elif data is not None and self._own is not None:
@@ -306,6 +324,7 @@ class _SegmentSink:
                     position += len(local_piece)
                 if self._divisor != 1:
                     total = target[start // target.itemsize : position]
+                    # For some dtypes, `divide` returns a new array instead of writing to `total`.
                     if (mean := divide(total, self._divisor, self._dtype, total)) is not total:
                         total[:] = mean
         # Frames arrive in any order, but only a prefix without gaps can be forwarded.

@@ -78,17 +78,23 @@ class Connection:
     """
 
     def __init__(self, raw: socket.socket, patience: float) -> None:
+        """Take over a connected socket, on which TCP gives up after ``patience`` seconds."""
         self._socket = raw
         self._is_tcp = raw.family != socket.AF_UNIX
+        # The reading of time.monotonic after which waits raise, and the latency [s].
         self.deadline = math.inf
         self.round_trip = 0.0
+        # Keeps `interrupt`, from another thread, apart from closing or replacing the socket.
         self._lock = threading.Lock()
+        # The socket's SO_RCVLOWAT: the number of bytes that must arrive before a poll wakes.
         self._low_water = 1
+        # A forked child closes its copies of the sockets in this set.
         inherited.add(raw)
         raw.setblocking(False)
         if self._is_tcp:
             _configure_tcp(raw, patience)
         else:
+            # A Unix socket does not grow its buffer as TCP does, so it gets 2 MiB.
             raw.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 21)
 
     def interrupt(self) -> None:
@@ -223,7 +229,9 @@ class Connection:
             return
         context = credentials.server if is_server else credentials.client
         with self._lock:
+            # False defers the handshake, which the loop below does without blocking.
             self._socket = secured = context.wrap_socket(self._socket, is_server, False)
+        # A forked child must close its copy of the new socket too.
         inherited.add(secured)
         while True:
             try:
@@ -267,6 +275,7 @@ class Connection:
         self._encrypt(credentials, is_server=True)
         self.write(own_nonce := os.urandom(_NONCE))
         their_nonce = self.read(_NONCE)
+        # The proof is an HMAC-SHA256, of 32 bytes.
         proof = self.read(32)
         text = self._read_sized(_LARGEST_JSON)
         self._verify(proof, credentials.sign(b"caller", own_nonce, bytes(their_nonce), text))
@@ -295,6 +304,7 @@ def dial(address: Address, timeout: float, patience: float) -> Connection:
     try:
         raw.settimeout(timeout)
         began = time.perf_counter()
+        # An address without a port is the path of a Unix socket; else take (host, port).
         raw.connect(address.host if address.port is None else address[:2])
         seconds = time.perf_counter() - began
         connection = Connection(raw, patience)

@@ -39,15 +39,20 @@ class Listener:
     """
 
     def __init__(self, credentials: Credentials, patience: float) -> None:
+        """Create a server that passes authenticated connections to services; it has no port yet."""
         self.credentials = credentials
         self.patience = patience
+        # A caller must state this name, so that it cannot reach another listener by mistake.
         self.name = os.urandom(8).hex()
+        # The function that serves a connection, by the service that its first message names.
         self.services: dict[str, Service] = {}
         self._lock = threading.Lock()
         self._is_closed = False
         self._connections: set[Connection] = set()
+        # An ordered set of the connections that are still in the handshake, oldest first.
         self._unauthenticated: dict[Connection, None] = {}
         self._threads: list[threading.Thread] = []
+        # Closing the writing end wakes the threads that wait for connections.
         self._wake_read, self._wake_write = socket.socketpair()
 
     def listen(self, host: str, port: int | None) -> int | None:
@@ -59,6 +64,7 @@ class Listener:
         family, where = (socket.AF_UNIX, host) if port is None else (socket.AF_INET, (host, port))
         server = socket.create_server(where, family=family, backlog=1024)
         server.setblocking(False)
+        # A forked child closes its copies of the sockets in this set.
         inherited.add(server)
         port = None if port is None else server.getsockname()[1]
         self._threads.append(start_thread("listener", self._accept, server))
@@ -82,6 +88,7 @@ class Listener:
         for source in (server, self._wake_read):
             poller.register(source, select.POLLIN)
         with server:
+            # The poll only sleeps, for up to a second; it never returns None.
             while poller.poll(1000) is not None and not self._is_closed:
                 try:
                     self._admit(Connection(server.accept()[0], self.patience))
@@ -96,6 +103,7 @@ class Listener:
             if len(self._unauthenticated) >= _MAX_UNAUTHENTICATED:
                 del self._unauthenticated[oldest := next(iter(self._unauthenticated))]
                 oldest.interrupt()
+            # `close` has missed this connection. Its thread then fails at once, and cleans up.
             if self._is_closed:
                 connection.interrupt()
             self._unauthenticated[connection] = None
@@ -105,7 +113,9 @@ class Listener:
     def _serve(self, connection: Connection) -> None:
         """Authenticate a connection, run the service that its hello names, and close it."""
         try:
+            # A broken connection or a malformed request ends only this connection.
             with suppress(OSError, ValueError, KeyError, TypeError):
+                # Only the handshake has a time limit. The hello is the caller's first message.
                 connection.deadline = time.monotonic() + _HANDSHAKE
                 hello = connection.answer(self.credentials, self.name)
                 connection.deadline = math.inf

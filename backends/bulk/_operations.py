@@ -62,6 +62,8 @@ class StreamingOperations(ByMessages):
             buffers if is_zero_copy else self.snapshot(buffers), layout, number, is_streamed=False
         )
         try:
+            # `trade` sends the message and returns those of the neighbors; `reduce` weights and
+            # adds.
             return self.reduce(message, self.trade(message, plan, channel), plan)
         finally:
             # Gossip never waits for a destination, so what a slow one still lacks is copied.
@@ -91,6 +93,7 @@ class StreamingOperations(ByMessages):
         collective = StreamedCollective(
             self, buffers[0], dtypes[0], op, operation, layout, in_place
         )
+        # The schedule has one entry for each buffer in each round, and there is one buffer.
         own_steps = [step for (step,) in steps(rounds, self.rank, self.size, buffers, cuts)]
         # In a ring, and in Rabenseifner's algorithm on a power of two, a rank's last reduction
         # completes its block. It is divided right then, while it is still in the cache.

@@ -54,16 +54,24 @@ class IncomingTransfer(Transfer):
     """
 
     def __init__(self, inbox: Inbox, size: int) -> None:
+        """Start to receive an array of ``size`` bytes, whose frames may arrive in any order."""
         super().__init__()
         self.size = size
         self._inbox = inbox
+        # What the sink, the consumer of the frames, has raised.
         self.error: Exception | None = None
+        # Whether the message that announces this transfer has arrived.
         self.is_claimed = False
+        # Whether this process needs the frames now, so that the sender will not hold them back.
         self.is_awaited = False
+        # Whether nobody wants the frames anymore, so that they are discarded.
         self.is_abandoned = False
+        # The byte positions at which the frames that have arrived start.
         self.received: set[int] = set()
+        # Holds the frames while there is no sink; allocated on first use.
         self._stored: Bytes | None = None
         self._sink: Sink | None = None
+        # The number of threads that are passing frames on; the transfer is done only at 0.
         self._active_deliveries = 0
 
     @property
@@ -162,9 +170,13 @@ class _IncomingStream:
     """
 
     def __init__(self) -> None:
+        """Create the receiver's state of one stream, which outlives its connections."""
+        # The number of frames received in full, which tells a reconnected sender where to resume.
         self.count = 0
         self.connection: Connection | None = None
+        # Held by the one thread that serves the stream.
         self.serving = threading.Lock()
+        # Held while that thread writes to a transfer's memory, so that `abandon` can wait for it.
         self.writing = threading.Lock()
 
 
@@ -177,9 +189,13 @@ class Inbox:
     """
 
     def __init__(self, limit: int) -> None:
+        """Create the receiving end of all streams (parallel connections) from one peer."""
+        # Guards the inbox and its transfers, and wakes the threads that wait for a claim.
         self.changed = threading.Condition()
         self.streams: dict[int, _IncomingStream] = {}
+        # The transfers by number, until they have all frames and a message has claimed them.
         self._arrivals: dict[int, IncomingTransfer] = {}
+        # The bytes that may still be stored for transfers that no message has announced yet.
         self._unclaimed_budget = limit
         self._is_closed = False
 
@@ -207,6 +223,7 @@ class Inbox:
     @property
     def awaits_frames(self) -> bool:
         """Whether a transfer that this process needs is incomplete."""
+        # A transfer leaves `_arrivals` once it is claimed and has all its frames.
         with self.changed:
             return any(
                 transfer.is_awaited and not transfer.is_abandoned

@@ -69,9 +69,13 @@ class _QueuedFrame:
     __slots__ = ("is_sent", "lock", "transfer", "views")
 
     def __init__(self, transfer: OutgoingTransfer, views: list[memoryview]) -> None:
+        """Hold one frame, a piece of a transfer's array, until the peer has acknowledged it."""
         self.transfer = transfer
+        # The header, and then the data; empty after the acknowledgment.
         self.views = views
+        # Guards `views`, which `detach` may replace by a copy while a stream sends them.
         self.lock = threading.Lock()
+        # Whether the frame has been counted toward completing its transfer.
         self.is_sent = False
 
 
@@ -88,13 +92,17 @@ class OutgoingTransfer(Transfer):
     """
 
     def __init__(self, sender: Sender, number: int, source: Joined) -> None:
+        """Prepare to send ``source`` in frames; the peer knows the transfer by ``number``."""
         super().__init__()
         self.number = number
         self._sender = sender
+        # None once all frames are queued, or the transfer is canceled.
         self._source: Joined | None = source
         self.size = source.nbytes
+        # The number of bytes that have been queued for sending.
         self._released = 0
         self._unsent_frames = count_frames(source.nbytes)
+        # An ordered set of the released frames that the peer has not acknowledged.
         self._frames: dict[_QueuedFrame, None] = {}
 
     @property
@@ -121,6 +129,7 @@ class OutgoingTransfer(Transfer):
                 self._released = header.stop
                 views = self._source.view_bytes(header.start, header.stop)
                 frame = _QueuedFrame(self, [memoryview(HEADER.pack(*header)), *views])
+                # The dictionary is an ordered set of the frames that await their acknowledgment.
                 self._frames[frame] = None
                 self._sender.enqueue(frame)
                 if self._released == size:  # a pool reuses memory that nothing refers to
@@ -158,6 +167,7 @@ class OutgoingTransfer(Transfer):
         they may have to be sent again.
         """
         with self._sender.lock:
+            # Only a frame's first call lowers the count, and only such a call can be the last.
             self._unsent_frames -= not frame.is_sent
             is_last = not (self._unsent_frames or frame.is_sent)
             frame.is_sent = True
@@ -189,15 +199,23 @@ class Sender:
         streams: int | None,
         on_failure: Callable[[OSError], None] = lambda error: None,
     ) -> None:
+        """Create the sending end of the link to the peer at ``address``; nothing connects yet.
+
+        ``own`` is this process's listener, which has its name and credentials. ``streams`` is the
+        number of parallel connections, or ``None`` to add some if the peer is distant or slow.
+        """
         self.own = own
         self.address = address
         self.on_failure = on_failure
         self._requested_streams = streams
         self._max_streams = streams or 1
         self.lock = threading.Lock()
+        # The frames that no stream has taken yet.
         self.queue = deque[_QueuedFrame]()
         self.is_closed = False
+        # Whether the round trip is so long that transfers do not wait for acknowledgments.
         self.is_distant = False
+        # Numbers the transfers.
         self._numbers = itertools.count()
         self._streams: list[_OutgoingStream] = []
 
@@ -266,16 +284,23 @@ class _OutgoingStream:
     """
 
     def __init__(self, sender: Sender, index: int) -> None:
+        """Start the thread of stream ``index``, which sends frames from the sender's queue."""
         self._sender = sender
         self._index = index
+        # The frames taken but not acknowledged, which are sent again after a reconnection.
         self.unconfirmed = deque[_QueuedFrame]()
+        # Whether the thread waits for a frame, and must be woken through `_wake_write`.
         self.is_asleep = False
         self._connection: Connection | None = None
+        # The total number of frames that the peer has acknowledged.
         self.counted = 0
+        # The bytes of an acknowledgment that has arrived only in part.
         self._unparsed_counts = bytearray()
+        # A score that rises with slow writes and falls with fast ones; if high, streams are added.
         self._slow_frames = 0.0
         self._read_buffer = memoryview(bytearray(64 * COUNT.size))
         self._wake_read, self._wake_write = socket.socketpair()
+        # A forked child closes its copies of the sockets in this set.
         inherited.update((self._wake_read, self._wake_write))
         start_thread("sender", self._run)
 
@@ -320,6 +345,8 @@ class _OutgoingStream:
             with sender.lock:
                 old_connection = self._connection
                 self._connection = None
+                # A stream without a connection must not count as idle, or new frames would wait
+                # for it instead of waking another.
                 if self.is_asleep:
                     self.wake()
             if old_connection is not None:
@@ -335,9 +362,12 @@ class _OutgoingStream:
         """Open and authenticate a connection, and confirm the frames that the peer already has."""
         sender = self._sender
         own = self._sender.own
+        # An attempt takes at most 3 s, since the caller retries. `patience` is the time [s] after
+        # which unacknowledged data end the connection.
         connection = dial(sender.address, min(own.patience, 3.0), own.patience)
         with sender.lock:
             self._connection = connection
+            # If `close` ran during the dial, it has missed this connection.
             if sender.is_closed:
                 connection.interrupt()
         # On a link with a long round trip, one TCP connection cannot use all the bandwidth.
@@ -347,6 +377,8 @@ class _OutgoingStream:
         # The handshake has no time limit, since the peer's program may hold the GIL for long.
         hello = {"service": "stream", "from": own.name, "index": self._index}
         connection.greet(own.credentials, sender.address.name, hello)
+        # Drop any partial acknowledgment of the old connection. The peer begins with its total of
+        # received frames, and those need not be sent again.
         self._unparsed_counts.clear()
         self._confirm(*COUNT.unpack(connection.read(COUNT.size)))
         return connection
@@ -388,11 +420,9 @@ class _OutgoingStream:
                     self._wake_read.recv(64, socket.MSG_DONTWAIT)
             self._unparsed_counts += self._read_buffer[: connection.read_some(self._read_buffer)]
             # Counts are cumulative, so only the latest complete one matters.
-            if complete_bytes := len(self._unparsed_counts) // COUNT.size * COUNT.size:
-                self._confirm(
-                    *COUNT.unpack_from(self._unparsed_counts, complete_bytes - COUNT.size)
-                )
-                del self._unparsed_counts[:complete_bytes]
+            if complete := len(self._unparsed_counts) // COUNT.size * COUNT.size:
+                self._confirm(*COUNT.unpack_from(self._unparsed_counts, complete - COUNT.size))
+                del self._unparsed_counts[:complete]
 
     def _write(self, connection: Connection, frame: _QueuedFrame) -> None:
         """Send one frame; ask for more streams if frames keep taking long."""

@@ -150,9 +150,12 @@ class StreamServer:
     """
 
     def __init__(self, credentials: Credentials, patience: float, limit: int) -> None:
+        """Create a listener that accepts the streams of peers, with an inbox for each peer."""
         self.listener = Listener(credentials, patience)
+        # The bytes that each inbox may store for transfers that no message has announced yet.
         self._limit = limit
         self.listener.services["stream"] = self._serve
+        # By the name of the peer's listener.
         self._inboxes: dict[str, Inbox] = {}
         self._lock = threading.Lock()
 

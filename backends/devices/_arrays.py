@@ -50,9 +50,12 @@ class Arrays(DeviceArrays):
     """
 
     def __init__(self, device: Device) -> None:
+        """Create the object that allocates, copies and computes on the buffers of a device."""
         self.device = device
         self.streams = Streams(device)
+        # The array libraries ("torch" or "array") whose arrays the program has passed.
         self.libraries: set[str] = set()
+        # Total bytes copied from the device to the host, and from the host to the device.
         self.fetched = 0
         self.uploaded = 0
 
@@ -93,14 +96,13 @@ class Arrays(DeviceArrays):
         with self.streams.on_side_stream(x.package):
             # Pools never free pinned memory, so a large array passes through a few small slots.
             if x.nbytes > SLOTS * SLOT:
-                self._copy_by_ring(
-                    x, host_values := empty_message(x.shape, stored_as(x.dtype)), False
-                )
+                # False selects the direction from the device to the host.
+                self._copy_by_ring(x, values := empty_message(x.shape, stored_as(x.dtype)), False)
                 self.fetched += x.nbytes
             else:
-                host_values = self._enqueue_fetch(x)
+                values = self._enqueue_fetch(x)
             self.streams.synchronize(x.package)
-        return host_values
+        return values
 
     def _copy_by_ring(self, x: OnDevice, values: _Array, uploads: bool) -> None:
         """Copy between a device buffer and contiguous host ``values``, and block until it is done.

@@ -127,6 +127,7 @@ def own_device(local_rank: int = 0) -> Device:
     mock: Callable[[int | None], Device] = importlib.import_module(_MOCK).CheckingDevice
     if checking[1]:
         return mock(local_rank % int(checking[1]))
+    # With None, the mock takes its device from CUDA_VISIBLE_DEVICES, as CUDA would.
     return mock(None if os.environ.get("CUDA_VISIBLE_DEVICES") else local_rank)
 
 
@@ -149,7 +150,9 @@ def assign_gpu(local_rank: int) -> None:
     if not has_device():
         return
     _configure_nccl()
+    # Remember how many GPUs are visible, before all but one are hidden.
     record_candidates()
+    # DECTOOL_GPUS=all is set, so the program selects its GPU itself.
     if SHOW_ALL.items() <= os.environ.items():
         return
     # The others can be hidden only before CUDA is initialized. With LOCAL_RANK set, the program may

@@ -99,6 +99,7 @@ class CudaDevice(Device):
 
     def select(self, index: int) -> None:
         """Set the current GPU, unless one other than GPU 0 is already selected."""
+        # GPU 0 is the default, so any other is a choice that the program has made.
         torch = sys.modules.get("torch")
         if torch is not None and torch.cuda.is_available():
             if torch.cuda.current_device() == 0:

@@ -140,6 +140,7 @@ class DeviceCollective(NamedTuple):
             return [x.empty((n, *x.shape)) for x in buffers]
         if self.name == "reduce_scatter":
             return [x.empty(x.shape[1:]) for x in buffers]
+        # `Scratch` marks buffers that the caller has given up, and that may be overwritten.
         return [x if type(buffers) is Scratch else x.empty() for x in buffers]
 
     def count_traffic(self, nbytes: int, rank: int, n: int) -> tuple[int, int]:

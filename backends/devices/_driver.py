@@ -27,6 +27,7 @@ def device_count() -> int | None:
     """Return the number of visible GPUs; ``None`` if CUDA is not initialized."""
     driver = _load()
     count = ctypes.c_int()
+    # A nonzero result is an error, as it is before CUDA is initialized.
     if driver is None or driver.cuDeviceGetCount(ctypes.byref(count)):
         return None
     return count.value

@@ -50,9 +50,12 @@ class _HostStream:
     """
 
     def __init__(self) -> None:
+        """Create a queue of work on the host that stands in for a CUDA stream."""
         self._queue: deque[Callable[[], Any]] = deque()
+        # The total numbers of queued and of finished items, which events compare.
         self.enqueued = 0
         self.done = 0
+        # The first exception of an item, which is raised when the program waits.
         self.error: Exception | None = None
         self.changed = threading.Condition()
 
@@ -172,6 +175,7 @@ class GlooDevice(TorchDevice):
         """
         if not self.is_done(event):
             assert self._ranks is not None  # only transfers make a stream queue
+            # `idle` processes messages, and polls this condition until it holds.
             self._ranks.idle(partial(event.wait, _PAUSE))
         if (error := event.stream.error) is not None:
             raise BackendError(f"a transfer over Gloo has failed: {error}") from error
@@ -257,6 +261,7 @@ class _GlooConnection(GroupConnection):
     def close(self) -> None:
         """End the call in progress: Gloo has no abort, but a timeout closes all connections."""
         self._aborted = True
+        # `_last` is the event after the latest call; a wait of 0 s only tests it.
         if self._last is not None and not self._last.wait(0):
             group = self._group
             # Nobody sends with this tag, so the receive times out.

@@ -34,9 +34,13 @@ class IpcMemory:
     """
 
     def __init__(self, arrays: Arrays) -> None:
+        """Track the device memory that this rank shares with other processes, by IPC handle."""
         self._device = arrays.device
+        # The allocations of this rank.
         self._own: dict[bytes, MemoryRegion] = {}
+        # Those of other ranks; None records that one cannot be mapped.
         self._mapped: dict[bytes, MemoryRegion | None] = {}
+        # This rank's allocations to free, each with a test of whether no rank maps it anymore.
         self._retired: dict[bytes, Callable[[], bool]] = {}
 
     def share(self, nbytes: int) -> bytes:
@@ -131,10 +135,14 @@ class IpcMailbox:
     """
 
     def __init__(self, arrays: Arrays, sharing: IpcMemory, ranks: Ranks) -> None:
+        """Create a mailbox for messages through shared memory, between ranks on the same GPU."""
         self._arrays = arrays
         self._sharing = sharing
         self._ranks = ranks
+        # The shared allocations that this rank writes its messages to, and reuses.
         self._slots: list[_MessageSlot] = []
+        # Messages that this rank no longer refers to, and whose senders have yet to be told, as
+        # (sender, IPC handle, stream that may still be reading it).
         self._finished_reads: deque[tuple[int, bytes, Any]] = deque()
 
     def write(self, buffers: Sequence[OnDevice], readers: Sequence[int]) -> bytes:
@@ -147,6 +155,7 @@ class IpcMailbox:
         library = buffers[0].package
         streams.refuse_capture(library)
         slot = self._find_free_slot(room_for(buffers))
+        # Post a receive for each reader's report; `_find_free_slot` tests them.
         slot.readers = [self._ranks.listen(rank, slot.handle) for rank in readers]
         with streams.on_side_stream(library):
             shared = self._sharing.buffers(slot.handle, buffers)
@@ -175,6 +184,7 @@ class IpcMailbox:
             source, handle, stream = self._finished_reads.popleft()
             # Kernels that read the message may still be running.
             device.synchronize(device.record(stream))
+            # The report has no content: its topic, the handle, names the slot.
             self._ranks.tell(None, source, handle)
 
     def _find_free_slot(self, nbytes: int) -> _MessageSlot:

@@ -239,6 +239,7 @@ def _encode_largest(
     index_bytes = place_size(size)
     dtype_code = KINDS[dtype]
     dtype = _real(dtype)
+    # The workspace holds the state of the select, the histogram, and two uint64 for each tile.
     state = workspace.part(0, _STATE)
     counts = workspace.part(_STATE, _COUNTS)
     tiles = workspace.part(_STATE + _COUNTS, 16 * tile_count)

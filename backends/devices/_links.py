@@ -41,6 +41,7 @@ def transports(rank: int, everyone: Sequence[tuple[int, DeviceInfo]]) -> dict[in
         {1: 'nccl', 2: 'ipc', 3: 'staged'}
     """
     gpus = [(node, info.bus) for node, info in everyone]
+    # Versions do not matter if all ranks share one GPU and access it through the same library.
     if len(set(gpus)) > 1 or len({info.by_torch for _, info in everyone}) > 1:
         _check_versions([info for _, info in everyone])
     counted: Counter[Any] = Counter()
@@ -88,6 +89,7 @@ def _check_versions(everyone: Sequence[DeviceInfo]) -> None:
     """Raise a ``BackendError`` unless all ranks have compatible libraries and drivers."""
     by_version: dict[Any, str] = {}
     for rank, info in enumerate(everyone):
+        # CUDA encodes a version as 1000 * major + 10 * minor. Keep one example of each combination.
         by_version.setdefault(
             (info.driver // 1000, info.nccl, info.by_torch), f"rank {rank} has {info}"
         )
@@ -118,14 +120,19 @@ class Links:
     """
 
     def __init__(self, session: Session, ranks: Ranks) -> None:
+        """Choose the transport to each other rank, and connect those that use NCCL; collective."""
         self._session = session
         device = session.arrays.device
         others = [rank for rank in range(ranks.size) if rank != ranks.rank]
         # Until the ranks have compared their devices, everything goes through host memory.
         self.transports = dict.fromkeys(others, STAGED)
+        # `direct` says that some pair of ranks bypasses host memory, and `by_themselves` that NCCL
+        # connects all, so that transfers do not involve the host. Both hold for a single rank.
         self.direct = self.by_themselves = not others
+        # Whether NCCL is called through torch.distributed instead of CuPy.
         self.by_torch = False
         self.stream = None
+        # The session allows direct transfers if all ranks have a device and staging is not forced.
         if session.direct and others:
             own_entry = ranks.node, device.identity()
             self.by_torch = own_entry[1].by_torch
@@ -139,6 +146,8 @@ class Links:
             if ranks.is_world:
                 check_spread(everyone)
             self.transports = transports(ranks.rank, everyone)
+            # A GPU is identified by its node and PCI address. Ranks that share one can use CUDA
+            # IPC.
             some_share_a_gpu = len({(node, info.bus) for node, info in everyone}) < ranks.size
             self.direct = some_share_a_gpu or own_entry[1].nccl is not None
             self.by_themselves = self.direct and not some_share_a_gpu
@@ -147,6 +156,7 @@ class Links:
         self._connection: DeviceConnection | None = None
         if len(members) > 1:
             self._connection = session.watchdog.connect(lambda: device.connect(ranks, members))
+        # The peers that NCCL has already been used with, as (rank, whether this rank sent).
         self.connected: set[tuple[int, bool]] = set()
         self.mailbox = IpcMailbox(session.arrays, session.sharing, ranks)
 

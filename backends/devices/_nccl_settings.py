@@ -28,6 +28,7 @@ def set_defaults() -> None:
     configured = set(_read_files())
     if _may_have_started():  # NCCL would ignore the variable, but orders_launches would trust it
         configured.add(_LAUNCH_ORDER)
+    # NCCL before 2.30 also needs more channels for a neighbor on another node.
     for name, value in (_DEFAULTS | (_BEFORE_2_30 if _wheel_version() < (2, 30) else {})).items():
         if name not in configured:
             os.environ.setdefault(name, value)

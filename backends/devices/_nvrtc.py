@@ -22,6 +22,7 @@ OPTIONS = ("--fmad=false", "--std=c++17", f"--include-path={HEADERS}")
 
 def compile_cubin(cupy: Any) -> bytes:
     """Return the cubin for the current GPU, from ``~/.cache/dectool`` if it is cached."""
+    # The cache key covers the kernels' source, the options, the GPU and the compiler's version.
     texts = [header.read_bytes() for header in sorted(HEADERS.glob("*.h"))]
     target = cupy.cuda.Device().compute_capability, cupy.cuda.nvrtc.getVersion()
     name = hashlib.sha256(repr((texts, OPTIONS, target)).encode()).hexdigest()

@@ -37,13 +37,18 @@ class Session:
     deterministic = False
 
     def __init__(self, device: Device, *, everywhere: bool, timeout: float = math.inf) -> None:
+        """Create a rank's device state; ``everywhere`` means that all ranks have a device."""
         self._everywhere = everywhere
+        # The stream that `new_stream` has last returned.
         self._stream: Any = None
         self.arrays = Arrays(device)
         self.sharing = IpcMemory(self.arrays)
         self.watchdog = Watchdog(device, timeout)
+        # Every wait of the host then raises if the watchdog has aborted a transfer.
         self.arrays.streams.check = self.watchdog.check
+        # The connections of each set of ranks, which all communicators over that set share.
         self.links: dict[tuple[int, ...], Links] = {}
+        # The transport that was first used with each peer, by world rank.
         self.transports: dict[int, str] = {}
 
     @property

@@ -32,14 +32,19 @@ class Branch:
     """
 
     def __init__(self, device: Device, library: str, stream: Any) -> None:
+        """Begin a series of work on a side stream, beside the current stream of ``library``."""
         self._device = device
         self.library = library
+        # The stream on which the user's program was enqueuing work when the branch began.
         self._program = device.program(library)
         self.is_captured = device.is_capturing(self._program)
         self.stream = stream
+        # Whether the side stream must wait for the program's before its next work.
         self.behind = True
+        # Device arrays and pinned host arrays that must stay alive until the work is done.
         self.kept: list[Any] = []
         self.pinned: list[Any] = []
+        # The event after the last work; None while work is still being enqueued.
         self.end: Any = None
 
     def catch_up(self) -> None:
@@ -80,10 +85,14 @@ class Streams:
     """
 
     def __init__(self, device: Device) -> None:
+        """Manage the side streams of a rank, on which work overlaps with the program's."""
         self._device = device
+        # Holds each thread's own side streams, which are created on first use.
         self._thread = threading.local()
         self._lock = threading.Lock()
+        # The branches (series of work) that may be unfinished, oldest first, by id of their stream.
         self._running: dict[int, deque[Branch]] = defaultdict(deque)
+        # Raises if a transfer has failed; the session sets it to the watchdog's check.
         self.check: Callable[[], None] = lambda: None
 
     @property

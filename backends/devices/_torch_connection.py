@@ -47,8 +47,12 @@ class GroupConnection(DeviceConnection):
     """
 
     def __init__(self, device: TorchDevice, ranks: Ranks, members: Sequence[int]) -> None:
+        """Connect the ranks in ``members`` by a new process group; collective among them."""
         self._device = device
+        # The process group numbers the members from 0.
         self._places = {rank: place for place, rank in enumerate(members)}
+        # The batch that `group` collects, as (whether this rank sends, memory, peer's number), and
+        # the stream that it is to run on.
         self._transfers: list[tuple[bool, MemoryRegion, int]] = []
         self._stream: Any = None
         try:
@@ -57,7 +61,8 @@ class GroupConnection(DeviceConnection):
             size = len(members)
             self._group = _torch_compat.new_group(store, place, size, device.place, NO_TIMEOUT)
             # PyTorch creates the communicator in the first call, which all ranks must make. NCCL
-            # connects each algorithm at its first use; a broadcast always uses the ring.
+            # connects each algorithm at its first use; a broadcast always uses the ring. Gloo may
+            # still refer to the tensor after the wait, so it is kept alive.
             self._keep(first := torch.zeros(1, device=device.place))
             self._group.allreduce([first]).wait()
             self._group.broadcast(first, 0).wait()
@@ -123,6 +128,7 @@ class GroupConnection(DeviceConnection):
             case "all_gather":
                 work = _torch_compat.start_all_gather(self._group, out, x)
         work.wait()
+        # Gloo may still refer to the tensors after the wait, so they are kept alive.
         self._keep(out, x)
 
     def _keep(self, *tensors: torch.Tensor) -> None:
@@ -147,6 +153,8 @@ def _create_store(ranks: Ranks, members: Sequence[int]) -> Any:
 
     Ranks of one machine that have a private ``directory`` use a file there, and open no port.
     """
+    # `ranks` carries objects between the hosts: `tell` sends, `listen` posts a receive, and `hear`
+    # waits for receives.
     if (directory := getattr(ranks, "directory", None)) is not None:
         path = os.path.join(directory, os.urandom(8).hex())
         if ranks.rank == members[0]:

@@ -34,9 +34,8 @@ def visible(environment: Mapping[str, str], nodes: Path = NODES) -> list[str]:
     listed = environment.get(_list_variable(environment))
     if listed is None:
         count = len(list(nodes.glob("nvidia[0-9]*"))) or count_amd()
-        if rocr_list := environment.get(
-            "ROCR_VISIBLE_DEVICES"
-        ):  # set by Slurm; HIP indexes into it
+        # Slurm sets this variable, and HIP's device numbers index into its list.
+        if rocr_list := environment.get("ROCR_VISIBLE_DEVICES"):
             count = min(count, len(rocr_list.split(",")))
         return [str(number) for number in range(count)]
     names = (name.strip() for name in listed.split(","))

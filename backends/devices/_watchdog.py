@@ -50,16 +50,22 @@ class Watchdog:
     """
 
     def __init__(self, device: Device, timeout: float) -> None:
+        """Prepare to abort GPU transfers that fail, or make no progress for ``timeout`` seconds."""
         self._device = device
         self._timeout = timeout
+        # A hook that returns why a pending transfer can never complete, if that is known.
         self.explain_delay: Callable[[], str | None] = lambda: None
         self._connections: list[DeviceConnection] = []
         self._lock = threading.Lock()  # an abort frees what other calls use
+        # The call that the program is inside of, and the enqueued transfers, oldest first.
         self._call: _PendingCall | None = None
         self._transfers: deque[_PendingCall] = deque()
+        # The reading of time.monotonic when a transfer was last seen to complete.
         self._progress_at = 0.0
+        # The type and text of the error for the program, once a fault has been found.
         self._error: tuple[type[Exception], str] | None = None
         self._closed = threading.Event()
+        # Set once the program has got that error; otherwise the watchdog ends the process.
         self._was_noticed = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -100,6 +106,7 @@ class Watchdog:
             DeadlockError: A transfer has timed out.
         """
         if self._error is not None:
+            # This keeps the watchdog's thread from ending the process.
             self._was_noticed.set()
             kind, text = self._error
             raise kind(text)
@@ -107,6 +114,7 @@ class Watchdog:
     def close(self) -> None:
         """Abort all transfers, which unblocks everything that waits for them."""
         self._closed.set()
+        # If the watchdog's thread has found a fault, this keeps it from ending the process.
         self._was_noticed.set()
         if self._connections:
             self._abort()
