@@ -43,6 +43,7 @@ def open_record(comm: Communicator, group: str, root: int) -> CollectiveRecord:
 
     def locate() -> ScriptCall:
         rank = _state.current()
+        # Simulated ranks keep the records in their shared directory, and elastic ones as notes.
         records = RecordFiles(rank.directory) if rank.directory else rank.elastic_worker.notes
         return ScriptCall(group, calling_line(), innermost_line(), records)
 
@@ -84,10 +85,8 @@ def with_givers(comm: Communicator, work: Work[_T]) -> Callable[[Communicator, S
         if not cast(Reliable, members._operations.context[0]).is_renewed:
             return work(members, ranks, ranks)
         others = [place for place in range(members.size) if place != members.rank]
-        is_dry_by_place = members.exchange(dict.fromkeys(others, is_dry), others) | {
-            members.rank: is_dry
-        }
-        givers = [rank for place, rank in enumerate(ranks) if not is_dry_by_place[place][0]]
+        dry_flags = members.exchange(dict.fromkeys(others, is_dry), others) | {members.rank: is_dry}
+        givers = [rank for place, rank in enumerate(ranks) if not dry_flags[place][0]]
         return work(members, ranks, givers or ranks)
 
     return run
@@ -138,12 +137,14 @@ def check_not_alone(comm: Communicator, operation: str, line: str) -> None:
         return
     rank = _state.current()
     # Calls within this worker, such as FSDP's or a sharded optimizer's, only serve the replayed
-    # step, whose result is discarded.
+    # step, whose result is discarded. `kept_lines` has the script's lines whose collectives were
+    # confined to the worker.
     worker_ranks = rank.sharded.own._list_world_ranks() if rank.sharded else [rank.comm.rank]
     if {*comm._list_world_ranks()} <= {*worker_ranks} or line in rank.kept_lines:
         return
     # A framework's own calls need no warning, since its counters are restored. Accelerate is the
-    # exception: it only passes on the script's calls.
+    # exception: it only passes on the script's calls. `THROUGH` marks a call site at which the
+    # script calls a library that makes the collective.
     is_framework_call = THROUGH in line and f"{THROUGH}accelerate" not in line
     if not is_framework_call and read_marker() is None:
         advice = get_registry(rank.comm).explain_registering()

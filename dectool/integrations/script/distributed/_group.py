@@ -118,10 +118,13 @@ class ScriptProcessGroup(dist.ProcessGroup):
     """
 
     def __init__(self, about: Any, opts: object = None) -> None:
+        """Create a group for ``torch.distributed``, which passes its description as ``about``."""
         super().__init__(about.group_rank, about.group_size)  # type: ignore[call-arg]
         self._name = str(about.group_id)
         self._store = about.store
+        # Two communicators with their pending receives: the main thread's, and that of all others.
         self._mailboxes = open_mailboxes(about)
+        # The collectives that were already in flight when PyTorch's coalescing manager began.
         self._coalesced_from: list[ScriptWork] = []
 
     @property
@@ -201,6 +204,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         op, factor = parse_reduction(opts)
         comm = self.comm
         requests = []
+        # For each input, the function that turns its request's result into the output's value.
         finishes = list[Callable[[Any], Tensor]]()
 
         def divide(total: Tensor) -> Tensor:
@@ -211,6 +215,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
             x = tensor.detach().to_dense() if tensor.is_sparse else tensor.detach()
             x = x if factor is None else x * factor
             x = x.reshape(comm.size, -1) if scatter else x
+            # The request returns the stacked tensors of all ranks, which are then combined here.
             if op in BITWISE:
                 requests.append(self._start_reduction(x, op, scatter=scatter))
                 finishes.append(functools.partial(functools.reduce, BITWISE[op]))
@@ -238,10 +243,12 @@ class ScriptProcessGroup(dist.ProcessGroup):
     @_operation
     def allreduce_coalesced(self, tensors: _Tensors, opts: object = None) -> AsyncOperation:
         """Reduce several tensors in one message."""
+        # Tensors of different dtypes cannot share a buffer, and are reduced one by one.
         if len({x.dtype for x in tensors}) != 1:
             return self._reduce(tensors, tensors, opts)
         flat = torch.cat([x.flatten() for x in tensors])
         sizes = [x.numel() for x in tensors]
+        # `finish` computes the reduced buffer from the requests' results; it is then split again.
         _, requests, finish = self._reduce([flat], [flat], opts)
         return AsyncOperation(
             tensors, requests, lambda results: torch.split(finish(results)[0], sizes)
@@ -272,10 +279,13 @@ class ScriptProcessGroup(dist.ProcessGroup):
         if comm.rank == root:  # a rank that joins late may come here before the others are done
             record.write(tensors)
 
+        # It runs on `members`, the communicator of the survivors, whose ranks in the group are
+        # `ranks`. `givers` are those with valid values; the lowest replaces a root that is not one.
         def work(members: Communicator, ranks: _Ranks, givers: _Ranks, *values: Tensor) -> _Tensors:
             source = ranks.index(_dry_calls.find_sender(root, givers))
             return [members.broadcast(x, source) for x in values]
 
+        # Record what was really sent, which may have come from a rank that replaced the root.
         def finish(results: _Lists) -> _Tensors:
             record.write(results[0])
             return results[0]
@@ -285,10 +295,13 @@ class ScriptProcessGroup(dist.ProcessGroup):
     def _gather(self, x: Tensor) -> Request[Tensor]:
         """Start an all-gather, in which the first survivor's row stands in for a lost rank's."""
         comm = self.comm
+        # `survives` says that the run continues when ranks are lost.
         if not comm._operations.survives:
             # FSDP1 frees its input by resizing it, which NumPy's view would make impossible.
             return comm.iallgather(x.clone() if x.is_cpu else x)
 
+        # `members` is the communicator of the survivors, `ranks` their ranks in the group, and
+        # `givers` those whose inputs count, which excludes ranks that have just rejoined.
         def gather(members: Communicator, ranks: _Ranks, givers: _Ranks, x: Tensor) -> Any:
             if len(givers) == comm.size:  # an index would make the host wait for the GPU
                 return members.allgather(x)
@@ -309,6 +322,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         self._check_list("all_gather", outputs)
         if len({y.numel() for y in outputs}) > 1:
             return self._exchange(outputs, dict.fromkeys(range(self.comm.size), x))
+        # The one request returns a row for each rank, and these rows are the outputs' values.
         return AsyncOperation(outputs, [self._gather(x.detach().flatten())], lambda ys: ys[0])
 
     @_operation
@@ -318,6 +332,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         """Gather several tensors into a list for each rank."""
         requests = [self._gather(x.detach()) for x in inputs]
         ranks = range(self.comm.size)
+        # Each result has a row for each rank, whereas the outputs are ordered by rank, then input.
         return AsyncOperation(
             find_tensors(outputs), requests, lambda ys: [y[k] for k in ranks for y in ys]
         )
@@ -340,6 +355,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
     ) -> AsyncOperation:
         """Reduce the k-th tensor of a list to rank k; as with NCCL, the sizes may differ."""
         self._check_list("reduce_scatter", inputs[0])
+        # The parts are padded to equal rows, and this rank's result is cut back to its own size.
         rows = torch.nn.utils.rnn.pad_sequence([x.flatten() for x in inputs[0]], batch_first=True)
         _, requests, finish = self._reduce(outputs, [rows], opts, scatter=True)
         return AsyncOperation(outputs, requests, lambda ys: [finish(ys)[0][: outputs[0].numel()]])
@@ -428,6 +444,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
     @_operation
     def gather_single(self, output: Tensor, x: Tensor, opts: dist.GatherOptions) -> AsyncOperation:
         """Gather a tensor into a larger one of the root."""
+        # The other ranks only send: they have no outputs and no sources.
         if self.comm.rank != opts.rootRank:
             return self._exchange([], {opts.rootRank: x}, [])
         if output.numel() != self.comm.size * x.numel():
@@ -440,6 +457,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         _, requests, finish = self._exchange(
             [x] * self.comm.size, {opts.rootRank: x}, substitute=True
         )
+        # `finish` returns each rank's part, with the first survivor's in place of a lost rank's.
         return AsyncOperation(
             [output], requests, lambda ys: [torch.cat([*map(torch.ravel, finish(ys))])]
         )
@@ -486,6 +504,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         size = self.comm.size
         into = torch.split(output, output_sizes or [len(output) // size] * size)
         _, requests, finish = self._exchange(into, dict(enumerate(parts)))
+        # `finish` returns the part from each rank, and these are joined into the one output.
         return AsyncOperation(
             [output], requests, lambda results: [torch.cat([*map(torch.ravel, finish(results))])]
         )

@@ -49,6 +49,7 @@ def open_mailboxes(about: Any) -> tuple[Mailbox, Mailbox]:
     world = _state.current().comm
     ops = world._operations
     name = str(about.group_id)
+    # PyTorch leaves the list of ranks empty for the default group.
     members = about.global_ranks_in_group or range(about.group_size)
     # Names start over when the script initializes torch.distributed again, so a count keeps the
     # messages of groups with the same name apart.

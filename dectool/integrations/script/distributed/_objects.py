@@ -44,6 +44,7 @@ def _find_root(group: ScriptProcessGroup, arguments: Arguments, name: str) -> in
 
 
 def _check_list(arguments: Arguments, name: str, size: int) -> list[object]:
+    """Return the argument ``name``; raise unless it is a list of at least ``size`` items."""
     values = arguments.get(name)
     if not isinstance(values, list) or len(values) < size:
         raise ArgumentError(f"{name} is {values!r}; pass a list of length {size}")
@@ -62,6 +63,8 @@ def _broadcast(group: ScriptProcessGroup, arguments: Arguments) -> None:
     me = group.comm.rank
     encode = functools.cache(lambda: _encode(list(objects)))
 
+    # `members` is the communicator of the survivors, `ranks` their ranks in the group, and `givers`
+    # those whose inputs count, which excludes ranks that have just rejoined.
     def work(members: Communicator, ranks: _Ranks, givers: _Ranks) -> tuple[int, Tensor]:
         """Broadcast the size and then the pickle; return the sender's rank and the pickle."""
         source = ranks.index(find_sender(root, givers))
@@ -78,6 +81,7 @@ def _broadcast(group: ScriptProcessGroup, arguments: Arguments) -> None:
         if is_alone(group.comm):  # a dry rank is alone, and keeps its own objects
             return
         source, data = group.run_among_survivors("broadcast", work)
+        # Record what was really sent, which may have come from a rank that replaced the root.
         record.write([data])
         # The sender keeps its original objects.
         values = [] if source == me else _decode(data)
@@ -101,6 +105,8 @@ def _scatter(group: ScriptProcessGroup, arguments: Arguments) -> None:
     record = open_record(comm, group.group_name, root)
     encode = functools.cache(lambda: [*map(_encode, inputs)])
 
+    # `members` is the communicator of the survivors, `ranks` their ranks in the group, and `givers`
+    # those whose inputs count, which excludes ranks that have just rejoined.
     def work(members: Communicator, ranks: _Ranks, givers: _Ranks) -> tuple[Tensor, bool]:
         """Scatter among the survivors; return this rank's pickle, and whether it was the sender."""
         source = ranks.index(find_sender(root, givers))
@@ -111,6 +117,7 @@ def _scatter(group: ScriptProcessGroup, arguments: Arguments) -> None:
 
     if (recorded := record.read(comm.rank)) is not None:
         output[0] = unpickle(recorded, "communicator")
+    # This rank is replaying, and has no record to read.
     elif is_alone(comm):
         output[0] = inputs[comm.rank]
     else:
@@ -131,6 +138,8 @@ def _collect(
     encoded = _encode(value)
     me = group.comm.rank
 
+    # `members` is the communicator of the survivors, `ranks` their ranks in the group, and `givers`
+    # those whose inputs count, which excludes ranks that have just rejoined.
     def work(members: Communicator, ranks: _Ranks, givers: _Ranks) -> dict[int, Tensor]:
         """Exchange among the survivors; return the pickles of ``givers``, by rank in the group."""
         others = [k for k in range(members.size) if k != members.rank]
@@ -145,6 +154,7 @@ def _collect(
 
 
 def _gather(group: ScriptProcessGroup, arguments: Arguments) -> None:
+    """Do ``gather_object`` in a run that can lose ranks; only the root needs an output list."""
     root = _find_root(group, arguments, "dst")
     is_root = root == group.comm.rank
     into = _check_list(arguments, "object_gather_list", group.comm.size) if is_root else []

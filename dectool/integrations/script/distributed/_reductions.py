@@ -25,6 +25,7 @@ def parse_reduction(opts: object) -> tuple[str, float | Tensor | None]:
         if op == getattr(dist.ReduceOp, name):
             return _OPERATORS.get(name, name), None
     if op == dist.ReduceOp.RedOpType.PREMUL_SUM:  # type: ignore[attr-defined]
+        # PyTorch exposes the factor only as the second item of the operator's pickled state.
         return "sum", op.__getstate__()[1]
     raise UnsupportedOperation(f"the reduction {op} is not supported; scale first, and use SUM")
 
@@ -48,6 +49,7 @@ def reduce_givers(
         op: A result of :func:`parse_reduction`.
         scatter: Whether each rank gets only the reduction of its row.
     """
+    # Drop the rows that were meant for lost ranks.
     if scatter and len(ranks) < len(x):
         x = x[list(ranks)]
     giver_places = [ranks.index(rank) for rank in givers]

@@ -30,6 +30,7 @@ _FileStore = _dist.FileStore
 def shared() -> Any:
     """Return the store of the job, which only its ranks can write; on MPI, collective at first."""
     rank = _state.current()
+    # Simulated ranks share a directory. -1 tells FileStore that the number of users is not fixed.
     if rank.directory is not None:
         return _FileStore(os.path.join(rank.directory, "store"), -1)
     if rank.comm.backend == "elastic":
@@ -39,9 +40,11 @@ def shared() -> Any:
 
 def _take_turn() -> AbstractContextManager[None]:
     """Return a block that simulated ranks run in the order of their clocks, and then of ranks."""
+    # There is such a clock only in a simulation, and only the script's main thread takes turns.
     clock = _clock.active
     if clock is None or not clock.is_programs_thread():
         return nullcontext()
+    # The time of earlier backward passes must elapse first, since it decides the order.
     clock.settle()
     return clock.clock.taking_turn()
 
@@ -59,10 +62,12 @@ class ScriptStore(_dist.Store):  # type: ignore[misc]
     """
 
     def __init__(self, name: str, timeout: timedelta | None = None) -> None:
+        """Create a view of the job's key-value store, with the keys in the namespace ``name``."""
         super().__init__()
         self._name = name
         self._all: Store = shared()
         self.set_timeout(timeout or timedelta(seconds=TIMEOUT))
+        # PyTorch's references to a store do not keep its Python part alive, so this list does.
         _stores.append(self)
 
     def _key(self, key: str) -> str:

@@ -148,10 +148,13 @@ class _StoreOperations(ByMessages):
     backend: ClassVar[str] = "store"
 
     def __init__(self, rank: int, members: Sequence[int], name: str, timeout: float) -> None:
+        """Create the transport of a script's background threads, through the key-value store."""
         super().__init__(rank, len(members), _NoClock(0, rank), local_size=1)
         self._world_ranks = members
         self._prefix = f"threads/{name}"
         self._timeout = timeout
+        # The number of messages so far, by ("sent" or "expected", route). It is part of each key,
+        # so that the k-th receive on a route matches the k-th send.
         self._numbers = Counter[tuple[str, str]]()
 
     def _next_key(self, role: str, source: int, dest: int, channel: Channel) -> str:
@@ -242,6 +245,8 @@ def admit_helper(operation: str) -> None:
         UnsupportedOperation: Ranks may miss calls, after which they would number them differently.
     """
     rank = _state.current()
+    # `survives` says that the run continues after losses, and `is_alone` that this rank is
+    # replaying the script to catch up.
     if rank.options.simulated and rank.comm._operations.survives:
         reason = "in a simulation that loses ranks or messages"
     elif not rank.options.simulated and (rank.comm.restarts or is_alone(rank.comm)):

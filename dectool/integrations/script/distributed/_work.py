@@ -83,6 +83,7 @@ def count_time(site: tuple[str, str]) -> Iterator[None]:
 @contextmanager
 def apply_timeout(group: dist.ProcessGroup) -> Iterator[None]:
     """Let the waits of a block have the ``timeout=`` of a group that was given one."""
+    # The waits of dectool read their time limit from this state of the running script.
     script = _ambient.script
     if script is None or group not in timeouts:
         yield
@@ -111,6 +112,7 @@ def finish_collectives(chosen: Callable[[ScriptWork], bool] = lambda work: True)
 def check_all_ranks_stay(comm: Communicator) -> None:
     """Raise if ranks may be lost, which PyTorch's own gradient all-reduce cannot survive."""
     ops = comm._operations
+    # The backend can have faults, the run continues after them, and this group can lose a member.
     if isinstance(ops, Fallible) and ops.survives and ops.can_shrink:
         raise UnsupportedOperation(
             "PyTorch's DistributedDataParallel divides gradients by the world size and cannot take "
@@ -155,12 +157,16 @@ class ScriptWork(dist.Work):
     def __init__(
         self, started: AsyncOperation, site: tuple[str, str] | None, group: dist.ProcessGroup
     ) -> None:
+        """Wrap a started operation as the work handle that the script gets."""
         super().__init__()
         self.group = group
         self._started = started
+        # The operation's name and the script's line, under which waits are timed; None if untimed.
         self._site = site
+        # Created only if the caller asks for it.
         self._future: _Future | None = None
         self._done = False
+        # Whether a background thread has started it; the main thread must then not wait for it.
         self._is_helpers = is_helper()
 
     def _check_thread(self) -> None:
@@ -193,6 +199,7 @@ class ScriptWork(dist.Work):
             return True
         self._check_thread()
         self._done = True
+        # `finish` turns the results of the requests into the values of the outputs.
         outputs, requests, finish = self._started
         if not self._is_helpers:
             in_flight[:] = [work for work in in_flight if work is not self]
@@ -221,6 +228,7 @@ class ScriptWork(dist.Work):
         if self._done:
             return True
         self._check_thread()
+        # The outputs are written only by `wait`, which does not block once all requests are done.
         return all(request.test() for request in self._started.requests) and self.wait()
 
     test = is_completed

@@ -130,6 +130,8 @@ def _route_gradients(rank: _state.RankContext, name: str, arguments: dict[str, A
     alone. This changes the group in ``arguments``, and for a sum scales the tensors in place.
     """
     marker = read_marker()
+    # `own` follows the script's own gradient reduction, and watches from a backward pass to the
+    # step.
     if marker == "metric" or not (own.is_watching or marker):
         return
     tensors = find_tensors([*arguments.values()])
@@ -160,6 +162,7 @@ def _route_gradients(rank: _state.RankContext, name: str, arguments: dict[str, A
             "model"
         )
     own.note_reduction(tensors)
+    # The dictionary is an ordered set of the lines that were confined.
     rank.kept_lines[calling_line()] = None
     arguments["group"] = worker_group
     if operator == dist.ReduceOp.SUM and worker_count > 1:

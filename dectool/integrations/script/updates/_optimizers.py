@@ -265,6 +265,7 @@ def _step(
 
         return closure
 
+    # `reduces` is guessed from the optimizer's code, and is known before it first communicates.
     is_checked = scope.steps < _CHECKED_STEPS and (scope.communicates or scope.reduces)
     digests_before = _digest_trained(optimizer) if is_checked else {}
     result = method(

@@ -55,6 +55,7 @@ class GradientTracker(TorchFunctionMode):
         """
         if tensor.is_floating_point() and (storage := _find_storage(tensor)) is not None:
             held = self._held.setdefault(storage, set())
+            # After an in-place operation or a view, `parameters` is this storage's own set.
             if held is not parameters:
                 held.update(parameters)
 
@@ -87,10 +88,12 @@ class GradientTracker(TorchFunctionMode):
         """
         if name.startswith("_foreach"):  # each position of the lists is an operation of its own
             lists = [value for value in args if isinstance(value, list | tuple)]
+            # A trailing underscore means in place, on the first list.
             outputs = lists[0] if name.endswith("_") else result
             for output, *inputs in zip(outputs, *lists, strict=False):
                 self._follow(name.removeprefix("_foreach"), inputs, output)
             return
+        # An assignment to an index returns nothing, and writes to its first argument.
         outputs = _list_tensors([args[0] if name == "__setitem__" else result])
         if not outputs or "norm" in name:
             return

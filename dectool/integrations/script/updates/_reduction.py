@@ -55,15 +55,26 @@ class OwnReduction:
     """Follows each update of a script without a wrapper, from the backward pass to the steps."""
 
     def __init__(self) -> None:
+        """Create the state that follows a script which all-reduces its gradients without DDP."""
+        # Finds out which tensors were computed from gradients.
         self._tracker = GradientTracker()
+        # The substitutes for a DDP wrapper, which run the strategy on the reduced parameters.
         self._modules: list[WrappedModule] = []
+        # The parameters for which it is settled whether they are shared or stay local.
         self._decided: set[torch.Tensor] = set()
+        # The ids of the parameters whose gradients the script has reduced in this update.
         self._reduced: set[int] = set()
+        # Whether a call marked `# dectool: gradient` makes all gradients count as reduced.
         self._is_declared = False
+        # The elements that collectives of unknown content have sent in this update, by line.
         self._unexplained: dict[str, int] = {}
+        # The parameters whose optimizer has begun its step in this update.
         self._stepped: set[torch.Tensor] = set()
+        # Whether the latest step had parameters that were not yet decided.
         self._is_first_step = False
+        # Whether the script has ever reduced gradients between the steps of two optimizers.
         self._reduces_between_steps = False
+        # Whether gradients are being tracked, as they are from a backward pass until the step.
         self.is_watching = False
 
     # -- what the script's collectives carry -----------------------------------------------------
@@ -109,6 +120,7 @@ class OwnReduction:
         """
         if dist.is_initialized() and not has_wrapper(rank):
             return True
+        # Each module finds itself; a second match is a wrapper that has the same parameters.
         self._modules = [
             module for module in self._modules if len(find_modules(module.members)) == 1
         ]
@@ -129,11 +141,13 @@ class OwnReduction:
         # The first pass after an optimizer's step begins a new update.
         if self._stepped:
             self._forget()
+        # A pass of torch.autograd.grad does not accumulate into `grad`, and is no training pass.
         for module in self._modules if backward.accumulates else ():
             _ambient.begin_pass(trains=True)
             _optimizer_hooks.abandon_failed_step(module)
             # Gradients are averaged in the step, when the script has finished with them.
             module.before_forward(synchronized=not averages_gradients(module.strategy))
+            # `before_forward` has opened a forward pass, but the real one is already over.
             module.forward_passes.end()
         return self._watch(backward)
 
@@ -253,6 +267,8 @@ class OwnReduction:
         # The script's all-reduce already is the strategy, so the parameters are only recorded.
         if keeps_own_reduction(rank):
             earlier = rank.plain_ddp.parameters if rank.plain_ddp else []
+            # The replicas are compared by these at the end. The 0 is the byte count, which is used
+            # only for PyTorch's DDP.
             rank.plain_ddp = ReducedParameters([*earlier, *shared], rank.comm.size, 0)
             return
         self._modules.append(self._wrap(rank, optimizer, shared))
@@ -273,6 +289,7 @@ class OwnReduction:
         This gives a script without DDP the machinery that runs the strategy for a wrapped model. It
         is called in the optimizer's first step, and is collective.
         """
+        # Let torch.distributed.checkpoint load the strategy's state, if a checkpoint has one.
         _dcp.load_saved_entries()
         strategy = rank.options.strategy
         module = WrappedModule(
@@ -285,6 +302,8 @@ class OwnReduction:
             is_synchronized=lambda: not averages_gradients(strategy),
         )
         _saved_state.register_loaded_optimizers(module)
+        # Set the module up by an empty forward pass, as in no_sync(), since the backward pass is
+        # over.
         module.before_forward(synchronized=False)
         module.forward_passes.end()
         return module
@@ -335,6 +354,8 @@ def _average_gradients(module: WrappedModule) -> None:
     """
     for engine in module.engines:
         if not engine.stepper.sync.done:
+            # An engine runs the strategy for one optimizer. Arming lets it handle the next pass,
+            # and any trained parameter can stand for the first one that the pass reaches.
             engine.arm(synchronized=True)
             engine.on_pass_start(engine.stepper.r.trained[0])
             engine.on_pass_end()

@@ -72,6 +72,8 @@ def note_call(
     rank.crossing_bytes[site] += sum(x.numel() * x.element_size() for x in tensors)
     if read_marker() == "metric":
         return
+    # `own` follows the script's own gradient reduction. If it finds none for some parameters, it
+    # checks whether calls like this one could have carried their gradients.
     if own.is_watching and not own.holds_gradients(tensors):
         own.note_unexplained(site[1], tensors)
     if rank.optimizers and not averages_gradients(rank.options.strategy):
@@ -114,6 +116,7 @@ def _check(
             f"so {rank.options.strategy.name} is not what runs. Remove the call or use --strategy "
             f"allreduce; for an all_reduce, {ASK}"
         )
+    # The dictionary is an ordered set of warnings.
     rank.doubts[
         f"{line} sends a tensor as large as the largest parameter to other workers, between every "
         f"backward pass and its step. If it holds gradients, the strategy is not what ran; {ASK}"
