@@ -77,26 +77,33 @@ class Admission:
     dismiss: Callable[[], NoReturn]
 
     def __init__(self, mailbox: WorkerMailbox) -> None:
+        """Track the worker's progress, and register the handlers by which workers rejoin."""
         self._mailbox = mailbox
         self._me = mailbox.me
-        self.step = -1
-        self.trained = -1
-        self.highest = -1
-        self.last_unpaused_step = -2
+        self.step = -1  # the step of the loop over `comm.steps`; -1 before any
+        self.trained = -1  # optimizer steps; -1 without a distributed optimizer
+        self.highest = -1  # the highest number of a neighbor operation begun
+        self.last_unpaused_step = -2  # below every step, including -1
+        # By rank: the `start` of its latest admitted workers, each with its ticket, which has the
+        # numbers of that worker's first collectives.
         self.tickets: defaultdict[int, deque[tuple[int, Ticket]]]
         self.tickets = defaultdict(lambda: deque(maxlen=8))
         self.get_position: Callable[[], int | None] = lambda: None
+        # As a joiner: the numbers of its requests, and the ranks that may send it their state.
         self._requests = itertools.count()
         self._donors: Sequence[int] = ()
+        # As a donor: by rank, the `start` and the request number of the joiner last served.
         self._served: dict[int, tuple[int, int]] = {}
         self.needs_state = True
         self.has_stopped = False
         self.allowed: set[int] | None = None
+        # The state that this joiner is receiving, with the ticket that came with it.
         self._incoming_state: tuple[Ticket, StateAssembler] | None = None
-        self._samples: list[_CatchUpSample] = []
+        self._samples: list[_CatchUpSample] = []  # measure how fast this joiner catches up
+        # For the timeout of `pause`: the count of peer changes last seen, and when that was.
         self._seen_version = -1
         self._paused_at = 0.0
-        self._has_warned = False
+        self._has_warned = False  # that it is too slow to catch up
         mailbox.observers.append(self._observe)
         mailbox.handlers.update(
             position=self._on_position,
@@ -413,7 +420,12 @@ class Admission:
         trained: int,
         buffers: list[_wire.EncodedBuffer],
     ) -> None:
-        """Allocate the state that a donor announces; its pieces follow."""
+        """Allocate the state that a donor announces; its pieces follow.
+
+        The donor is the member that sends its state to this restarted worker. ``ticket`` has the
+        numbers of the joiner's first collectives, ``trained`` is the donor's count of optimizer
+        steps, and ``buffers`` has the dtypes and shapes.
+        """
         if self._me.ticket is not None:  # else this is only a description of the run
             self.trained = trained
         self._incoming_state = _decode_ticket(ticket), StateAssembler(buffers)
@@ -421,9 +433,10 @@ class Admission:
 
     def _on_piece(self, donor: Peer, piece: Message, call: str) -> None:
         """Acknowledge a piece of the state, and copy it to its place."""
+        # The donor limits the pieces in flight, so the answer lets it send the next.
         self._mailbox.answer(donor, call)
         if self._incoming_state is not None:
-            self._incoming_state[1].add(piece)
+            self._incoming_state[1].add(piece)  # the `StateAssembler`
         if self._has_state():
             self._mailbox.wake_all()
 
@@ -450,7 +463,11 @@ class Admission:
             return [peer.rank for peer, request in self._list_waiting() if request.joins]
 
     def _list_accepted(self) -> list[tuple[Peer, JoinRequest]]:
-        """Return those of :meth:`_list_waiting` that this worker may serve now."""
+        """Return those of :meth:`_list_waiting` that this worker may serve now.
+
+        In sharded training, ``allowed`` restricts which ranks are admitted; ``None`` allows all. A
+        request that does not join asks only for a description of the run, and is always served.
+        """
         return [
             (peer, request)
             for peer, request in self._list_waiting()
@@ -562,6 +579,7 @@ def _encode_ticket(ticket: Ticket) -> EncodedTicket:
 
 
 def _decode_ticket(described: EncodedTicket) -> Ticket:
+    """Invert :func:`_encode_ticket`, which has turned each channel into text for JSON."""
     first, numbers, donor = described
     return Ticket(
         first, {_wire.decode_channel(key): number for key, number in numbers.items()}, donor

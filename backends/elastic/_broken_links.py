@@ -32,11 +32,12 @@ class BrokenLinks:
     """The lists of one generation. Methods raise ``StoreUnreachableError`` after one attempt."""
 
     def __init__(self, mailbox: WorkerMailbox, keys: Keys, generation: int) -> None:
+        """Exchange, through the store, the lists of peers that workers in a minority have lost."""
         self._mailbox = mailbox
         self._keys = keys
         self._generation = generation
-        self._next_key = 0
-        self._listed = set[tuple[int, int]]()
+        self._next_key = 0  # the number of the first list that `poll` has not read
+        self._listed = set[tuple[int, int]]()  # rank and start of the peers already announced
         self._lock = threading.Lock()
 
     def announce(self, peer: Peer) -> None:
@@ -59,7 +60,11 @@ class BrokenLinks:
             self._listed.update([(peer.rank, peer.start), *((rank, start) for rank, start in lost)])
 
     def poll(self) -> None:
-        """Read the new lists, and give up the silent peers that have listed this worker."""
+        """Read the new lists, and give up the silent peers that have listed this worker.
+
+        Each list in the store has the peers that one worker has lost. That worker never talks to
+        them again, so it is of no use to wait for the end of its silence.
+        """
         mailbox = self._mailbox
         me = self._mailbox.me
         while (entry := self._keys.get(self._name(self._next_key), 0.0)) is not None:

@@ -58,6 +58,7 @@ class CheckpointSite:
     """
 
     def __init__(self, worker: Worker) -> None:
+        """Set up this worker's part in agreeing on the steps at which all members save or stop."""
         self._worker = worker
         self._mailbox = mailbox = worker.mailbox
         options = mailbox.options
@@ -67,17 +68,17 @@ class CheckpointSite:
         self.script_hash = self.command.hash_code([self.command.script])[self.command.script]
         self.directory = find_run_directory(options)
         self.has_stopped = False
-        self.save_at = 0
+        self.save_at = 0  # the highest step that a member has proposed for a checkpoint
         # Time for a packet, or for a scheduler's signals, to reach all members [s].
         self._latency = options.collective_timeout / 10
-        self._passed = 0
+        self._passed = 0  # the last step after which this worker has gone on
         self._passed_at = time.monotonic()
-        self._step_seconds = math.inf
-        self._round = 0
-        self._has_asked = False
-        self._position = 0
-        self._companions: list[Peer] = []
-        self._announced = 0
+        self._step_seconds = math.inf  # the duration of that step [s]
+        self._round = 0  # the number of the latest agreement on `save_at`
+        self._has_asked = False  # whether it has asked the peers if they stop too
+        self._position = 0  # the step after which it has stopped
+        self._companions: list[Peer] = []  # the peers that stop after the same step
+        self._announced = 0  # the number of checkpoints known to be listed in the store
         mailbox.observers.append(self._observe)
         mailbox.handlers["stopping"] = self._on_stopping
 
@@ -265,7 +266,11 @@ class CheckpointSite:
             time.sleep(self._latency / 10)
 
     def _on_stopping(self, peer: Peer, message: None, call: str) -> None:
-        """Tell a member that stops how far this one is."""
+        """Tell a member that stops how far this one is.
+
+        That member was asked to stop by a signal, and looks for a step at which all can stop
+        together. The answer has the last step passed, and whether this worker is to stop too.
+        """
         mailbox = self._mailbox
         if not mailbox.survives:
             _stop.request()  # the run cannot go on without that member

@@ -99,11 +99,14 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
     """The worker's side of the connection; it forwards the log too."""
 
     def __init__(self, connection: Connection, assignment: Assignment, progress: int) -> None:
+        """Connect a forked worker to its launcher, for events, log records and progress."""
         super().__init__()
         self._connection = connection
+        # `None` without an observer; otherwise whether the observer may stop the run.
         self._observes = assignment.observes
         self._send_lock = threading.Lock()
         self._signals = SignalLog()
+        # `progress` is the descriptor of a file, which the launcher reads if this process dies.
         self._progress = mmap.mmap(progress, PROGRESS.size)
 
     def send(self, *fields: object) -> None:
@@ -129,12 +132,14 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
 
     def observe(self, step: int, *record: object) -> None:
         """Send a record to the launcher; a live observer answers whether the run stops."""
+        # `_observes` is `None` without an observer, and true for one that may stop the run.
         if self._observes is not None:
             self.send("record", step, *record)
         if self._observes and unpickle(self._connection.recv_bytes(), "parent or child"):
             raise StopRun
 
     def end(self, *, restarts: bool) -> NoReturn:
+        """Exit at once, after telling the launcher whether to start another worker in this slot."""
         try:
             self.send("left" if restarts else "dismissed")
         finally:  # also if the launcher is gone

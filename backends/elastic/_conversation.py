@@ -51,22 +51,25 @@ class Conversation:
         options: ElasticOptions,
         on_no_stream: Callable[[str], None],
     ) -> None:
-        self._own = own
+        """Set up ordered delivery to one peer, which resends packets after an outage."""
+        self._own = own  # this worker's rank and start
         self._sockets = sockets
         self._address = address
         self.link = link
         self._options = options
         self._on_no_stream = on_no_stream
-        self._sender: Sender | None = None
+        self._sender: Sender | None = None  # streams for large arrays, opened on first use
         self._is_up = False
-        self._has_ended = False
+        self._has_ended = False  # whether the peer has been given up
+        # The frames of each sent packet, until the peer confirms that it has arrived.
         self._unconfirmed: deque[list[_wire.Frame]] = deque()
+        # Received packets that are not handled yet, each with the transfers of its arrays.
         self._undelivered: deque[tuple[_wire.Packet, list[IncomingTransfer]]] = deque()
-        self.in_flight = 0
-        self._sent = 0
-        self._received = 0
-        self._reported = 0
-        self._unreported_bytes = 0
+        self.in_flight = 0  # bytes of unconfirmed packets and unfinished transfers
+        self._sent = 0  # packets sent, which is the number of the next
+        self._received = 0  # packets received in order
+        self._reported = 0  # the value of `_received` last confirmed to the peer
+        self._unreported_bytes = 0  # bytes received since then
 
     @property
     def is_full(self) -> bool:
@@ -183,6 +186,7 @@ class Conversation:
     def take(self) -> _wire.Packet | None:
         """Return the next packet, if it is complete; only one thread at a time may ask."""
         try:
+            # Each entry is a packet and the transfers that bring its large arrays.
             is_complete = all(transfer.is_done for transfer in self._undelivered[0][1])
             return self._undelivered.popleft()[0] if is_complete else None
         except IndexError:  # also if the conversation has just ended

@@ -81,14 +81,15 @@ class Departure:
         count_steps: Callable[[], int],
         report: Callable[[LogEntry], None],
     ) -> None:
+        """Follow the steps at which members finish, to tell whether the run is complete."""
         self._mailbox = mailbox
         self._keys = keys
         self._generation = generation
         self._count_steps = count_steps
         self._report = report
-        self._unfinished_at = -1
-        self._last_step = -1
-        self._first_end = math.inf
+        self._unfinished_at = -1  # the highest step at which a member reported the run incomplete
+        self._last_step = -1  # the highest step after which a member has finished
+        self._first_end = math.inf  # the lowest such step, until `note_step` resets it
         self.has_left = False
         mailbox.follow_peers(self._observe)
 
@@ -169,7 +170,11 @@ class Departure:
 
     @contextmanager
     def report_together(self) -> Iterator[None]:
-        """Allow collectives among the members that have finished; all of them must enter."""
+        """Allow collectives among the members that have finished; all of them must enter.
+
+        They serve a closing report. The status "reported" is absent before this block, false within
+        it and true after it; peers wait for a finished worker's messages only while it is false.
+        """
         mailbox = self._mailbox
         mailbox.publish(reported=False)
         try:
@@ -178,7 +183,7 @@ class Departure:
             yield
         finally:
             mailbox.publish(reported=True)
-            self._flush()
+            self._flush()  # so that its messages arrive before it closes the links
 
     def leave(self, kind: str, cause: str, *, unfinished: bool = False) -> RemainingRun:
         """Close the links as a crash would, but after all messages, and record why.
@@ -220,6 +225,7 @@ class Departure:
         with suppress(BackendError):
             if is_complete:
                 record_completion(self._keys, self._generation)
+            # A finish needs neither a step nor a cause.
             write_ending(self._keys, LogEntry(me.rank, me.start, "finish", time.time(), 0, ""))
 
 

@@ -34,12 +34,13 @@ class _WorkerRanks:
     node = 0
 
     def __init__(self, ops: ElasticOperations) -> None:
+        """Present a group of workers on one machine to the transport between GPUs."""
         self._ops = ops
         self.rank = ops.rank
         self.size = ops.size
-        self.members = tuple(map(ops.world, range(ops.size)))
+        self.members = tuple(map(ops.world, range(ops.size)))  # their ranks in the whole run
         self.is_world = ops.size == ops.mailbox.settings.size
-        self.directory = str(Path(ops.mailbox.links.address.path).parent)
+        self.directory = str(Path(ops.mailbox.links.address.path).parent)  # the site's private one
 
     def tell(self, content: object, dest: int, topic: Hashable) -> None:
         """Send an object as JSON, since workers unpickle nothing from each other."""
@@ -111,5 +112,6 @@ def run_collective(
     ]
     links.collective(f"{name} of {n} ranks", calls).join()
     # NCCL does not report its traffic, so count the bytes that a ring would send.
+    # `count_traffic` returns messages and bytes; only the bytes are counted.
     ops.mailbox.count(0, call.count_traffic(sum(x.nbytes for x in buffers), ops.rank, n)[1])
     return results

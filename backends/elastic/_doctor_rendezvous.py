@@ -46,11 +46,13 @@ class DoctorRendezvous:
     """
 
     def __init__(self, keys: Keys, own: SiteEntry) -> None:
+        """Register this site for a meeting with the ``dectool doctor`` of the other sites."""
         self._keys = keys
         self._own = own
-        self._number = -1
-        self.index = 0
+        self._number = -1  # of the meeting; `_take_seat` advances it before its first try
+        self.index = 0  # this site's position (seat) among those of the meeting
         self.sites = own.sites
+        # `Keys` needs a first key, with which it signs all others and detects an emptied store.
         keys.setdefault(RUN, "doctor")
         self._take_seat()
 

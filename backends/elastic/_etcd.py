@@ -98,13 +98,14 @@ class Etcd:
     def __init__(
         self, location: Location, timeout: float, credentials: EtcdCredentials, first: str
     ) -> None:
-        self._members = list(location.servers)
+        """Prepare a client of an etcd cluster; connections are made for each request."""
+        self._members = list(location.servers)  # host and port of each, in the order of asking
         self._prefix = f"dectool/{location.name}/"
         self._timeout = 0.9 * timeout  # so that the caller still waits for the reason of a failure
         self._credentials = credentials
-        self._first = first
+        self._first = first  # the run's first key, which shows that the store still has the run
         self._context = _create_context(credentials) if location.has_tls else None
-        self._tokens: dict[_Member, str] = {}
+        self._tokens: dict[_Member, str] = {}  # from the login at each server
 
     def _encode_entry(self, key: str, value: bytes | None = None) -> dict[str, str]:
         """Return a key of this run and its value, if any, as the gateway takes them: in base64."""

@@ -66,6 +66,7 @@ class Arbiter:
         report: Callable[[LogEntry], None],
         end: Callable[[], NoReturn],
     ) -> None:
+        """Start the threads that decide who is left out when a link breaks or a worker hangs."""
         self._mailbox = mailbox
         self._keys = keys
         self._generation = generation
@@ -73,13 +74,15 @@ class Arbiter:
         self._report = report
         self._end = end
         self._timeout = mailbox.options.collective_timeout
+        # Time without progress after which a program that others wait for counts as hung [s].
         self._patience = mailbox.options.progress_timeout or mailbox.settings.timeout / 2
         self._broken = BrokenLinks(mailbox, keys, generation)
-        self._undecided: set[Peer] = set()
+        self._undecided: set[Peer] = set()  # lost peers whose loss the store has yet to confirm
+        # By peer: the receipt of the last question whether it hangs, and when that was sent.
         self._probes: dict[Peer, tuple[WorkerReceipt, float]] = {}
-        self._ticked_at = time.monotonic()
-        self._thawed_at = -math.inf
-        self.stranded: MembershipError | None = None
+        self._ticked_at = time.monotonic()  # when this process was last seen running
+        self._thawed_at = -math.inf  # when it last resumed after being frozen
+        self.stranded: MembershipError | None = None  # set once the store is given up
         with mailbox.lock:
             if mailbox.generations - {generation}:  # its tickets and messages would be mistaken
                 self.leave("has met the workers of another generation")
@@ -287,8 +290,13 @@ class Arbiter:
         return any(isinstance(answer, Missing) or answer[0] for answer in answers)
 
     def _check_own_verdict(self) -> None:
-        """End this worker if the store says that it was left out, or that a new generation runs."""
+        """End this worker if the store says that it was left out, or that a new generation runs.
+
+        A later generation means that the others have started the program anew without this worker.
+        A worker whose program has finished stays in both cases.
+        """
         me = self._mailbox.me
+        # A patience of 0.0 makes one attempt, without retries.
         if read_ending(self._keys, me.rank, me.start, 0.0) and not me.has_finished:
             self.leave("was left out")
         if self._keys.get(f"generation {self._generation + 1}", 0.0) and not me.has_finished:
@@ -316,7 +324,12 @@ class Arbiter:
         return self._partition_side() is _Side.MAJORITY
 
     def await_verdicts(self, *, only_in_minority: bool = False) -> None:
-        """Block until all losses are confirmed, or the worker is stranded."""
+        """Block until all losses are confirmed, or the worker is stranded.
+
+        A loss is confirmed by a verdict in the store, and a worker is stranded once it has given up
+        on the store. With ``only_in_minority``, the wait also ends as soon as this worker reaches a
+        majority of the members, since a majority may go on without the verdicts.
+        """
         if self._undecided:
             self._mailbox.block(
                 lambda: not self._undecided or (only_in_minority and self._has_majority())
@@ -385,6 +398,6 @@ class Arbiter:
         """Answer a probe, or end this worker if its program has been idle for too long."""
         idle = time.monotonic() - self._mailbox.active_at
         if idle >= self._patience:
-            faulthandler.dump_traceback(2)
+            faulthandler.dump_traceback(2)  # to stderr, to show where the program hangs
             self.leave(f"has made no progress for {idle:.0f} s, while rank {peer.rank} waited")
         self._mailbox.answer(peer, call)

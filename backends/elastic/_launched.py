@@ -80,13 +80,15 @@ class LaunchedWorker(WorkerProcess):
         self._env = dict(env)
         self._began = time.monotonic()
         self._signals = SignalLog()
+        # What the process that `exec` has replaced passed on: the run's name and first key, and its
+        # count of exceptions. The name is empty at the first start.
         self._restart_state = (
             _RestartState(*json.loads(env.pop(_RUN))) if _RUN in env else _RestartState("", "")
         )
         # --resume and --restart apply to the first start only, not to restarts after a failure.
         if self._restart_state.name or int(env.get("TORCHELASTIC_RESTART_COUNT") or 0):
             options = options.without_answer()
-        self._store = None
+        self._store = None  # the store's server, if this process hosts it
         self._started_at = time.time()
         _translate_slurm()
         rank, size = _read_rank()
@@ -174,6 +176,7 @@ class LaunchedWorker(WorkerProcess):
         """Return whether this is the lowest member, which logs for all."""
         if self._worker is None:
             return self._rank == 0
+        # A peer has a ticket once it is a member; `others` leaves out those that are lost.
         return not any(
             peer.ticket and peer.rank < self._rank for peer in self._worker.mailbox.others
         )

@@ -77,33 +77,36 @@ class Launcher:
         keys: Keys,
         output: Sequence[int],
     ) -> None:
-        self._progress = progress
+        """Set up the supervision of one site's worker processes, one for each slot (rank)."""
+        self._progress = progress  # by rank, the descriptor of the file with its progress
         self._slots = [*progress]
         self._settings = settings
-        self._template = template
+        self._template = template  # what each worker is to run, except for its rank
         self._server = server
         self._keys = keys
         self._output = output
         self._options = template.options
-        self._survives = settings.missing != "error"
+        self._survives = settings.missing != "error"  # whether the run outlives a lost worker
+        # Work that other threads hand to the thread of `run`.
         self._actions: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._event_log = EventLog(settings.size)
         self._processes: dict[int, ChildProcess] = {}
-        self._restart_at: dict[int, float] = {}
-        self._has_stopped_worker = False
+        self._restart_at: dict[int, float] = {}  # by rank, in monotonic time
+        self._has_stopped_worker = False  # whether a signal has unwound a worker's program
         self._started: set[int] = set()
-        self._attempts = dict.fromkeys(progress, 0)
+        self._attempts = dict.fromkeys(progress, 0)  # restarts since the slot last rejoined
         self._results: dict[int, RankResult] = {}
-        self._failures: dict[int, Failure] = {}
+        self._failures: dict[int, Failure] = {}  # those that end the site
         self._recoverable_failures: dict[int, Failure] = {}  # raised only if no worker finishes
         self._raised: dict[int, tuple[Failure, RemainingRun]] = {}  # until the slot has rejoined
-        self._exceptions = dict.fromkeys(progress, 0)
+        self._exceptions = dict.fromkeys(progress, 0)  # recent ones, against `max_restarts`
+        # Set once the site stops: no worker starts any more, and the rest are killed at this time.
         self._kill_at: float | None = None
         self._last_observed_step = -1
-        self._observer_stops = False
-        self._dead: list[ChildProcess] = []
+        self._observer_stops = False  # whether the observer has ended the run
+        self._dead: list[ChildProcess] = []  # ended, with records yet to reach the observer
         self._has_ended = threading.Event()
-        self._is_terminated = threading.Event()
+        self._is_terminated = threading.Event()  # set by SIGTERM
         self._supervisor: Supervisor | None = None
         self.started_at = time.time()
         self.stop_requested_at: float | None = None
@@ -133,6 +136,8 @@ class Launcher:
     def is_interrupted(self) -> bool:
         """Whether the workers have returned, but must start again to complete the run."""
         results = self._results.values()
+        # `steps` is `None` for a worker that has left before the others. An interrupted one has
+        # ended early, after SIGTERM or an exception on some rank.
         is_complete = any(
             result.steps is not None and not result.is_interrupted for result in results
         )
@@ -164,10 +169,8 @@ class Launcher:
             # A worker's own deadline overrides the site's. "dismissed" prevents a restart.
             if (process.kill_at or self._kill_at or math.inf) <= now:
                 process.ending = process.ending or "dismissed"
-                if process.ending not in (
-                    "returned",
-                    "stopped",
-                ):  # its exit handlers may upload results
+                # One that has ended in order is spared, since its exit handlers may upload results.
+                if process.ending not in ("returned", "stopped"):
                     self._server.send_signal(process.handle, signal.SIGKILL)
         # Wake up for the next restart, and at least twice a second for the deadlines.
         with suppress(queue.Empty):
@@ -203,6 +206,7 @@ class Launcher:
             self._stop(math.inf)  # the supervisor has the deadline
         for process in self._processes.values():
             if number == signal.SIGKILL:
+                # "dismissed" prevents a restart, unless the worker has reported another ending.
                 process.ending = process.ending or "dismissed"
             self._server.send_signal(process.handle, number)
 
@@ -210,6 +214,7 @@ class Launcher:
 
     def _start(self, rank: int) -> None:
         """Fork a worker for a slot, with a thread that reads its messages."""
+        # A slot's progress is the pair of its worker's start number and its completed steps.
         if any(self._read_progress(slot)[1] for slot in self._slots if slot in self._started):
             # A step has been completed. --resume and --restart apply to the start of the command,
             # not to restarts after later failures.
@@ -235,6 +240,7 @@ class Launcher:
             descriptors = [worker_end.fileno(), *self._output]
             files = self._progress[rank], self._template.location.descriptor
             descriptors += [file for file in files if file is not None]
+            # The fork server imports these modules, so that each worker need not.
             preload = preload_libraries(*_OF_EVERY_WORKER)
             process.handle = self._server.fork(run_child, preload, descriptors, exited)
         self._processes[rank] = process
@@ -284,6 +290,7 @@ class Launcher:
         """
         self._event_log.add(event)
         # An event may be about another site, or about an earlier worker of the slot.
+        # The first field of a slot's progress is the start number of its current worker.
         if event.rank in self._processes and event.start == self._read_progress(event.rank)[0]:
             process = self._processes[event.rank]
             if event.kind in ("join", "rejoin") and not process.ending:
@@ -358,6 +365,7 @@ class Launcher:
         while not self._has_ended.wait(self._options.collective_timeout):
             with suppress(BackendError, OSError):
                 for rank in [*self._processes]:
+                    # The key has the rank and the start number of the current worker; one attempt.
                     ending = self._keys.get(name_ending(rank, self._read_progress(rank)[0]), 0.0)
                     if ending is not None:
                         event = LogEntry(*ending)._replace(time=time.time())  # by this clock
@@ -409,6 +417,9 @@ class Launcher:
             and self._supervisor.is_warned
         ):
             self._supervisor.stop()
+        # Besides a result, `kind` may be "stopped" (by a signal), "failed" or "refused" (an
+        # exception after or before it became a member), "late" (the run was over) or "dismissed"
+        # (not to be restarted). `remainder` is set if the run goes on after it has raised.
         if isinstance(value, RankResult):
             self._results[rank] = value
             if value.steps is not None:  # all members have finished

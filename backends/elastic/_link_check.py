@@ -133,6 +133,7 @@ class _LinkChecker:
     def __init__(
         self, options: ElasticOptions, wait: float, notify: Callable[[str], None], stack: ExitStack
     ) -> None:
+        """Prepare the check of this site's links; host the store if its address is free here."""
         location = parse_join(options.join or "")
         if (token := read_token(location)) is None:
             raise ArgumentError(
@@ -145,11 +146,14 @@ class _LinkChecker:
         self._notify = notify
         self._stack = stack
         self._location = location = place_store(location, options)
+        # The server of the store, or `None` if another process or machine has it.
         self._hosted = host_store(location) if location.kind == "tcp" else None
+        # A patience of 0 makes one attempt per request, so that the check can report each wait.
         self._open_keys = partial(Keys, token=token, attempt=services.TIMEOUT, patience=0.0)
         self._keys = self._open_keys(location)
         self._wait = wait
         self._deadline = time.monotonic() + wait
+        # What must be equal at all sites.
         self._settings = {"dectool": sys.modules["dectool"].__version__, "encrypt": options.encrypt}
         self.report = LinkReport(str(location))
 
@@ -284,6 +288,7 @@ class _LinkChecker:
         for seat in others.values():
             self._compare(seat.address.host, seat.settings)
         # Sites whose settings differ do not try to connect.
+        # A host is given by its workers' ranks, of which a doctor has none, and its addresses.
         open_links = (
             [] if fixes else self._connect([([], [seat.address]) for seat in others.values()])
         )

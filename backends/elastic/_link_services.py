@@ -128,13 +128,15 @@ def request_call_back(
 
 def _serve_call_back(credentials: Credentials, connection: Connection, hello: object) -> None:
     """Try the ports that the caller lists; answer with its address and each port's failure."""
+    # Time for the attempts, each of which may take a `TIMEOUT`, and for the answer.
     connection.deadline = time.monotonic() + 3 * TIMEOUT
-    host, ports, name = connection.read_json(1 << 12)
+    host, ports, name = connection.read_json(1 << 12)  # at most 4 KiB; `name` is the listener's
     if not 0 < len(ports) <= MOST_PORTS:
         raise ValueError(f"a call back to {len(ports)} ports")
     addresses = [_parse_address(host, port, name) for port in ports]
     with ThreadPoolExecutor(len(addresses)) as pool:
         failures = [*pool.map(partial(knock, credentials=credentials), addresses)]
+    # Behind NAT, this differs from `host`. A Unix socket has no such address.
     origin = connection._socket.getpeername()
     connection.write_json([origin[0] if isinstance(origin, tuple) else "", failures])
 
@@ -185,7 +187,11 @@ def measure_link(
 def _serve_measurement(
     streams: StreamServer, own_count: int | None, connection: Connection, hello: object
 ) -> None:
-    """Do the callee's part of :func:`measure_link`."""
+    """Do the callee's part of :func:`measure_link`.
+
+    It tells the caller its own number of streams, echoes for the latency, and receives the test
+    load. Then it sends one back, unless the caller has no open port (``back`` is ``None``).
+    """
     connection.deadline = time.monotonic() + STALL
     connection.write_json(own_count)
     # Echo each `None`, by which the caller measures the latency, until the request comes.

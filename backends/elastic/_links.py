@@ -154,6 +154,7 @@ class Sockets:
         tcp: tuple[str, str] | None,
         deliver: Callable[[Sequence[Frame]], None],
     ) -> None:
+        """Create the socket on which all peers' packets arrive, and the server for large arrays."""
         self._deliver = deliver
         _raise_descriptor_limit()
         encrypts = tcp is not None and options.encrypt
@@ -162,12 +163,14 @@ class Sockets:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, 1 << 13)
         self._context.setsockopt(zmq.LINGER, 0)  # or closing would wait for a dead peer
+        # For each outgoing link, ZeroMQ's event socket and a callback for whether it is up.
         self._monitors: dict[zmq.Socket[bytes], Callable[[bool], None]] = {}
         self._links: weakref.WeakSet[PeerSocket] = weakref.WeakSet()
         # A byte on this pair interrupts the poll of the receiving thread.
         self._wake_read, self._wake_write = socket.socketpair()
         self._thread = threading.Thread(target=self._receive, name="dectool links", daemon=True)
         self._is_closed = False
+        # The CURVE key of a client, derived from the token, so that only this run has it.
         self._secret = z85.encode(derive_key(token, "client"))
         self._has_token = token is not None
         self._pull = self._create_socket(zmq.PULL, options.collective_timeout)
@@ -198,8 +201,8 @@ class Sockets:
             return
         self._is_closed = True
         _open.discard(self)
-        self._wake_write.send(b"\0")
-        if self._thread.ident is not None:
+        self._wake_write.send(b"\0")  # interrupts the poll of the receiving thread
+        if self._thread.ident is not None:  # it was started
             self._thread.join()
         self.streams.close()
         for link in self._links:
@@ -339,10 +342,11 @@ class Sockets:
         """Pass on the events of a link; return whether there can be more."""
         while _is_readable(monitor):
             event = parse_monitor_message(monitor.recv_multipart())["event"]
-            if event == _STOPPED:
+            if event == _STOPPED:  # the link was closed
                 del self._monitors[monitor]
                 return False
             self._drain()  # what the peer sent before it died still counts
+            # The callback of this link takes whether it is up.
             self._monitors[monitor](event == _UP)
         return True
 
@@ -371,10 +375,11 @@ class _LinkMonitor:
         timeout: float,
         changed: Callable[[LinkState], None],
     ) -> None:
+        """Watch one link, and probe the peer's port when it is down, to tell dead from silent."""
         self._probe = partial(probe, address, timeout, is_near=is_near)
-        self._changed = changed
+        self._changed = changed  # called with each state of the link
         self._lock = threading.Lock()
-        self._state = LinkState.SILENT
+        self._state = LinkState.SILENT  # until the first handshake
         self._is_probing = False
 
     def report(self, is_up: bool) -> None:
@@ -394,7 +399,11 @@ class _LinkMonitor:
                     start_thread("probe", self._check)
 
     def _check(self) -> None:
-        """Probe the worker's port, and report if it is closed."""
+        """Probe the worker's port, and report if it is closed.
+
+        Runs in a thread after the link has gone down. A closed port means that the worker has died,
+        whereas a silent one may only be frozen or cut off.
+        """
         is_refused = self._probe() is LinkState.REFUSED
         with self._lock:
             self._is_probing = False
@@ -492,6 +501,7 @@ def _is_readable(source: zmq.Socket[bytes]) -> bool:
 
 
 def _is_own_file(path: str) -> bool:
+    """Return whether a path exists and belongs to this user; a symbolic link is not followed."""
     try:
         return Path(path).lstat().st_uid == os.geteuid()
     except OSError:

@@ -41,13 +41,15 @@ class WorkerMailbox(Mesh):
     """
 
     def __init__(self, rank: int, options: ElasticOptions, settings: Settings) -> None:
+        """Extend the mesh to match messages and answers with the receives that await them."""
         super().__init__(rank, options, settings)
+        # Called with the start and the end of a wait that a failure has prolonged.
         self.on_stall: Callable[[float, float], None] = lambda start, end: None
-        self.messages = 0
-        self.bytes = 0
-        self._unclaimed_bytes = 0
-        self._revoked: set[str] = set()
-        self._calls = itertools.count()
+        self.messages = 0  # sent by the program
+        self.bytes = 0  # their payload
+        self._unclaimed_bytes = 0  # of messages that have arrived before their receive
+        self._revoked: set[str] = set()  # member sets (views) whose collectives were aborted
+        self._calls = itertools.count()  # ids that match answers to requests
         self.handlers.update(
             data=self._on_data,
             answer=self._on_answer,
@@ -135,6 +137,7 @@ class WorkerMailbox(Mesh):
                     self.fail(self._describe_overflow(peer))
 
     def _describe_overflow(self, peer: Peer) -> BackendError:
+        """Return the error for more than ``queue_bytes`` of messages that nobody has received."""
         return BackendError(
             f"rank {self.me.rank} holds {format_size(self._unclaimed_bytes)} of messages that it "
             f"has not received, the latest from rank {peer.rank}; receive them sooner, or raise "
@@ -146,7 +149,11 @@ class WorkerMailbox(Mesh):
         return label.number is not None and label.number < self.me.floor < math.inf
 
     def discard(self, peer: Peer, chosen: Callable[[ChannelLabel], bool]) -> None:
-        """Drop some of a peer's early messages; the caller holds the lock."""
+        """Drop some of a peer's early messages; the caller holds the lock.
+
+        Early messages have arrived before their receive. Each channel has a queue of labels and
+        messages, which is dropped as a whole if ``chosen`` is true for its first label.
+        """
         for key in [key for key, queue in peer.early.items() if chosen(queue[0][0])]:
             self._unclaimed_bytes -= sum(
                 _estimate_bytes(message) for _, message in peer.early.pop(key)
@@ -157,7 +164,7 @@ class WorkerMailbox(Mesh):
         receipt = WorkerReceipt(source, channel, ChannelLabel.of(channel))
         with self.lock:
             peer = self.find(source, channel)
-            if receipt.label.key in peer.early:
+            if receipt.label.key in peer.early:  # it has arrived before this receive
                 _, receipt.content = _pop(peer.early, receipt.label.key)
                 self._unclaimed_bytes -= _estimate_bytes(receipt.content)
             else:

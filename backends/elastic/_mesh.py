@@ -57,14 +57,15 @@ class Mesh:
     links: Sockets
 
     def __init__(self, rank: int, options: ElasticOptions, settings: Settings) -> None:
+        """Hold one worker's view of its peers, its links to them, and its waiting threads."""
         self.options = options
         self.settings = settings
-        self.survives = settings.missing != "error"
+        self.survives = settings.missing != "error"  # whether the run outlives a lost worker
         self.lock = threading.RLock()
-        self.me = Peer(rank, -1, None)
+        self.me = Peer(rank, -1, None)  # `register` sets its start number and its address
         self.peers = {rank: self.me}
-        self.generations: set[int] = set()
-        self.unit: Sequence[int] = ()
+        self.generations: set[int] = set()  # the starts of the program that peers are in
+        self.unit: Sequence[int] = ()  # the ranks that fail together with this one
         self.handlers: dict[str, Callable[..., object]] = {
             "status": self._on_status,
             "exclude": lambda peer, message, rank, start: self.exclude(rank, start),
@@ -78,15 +79,20 @@ class Mesh:
         self.observers: list[Callable[[Peer], None]] = []
         self.on_delay: Callable[[list[Peer], float], None] = lambda peers, seconds: None
         self.recorder: TraceRecorder | None = None
-        self.error: BaseException | None = None
-        self.version = 0
+        self.error: BaseException | None = None  # once set, every wait raises it
+        self.version = 0  # counts the changes of peers
+        # When the program last communicated, or `inf` while it waits; this reveals a hang.
         self.active_at = time.monotonic()
+        # By rank, the `start` of the worker that counts as the first of this generation.
         self.bases: Sequence[int] = ()
-        self.origin = time.time()
-        self._excluded: dict[int, int] = {}
+        self.origin = time.time()  # when the generation began
+        self._excluded: dict[int, int] = {}  # by rank, the highest `start` that is left out
+        # The condition of each blocked thread, with a function that returns the receipts that it
+        # lacks; `None` if it waits for news of any peer.
         self._waiters: dict[threading.Condition, Callable[[], Sequence[WorkerReceipt]] | None] = {}
-        self._delivery_lock = threading.RLock()
+        self._delivery_lock = threading.RLock()  # so that handlers run one at a time
         timeout = options.collective_timeout
+        # The silence after which a link counts as down [s].
         self._heartbeat_timeout = options.gossip_timeout if self.survives else timeout / 2
         # What is left of the timeout once a link is down; a reset link needs some to reconnect.
         self._grace = max(timeout - self._heartbeat_timeout, timeout / 5)
@@ -131,7 +137,11 @@ class Mesh:
             return peer
 
     def exclude(self, rank: int, start: int) -> None:
-        """Mark the workers of a slot up to ``start`` as lost, also those that are added later."""
+        """Mark the workers of a slot up to ``start`` as lost, also those that are added later.
+
+        ``start`` numbers the successive workers of the slot ``rank``. The highest one that was
+        excluded is remembered, and :meth:`add_peer` applies it to workers that become known later.
+        """
         with self.lock:
             last = self._excluded[rank] = max(start, self._excluded.get(rank, -1))
             if rank in self.peers and self.peers[rank].start <= last:
@@ -228,7 +238,11 @@ class Mesh:
             time.sleep(min(seconds_left, self.options.collective_timeout / 20))
 
     def mark_silent_lost(self, peer: Peer) -> None:
-        """Give up a silent peer and the others of its outage, which would each cost a timeout."""
+        """Give up a silent peer and the others of its outage, which would each cost a timeout.
+
+        A peer is given up once it has been needed, and silent, for the grace period. Other silent
+        peers go at once if their silence is that old, and otherwise as soon as it is.
+        """
         with self.lock:
             silent = [other for other in self.others if other.is_suspect]
             for other in silent:

@@ -31,10 +31,12 @@ class RateMeter:
     """
 
     def __init__(self) -> None:
-        self._rounds = deque[_MeterSample]()
+        """Keep samples of a worker's steps and traffic, from which its recent rates follow."""
+        self._rounds = deque[_MeterSample]()  # the recent steps that sent much: ends of rounds
+        # The samples of the first and of the latest step.
         self._first: _MeterSample | None = None
         self._last: _MeterSample | None = None
-        self._step = -1
+        self._step = -1  # the run's step at the latest sample
 
     def record(self, now: float, step: int, nbytes: int) -> None:
         """Note the time [s], the run's step and the bytes sent so far.

@@ -25,8 +25,10 @@ class Notes:
     """Small values that every member keeps, so that they outlive any one of them."""
 
     def __init__(self, mailbox: WorkerMailbox) -> None:
+        """Keep the values of a script's broadcasts, so that ranks which rejoin can fetch them."""
         self._mailbox = mailbox
         self._kept: dict[str, bytes] = {}
+        # The memory left for them, at most 64 MiB.
         self._free_bytes = min(mailbox.options.queue_bytes, 1 << 26)
         mailbox.handlers["note"] = self._on_request
 
@@ -68,7 +70,12 @@ class VersionedStore:
         self._latest: dict[str, tuple[int, bytes | None]] = {}
 
     def _read(self, key: str) -> tuple[int, bytes | None]:
-        """Return the latest version of a key and its value; 0 and ``None`` if it has none."""
+        """Return the latest version of a key and its value; 0 and ``None`` if it has none.
+
+        Keys of the store are written once, so each change is a new version. The search continues
+        from the last version seen. An entry is the value in hexadecimal, or ``None`` after a
+        deletion, and a random tag.
+        """
         version, value = self._latest.get(key, (0, None))
         while (stored := self._keys.get(f"{self._prefix} {version + 1} {key}")) is not None:
             version += 1

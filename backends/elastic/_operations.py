@@ -55,11 +55,13 @@ class ElasticClock(WallClock):
     """
 
     def __init__(self, worker: Worker) -> None:
+        """Start at the beginning of the run, converted from wall-clock time to ``perf_counter``."""
         super().__init__(worker.mailbox.settings, worker.mailbox.me.rank)
         self._worker = worker
         # The offset between the two clocks. An interruption between the two readings makes it too
         # small, so take the largest of three.
         offset = max(time.perf_counter() - time.time() for _ in range(3))
+        # The origin may come from a machine whose clock is ahead, but must not lie in the future.
         self.start = offset + min(time.time(), worker.mailbox.origin)
 
     def elapse(self, seconds: float) -> None:
@@ -87,12 +89,13 @@ class ElasticOperations(StreamingOperations):
     has_windows: ClassVar[bool] = True
 
     def __init__(self, worker: Worker, clock: Clock, *, local_size: int) -> None:
+        """Run the communicator's operations on a worker's mailbox, for the group of all ranks."""
         self.worker = worker
         self.mailbox = worker.mailbox
         size = self.mailbox.settings.size
         super().__init__(self.mailbox.me.rank, size, clock, local_size=local_size)
-        self.in_background = False
-        self.site = worker.site
+        self.in_background = False  # true in the copy that runs a non-blocking operation
+        self.site = worker.site  # agrees on the steps at which to save or stop
 
     @property
     def training(self) -> Training:  # type: ignore[override]
@@ -190,7 +193,10 @@ class ElasticOperations(StreamingOperations):
         return dest != self.rank
 
     def await_transfer(self, transfer: Transfer, peer: int, channel: Channel) -> Missing | None:
-        """Block until a transfer to or from a rank is done, or return why it never will be."""
+        """Block until a transfer to or from a rank is done, or return why it never will be.
+
+        A transfer carries the large arrays of a message on separate streams.
+        """
         mailbox = self.mailbox
         rank = self.world(peer)
         missing: Missing | None = None
@@ -312,13 +318,16 @@ class FallibleOperations(ElasticOperations, Fallible):
     shares_memory: ClassVar[bool] = False
 
     def __init__(self, worker: Worker, clock: Clock, *, local_size: int) -> None:
+        """Add the state with which operations go on after a loss, and ranks rejoin."""
         super().__init__(worker, clock, local_size=local_size)
-        self._admission = worker.admission
-        self._arbiter = worker.arbiter
+        self._admission = worker.admission  # counts steps, and admits restarted workers
+        self._arbiter = worker.arbiter  # decides who is left out
+        # Its state in the agreement on collectives; `late` marks a rank that has yet to join.
         self.survivors = Survivors(late=not self.mailbox.me.has_joined, training=worker.training)
+        # Joiners ask for this position, to learn how far they are behind.
         self._admission.get_position = lambda: worker.training.position
-        self._base = 0
-        self._announced: set[str] = set()
+        self._base = 0  # the first operation number of the current optimizer step
+        self._announced: set[str] = set()  # the tags whose revocation it has broadcast
 
     @property
     def restarts(self) -> int:
@@ -400,7 +409,12 @@ class FallibleOperations(ElasticOperations, Fallible):
         return self.size > 1 and not all(self.world(rank) in unit for rank in range(self.size))
 
     def roster(self, context: Channel, after: int, number: int) -> dict[int, int]:
-        """Return the latest incarnation of each rank with a first collective in (after, number]."""
+        """Return the latest incarnation of each rank with a first collective in (after, number].
+
+        An incarnation numbers a rank's restarts. ``after`` and ``number`` are numbers of
+        collectives in ``context``, and a worker's ticket has that of its first. The result thus has
+        the ranks that become members between the two.
+        """
         # The first incarnations (0) have no entry in `tickets`; they count as starting at -1.
         lives = dict.fromkeys(range(self.size), 0) if after < -1 else {}
         with self.mailbox.lock:
@@ -437,7 +451,11 @@ class FallibleOperations(ElasticOperations, Fallible):
             self.mailbox.on_stall(began, time.time())
 
     def revoke(self, tag: Reliable) -> None:
-        """End all ranks' receives under a tag."""
+        """End all ranks' receives under a tag.
+
+        The tag names the members under which a collective runs. It is revoked when one is lost, so
+        that no rank keeps waiting in that attempt. Each rank broadcasts this once.
+        """
         self.mailbox.revoke(view := repr(tag))
         # Also if a peer was first: it may have died before it had told everyone.
         if view not in self._announced:

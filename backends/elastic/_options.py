@@ -125,6 +125,7 @@ def parse_join(text: str) -> Location:
 def check_port_count(ports: tuple[int, ...] | None, workers: int) -> None:
     """Raise an ``ArgumentError`` if ``ports`` is too small for the workers of one machine."""
     if ports is not None and len(ports) < (needed := _PORTS_PER_WORKER * workers):
+        # Only for the example in the message.
         first = min(ports, default=29401)
         raise ArgumentError(
             f"ports has {len(ports)}, but this site needs {needed}, which is {_PORTS_PER_WORKER} "
@@ -247,6 +248,7 @@ def place_store(location: Location, options: ElasticOptions) -> Location:
     except OSError:
         return location  # another site's name may appear while this one waits for the store
     if not is_local(store_interface):
+        # The store's host is this machine's public address, so it listens behind the NAT.
         is_own = store_interface == address
         return location._replace(
             interface=find_own_address(location, options)[0] if is_own else None

@@ -44,7 +44,11 @@ class ChannelLabel(NamedTuple):
 
     @classmethod
     def of(cls, channel: Channel) -> ChannelLabel:
-        """Return the label of a channel."""
+        """Return the label of a channel.
+
+        A collective's channel begins with a ``Reliable`` tag, which names its members (the view).
+        That of a neighbor operation may end in its number. Other channels have only a key.
+        """
         key = _wire.encode_channel(channel)
         if type(channel[0]) is Reliable:
             return cls(key, repr(channel[0]))
@@ -74,14 +78,16 @@ class WorkerReceipt(Pending):
     )
 
     def __init__(self, source: int, channel: Channel, label: ChannelLabel | None = None) -> None:
+        """Stand for one message or answer that is awaited from the rank ``source``."""
         self.source = source
         self.channel = channel
-        self.label = label or ChannelLabel("")
-        self.content: Any = PENDING
-        self.convert: Convert | None = None
+        self.label = label or ChannelLabel("")  # empty if no packet completes it
+        self.content: Any = PENDING  # then the result, a `Missing`, or an exception
+        self.convert: Convert | None = None  # set only for the answer to a call
+        # Gossip, which has a number, is given up as soon as its sender is silent.
         self.is_urgent = self.label.number is not None
-        self.was_late = False
-        self.waiter: threading.Condition | None = None
+        self.was_late = False  # whether a failure or a rejoin has delayed it
+        self.waiter: threading.Condition | None = None  # notified on completion
 
     def complete(self, content: object) -> None:
         """Set the content and wake the waiting thread; the caller holds the lock."""
@@ -211,6 +217,7 @@ class Peer:
             return WorkerPhase.LOST
         if self.has_finished:
             return WorkerPhase.FINISHED
+        # A ticket means that it was admitted; it has joined once it is at the others' step.
         if self.ticket is not None:
             return WorkerPhase.TRAINING if self.has_joined else WorkerPhase.ADMITTED
         return (

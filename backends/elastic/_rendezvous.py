@@ -154,7 +154,11 @@ def read_latest(keys: Keys, rank: int, known: int = -1) -> tuple[int, PeerAddres
 
 
 def await_endings(keys: Keys, size: int, seconds: float) -> None:
-    """Keep the store up until all workers have ended, or for some time [s]."""
+    """Keep the store up until all workers have ended, or for some time [s].
+
+    The host of the store calls this before it exits. It waits for the recorded ending of each
+    slot's latest worker; a slot without an address has never had one.
+    """
     deadline = time.monotonic() + seconds
     with suppress(BackendError):
         for rank in range(size):
@@ -230,6 +234,7 @@ def _is_alive(mailbox: WorkerMailbox, address: PeerAddress) -> bool:
     link = mailbox.links.connect(address, timeout, note)
     changed.wait(2 * timeout)
     link.close()
+    # Only the first report counts; there is none if the wait has timed out.
     return states[:1] == [LinkState.UP]
 
 
@@ -243,8 +248,6 @@ def report_unreachable(mailbox: WorkerMailbox, keys: Keys, peer: Peer) -> bool:
 
 def _check_reachable(mailbox: WorkerMailbox, keys: Keys, leave: Callable[[str], NoReturn]) -> None:
     """Act on a peer's report, in the store, that it cannot connect to this worker.
-
-    An address that has worked gets a second attempt, since that worker may have been frozen.
 
     If the link to that peer has never been down, there is no outage, so this worker's address or
     firewall is wrong and a ``BackendError`` is raised. An address that has worked before gets a
@@ -408,6 +411,8 @@ def _add_listed_peers(mailbox: WorkerMailbox, keys: Keys) -> None:
 
 def _has_members(mailbox: WorkerMailbox, generation: Generation) -> bool:
     """Return whether a founder or a later member is alive and has not finished."""
+    # A founder is known from the store, by its rank and its start number in `bases`, even before it
+    # announces the generation. A later member has entered it, and has a ticket.
     return any(
         (peer.rank in generation.founders and peer.start == generation.bases[peer.rank])
         or (peer.status["generation"] == generation.number and peer.ticket is not None)

@@ -30,11 +30,12 @@ class RollCall:
     """
 
     def __init__(self, keys: Keys, generation: int, interval: float) -> None:
+        """Let waiting workers ask through the store whether any member of a generation is alive."""
         self._keys = keys
         self.generation = generation
-        self._interval = interval
-        self._number = 0
-        self._called_at: float | None = None
+        self._interval = interval  # between two turns of a member to answer [s]
+        self._number = 0  # of the first call that is not known to be answered
+        self._called_at: float | None = None  # when this worker made that call, if it has
 
     def _name(self, kind: str) -> str:
         return f"{kind} {self.generation} {self._number}"

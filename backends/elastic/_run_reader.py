@@ -45,9 +45,11 @@ class RunReader:
     """
 
     def __init__(self, keys: Keys, run: dict[str, Any], token: str | None) -> None:
+        """Give a process outside a run, such as ``dectool status``, access to its workers."""
         self.keys = keys
-        self.run = run
+        self.run = run  # the run's description from the store: its size, version and so on
         self._machine = _identify_machine()
+        # Without a token, a run is confined to one machine and encrypts nothing.
         encrypts = token is not None and run["encrypt"]
         self.credentials = Credentials(derive_key(token, "streams"), encrypts=encrypts)
 

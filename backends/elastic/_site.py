@@ -150,6 +150,7 @@ def _report_checkpoint(
         stopped_at = launcher.stop_requested_at
         since = stopped_at or launcher.started_at
         # A caller in Python whose function does not train expects no checkpoint.
+        # `was_stopped` selects the message for a run that a signal has ended.
         was_stopped = stopped_at is not None and (exists or is_command)
         if text := directory.describe_ending(since, was_stopped=was_stopped):
             logger.warning("%s", text)

@@ -38,22 +38,25 @@ class StallWatch:
     """
 
     def __init__(self, mesh: Mesh) -> None:
+        """Report the waits of a worker's threads to the distributed detection of deadlocks."""
         self._mesh = mesh
-        self._probe = DeadlockProbe(mesh.me.rank, [self._send])
+        self._probe = DeadlockProbe(mesh.me.rank, [self._send])  # all messages take one path
+        # For each blocked thread, a function that returns the receipts that it lacks.
         self._waits: dict[threading.Thread, Callable[[], Sequence[WorkerReceipt]]] = {}
-        self._wakeups = 0
-        self._awaited: Sequence[WorkerReceipt] = ()
-        self._has_raised = False
+        self._wakeups = 0  # counts ended waits, which tells one idle period from the next
+        self._awaited: Sequence[WorkerReceipt] = ()  # for the error message
+        self._has_raised = False  # the error is raised only once
         mesh.handlers["deadlock"] = self._on_note
 
     def _send(self, rank: int, note: Note) -> None:
         self._mesh.send(self._mesh.peers[rank], "deadlock", note)
 
     def _on_note(self, peer: Peer, message: None, note: Note) -> None:
+        """Pass a peer's message of the deadlock detection (a note) to the probe."""
         with self._mesh.lock:
             self._probe.receive(peer.rank, note)
             self._probe.collect()
-            self._mesh.wake_all()
+            self._mesh.wake_all()  # the waiting thread advances the detection, or raises its result
 
     def poll(self, missing: Callable[[], Sequence[WorkerReceipt]], waited: float) -> None:
         """Note that this thread is about to sleep, and take part in the proof.
@@ -87,6 +90,7 @@ class StallWatch:
             self._has_raised = True  # the worker still has to wait in order to leave
             line = f"{waiting(self._mesh.me.rank, self._awaited, ())}\n{self._probe.verdict}"
             error = DeadlockError(deadlock([line], self._mesh.settings.size))
+            # The launcher combines the `line` of each rank into one report.
             vars(error)["line"] = line
             raise error
 

@@ -192,6 +192,9 @@ def _query_slot(
         checkpoint = None
         try:
             with call(listener, reader.credentials, "status", timeout) as connection:
+                # `serve_status` sends two messages: fields of `SlotStatus` with the silent peers,
+                # then the send rate with the site's ranks and the step, age and path of its
+                # checkpoint.
                 about, silent = connection.read_json()
                 with suppress(OSError):  # the second part may miss the deadline
                     about["bytes_per_second"], site = connection.read_json()

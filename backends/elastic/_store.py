@@ -72,12 +72,13 @@ class _KeyValueFile:
     """
 
     def __init__(self, location: Location) -> None:
+        """Open the append-only file that serves as the store of a run on one machine."""
         given = location.descriptor
         self._descriptor = open_key_file(location.name) if given is None else os.dup(given)
         # Not at exit, since a worker of `dectool.init` writes its last keys in an exit handler.
         weakref.finalize(self, os.close, self._descriptor).atexit = False
-        self._values: dict[str, bytes] = {}
-        self._offset = 0
+        self._values: dict[str, bytes] = {}  # the first value of each key read so far
+        self._offset = 0  # bytes of the file that have been read
         self._lock = threading.Lock()
 
     def access(self, key: str, value: bytes | None, run: bytes | None) -> bytes | None:
@@ -109,15 +110,18 @@ class _TCPStoreClient:
     """A client of PyTorch's ``TCPStore``."""
 
     def __init__(self, location: Location, timeout: float) -> None:
+        """Connect to the ``TCPStore`` at a location, with a timeout [s] for each request."""
         ((host, port),) = location.servers
+        # `interface` is set if the server is on this machine, but its name may not lead there.
         host = host if location.interface is None else reach_locally(location.interface)
         # Fail at once if nothing listens. PyTorch's client would retry by itself, and print a stack
         # trace each time.
         socket.create_connection((host, port), timeout).close()
+        # Connecting includes a reverse DNS lookup, which gets extra time; requests do not.
         self._store = _import_tcp_store()(host, port, timeout=timedelta(seconds=timeout + _LOOKUP))
         self._store.set_timeout(timedelta(seconds=timeout))
         self._prefix = f"dectool/{location.name}/"
-        self._is_checked = False
+        self._is_checked = False  # whether the server is known to still have this run
 
     def access(self, key: str, value: bytes | None, run: bytes | None) -> bytes | None:
         """Write a value, if one is given and the key has none; return the key's value.
@@ -150,13 +154,14 @@ class Keys:
     def __init__(
         self, location: Location, token: str | None, attempt: float, patience: float
     ) -> None:
+        """Prepare access to the run's signed write-once keys; the first request connects."""
         self.location = location
         self._secret = derive_key(token, "store")
-        self._attempt = max(attempt, 1.0)
-        self._patience = patience
+        self._attempt = max(attempt, 1.0)  # the time limit of one request [s]
+        self._patience = patience  # how long requests are retried by default [s]
         self._client: _Client | None = None
         self._credentials = read_credentials()
-        self._refusal = ""
+        self._refusal = ""  # the last refusal of etcd that was logged, so that it is logged once
         if location.kind == "tcp":
             _import_tcp_store()  # which takes longer than an attempt may
 
@@ -191,6 +196,7 @@ class Keys:
         """Return the JSON value that follows a signature; raise if that is not this run's."""
         if signed is None:
             return None
+        # The signature is the first 64 bytes: an HMAC-SHA256 in hexadecimal.
         if not hmac.compare_digest(signed[:64], self._sign(key, signed[64:])):
             raise BackendError(
                 f"the key {key!r} at {self.location} was not signed with this {TOKEN}; export the "
@@ -243,7 +249,9 @@ class Keys:
             logger.warning("%s; until that is fixed, it counts as unreachable", text)
 
     def _connect(self) -> _Client:
+        """Return a new client for the location: etcd, a ``TCPStore``, or a file on this machine."""
         if self.location.kind == "etcd":
+            # Each request checks the key `RUN`, to detect a store that has lost the run.
             return Etcd(self.location, self._attempt, self._credentials, RUN)
         if self.location.kind == "tcp":
             return _TCPStoreClient(self.location, self._attempt)
@@ -258,6 +266,7 @@ class Keys:
                 client = self._client = self._connect()
             answer.set_result(client.access(key, value, self.location.run))
         except Exception as error:
+            # Reconnect next time, unless another thread has already done so.
             if self._client is client:
                 self._client = None
             answer.set_exception(error)
@@ -277,7 +286,7 @@ def name_attempt(location: Location, rank: int, size: int, timeout: float) -> st
     ((host, port),) = location.servers
     try:
         store = _import_tcp_store()(host, port, timeout=timedelta(seconds=timeout))
-        return meet_workers(store, rank, size)[0]
+        return meet_workers(store, rank, size)[0]  # the name, without the workers' nodes
     except (RuntimeError, TimeoutError):
         raise BackendError(
             f"not all {size} workers of torchrun have called dectool.init() at {location} within "
@@ -288,7 +297,7 @@ def name_attempt(location: Location, rank: int, size: int, timeout: float) -> st
 def host_store(location: Location) -> object:
     """Start a ``TCPStore`` if the location is a free port of this machine; else return ``None``."""
     ((host, port),) = location.servers
-    _import_tcp_store()
+    _import_tcp_store()  # raises a helpful error if PyTorch is missing
     try:
         return serve_tcp_store(location.interface or resolve_interface(host), port)
     except OSError:  # another machine's address, or another process hosts the store

@@ -91,11 +91,14 @@ class StateAssembler:
     """
 
     def __init__(self, described: Sequence[_wire.EncodedBuffer]) -> None:
+        """Allocate the buffers of a state that a rejoining worker receives in pieces."""
+        # `kind` is a dtype, or the item size of a `Phantom`, which has a shape but no data.
         buffers = [
             Phantom(shape, kind) if isinstance(kind, int) else np.empty(shape, kind)
             for shape, kind in map(_wire.parse_buffer, described)
         ]
         self.message = Message(buffers, None)
+        # The buffers that still await data, in the order in which it is sent.
         self._unfilled = deque(
             buffer for buffer in buffers if isinstance(buffer, np.ndarray) and buffer.size
         )

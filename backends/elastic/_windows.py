@@ -48,11 +48,12 @@ class WindowServer:
     """
 
     def __init__(self, mailbox: WorkerMailbox) -> None:
+        """Serve the peers' one-sided requests to this worker's windows, on the receiving thread."""
         self._mailbox = mailbox
-        self.numbers = itertools.count()
-        self.open: dict[str, MessageStore] = {}
+        self.numbers = itertools.count()  # tell a window from a later one of the same name
+        self.open: dict[str, MessageStore] = {}  # by the text of their channel
         mailbox.handlers["window"] = self._serve
-        mailbox.observers.append(self._observe)
+        mailbox.observers.append(self._observe)  # releases the mutexes of lost peers
 
     def _serve(
         self, peer: Peer, message: Message, call: str, key: str, number: int | None, *request: Any
@@ -114,15 +115,20 @@ class MessageStore(Store):
     """
 
     def __init__(self, ops: ElasticOperations, opening: Opening, service: WindowServer) -> None:
+        """Create this rank's part of a one-sided window, and let ``service`` serve it."""
         self._ops = ops
         self._mailbox = ops.mailbox
         self._service = service
         self._channel: Channel = (*ops.context, "window", opening.name)
         self._key = encode_channel(self._channel)
         self._neighbors = {ops.rank, *opening.sources, *opening.destinations}
+        # Each rank numbers its windows. Requests carry the receiver's number, so that they do not
+        # reach a later window of the same name.
         self._numbers: dict[Peer, int] = {}
         self.number = next(service.numbers)
+        # The holder of the mutex, then those that wait for it, each with the id of its call.
         self.queue: deque[tuple[Peer, str]] = deque()
+        # This rank's value with its push-sum weight, and a slot for what each source writes.
         self.own = _LockedCell(opening.buffers, opening.first_weight if opening.push_sum else 0.0)
         self.slots = {source: _LockedCell(opening.first_slot(), 0.0) for source in opening.sources}
         for slot in self.slots.values():
@@ -158,6 +164,7 @@ class MessageStore(Store):
         """Return why a neighbor cannot serve requests, or ``None`` if it can."""
         peer = self._find(rank)
         me = self._mailbox.me
+        # A restarted worker has not joined until it has caught up with the others' step.
         if peer is me or (peer.is_member and peer.has_joined and me.has_joined):
             return None
         reason = f"which {peer.lost or 'does not take part in the same step'}"
@@ -267,18 +274,22 @@ class MessageStore(Store):
 
     def absent(self) -> dict[int, Missing]:
         """Return a :class:`Missing` for each neighbor without a member."""
-        if not self._ops.loses:
+        if not self._ops.loses:  # the run tolerates no missing messages
             return {}
         return {
             rank: missing for rank in self._neighbors if (missing := self._explain_absence(rank))
         }
 
     def record_ages(self, ages: dict[int, float]) -> None:
-        """Record the age [s] of each neighbor value used."""
+        """Record the age [s] of each neighbor value used.
+
+        This is for the trace. ``ages`` is by rank in the group, and infinite ages are left out.
+        """
         if (recorder := self._mailbox.recorder) is not None:
             now = time.perf_counter()
             name = self._channel[-1]
             world = self._ops.world
+            # Each use is the source's rank in the run, the time, the age and the window's name.
             recorder.uses += [
                 (world(j), now, age, name) for j, age in ages.items() if age < math.inf
             ]

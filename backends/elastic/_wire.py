@@ -133,9 +133,8 @@ def _check_depth(header: bytearray) -> bytearray:
     if len(header) > _DEEPEST:
         text = np.frombuffer(header, np.uint8) | 0x20  # which turns square brackets into braces
         depth_changes = (text == ord("{")).view(np.int8) - (text == ord("}")).view(np.int8)
-        if (
-            np.cumsum(depth_changes, dtype=np.int16).max() > _DEEPEST
-        ):  # it is exceeded before it wraps
+        # 16 bits suffice, since the sum exceeds the limit before it wraps around.
+        if np.cumsum(depth_changes, dtype=np.int16).max() > _DEEPEST:
             raise RecursionError
     return header
 
@@ -191,6 +190,7 @@ class _FrameReader:
         self.left = sum(map(len, self._frames))
 
     def read(self, size: int) -> bytearray:
+        """Return the next ``size`` bytes; the size comes from a peer, so it is checked first."""
         if size > self.left:
             raise ValueError(f"{size} bytes are announced, and {self.left} follow")
         self._copy_into(memoryview(data := bytearray(size)))
@@ -217,7 +217,11 @@ def _view_bytes(array: NDArray[np.generic]) -> memoryview:
 
 
 def describe_buffer(buffer: Buffer) -> EncodedBuffer:
-    """Return what a header says of a buffer."""
+    """Return what a header says of a buffer.
+
+    That is its dtype and its shape. A ``Phantom`` has no data, and its item size replaces the
+    dtype.
+    """
     shape = [*map(int, buffer.shape)]
     if isinstance(buffer, Phantom):
         return int(buffer.itemsize), shape
@@ -278,8 +282,10 @@ def _describe_layout(layout: Layout) -> object:
 
 def _build_layout(described: Any) -> Layout:
     """Invert :func:`_describe_layout`, with a check of every shape."""
+    # `leaves` describes the arrays, `structure` their nesting, and `code` their compression.
     leaves, structure, code = from_json(described, _build_container)
     leaves = tuple(Leaf(origin, dtype, _check_shape([*shape])) for origin, dtype, shape in leaves)
+    # The structure of a bucket is this marker, followed by alignments [byte].
     if structure is not None and structure[0] == BUCKET:
         _check_shape([*structure[1:]])
     return Layout(leaves, structure, code)

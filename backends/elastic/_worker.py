@@ -115,21 +115,25 @@ class Worker:
         directory: str,
         host: WorkerProcess,
     ) -> None:
+        """Connect to the store and the peers, enter the run, and create the communicator."""
         self.host = host
-        self.running = set[WorkerReceipt]()
-        self.is_replaying = False
+        self.running = set[WorkerReceipt]()  # of unfinished non-blocking operations
+        self.is_replaying = False  # true while it catches up, by steps without effect
         self.keys = keys = Keys(location, token, options.collective_timeout, options.store_timeout)
         _rendezvous.agree_on_run(keys, settings, encrypt=options.encrypt)
         self.mailbox = mailbox = WorkerMailbox(rank, options, settings)
         # No generation yet: peers count this worker as waiting to start the run or to join it.
         mailbox.me.status = {"generation": None}
         self.admission = admission = Admission(mailbox)
+        # The two ways for a rejoin to end the process: with a restart, and without.
         admission.leave = self._leave
         admission.dismiss = lambda: host.end(restarts=False)
         self.lacks_output = False
-        self._has_returned = False
+        self._has_returned = False  # whether the program has ended
+        # By rank and start, the wall-clock time at which this worker saw each peer's loss.
         self._lost_at: dict[tuple[int, int], float] = {}
-        self._origin: float | None = None
+        self._origin: float | None = None  # when the generation began, once that is known
+        # A "ping" shows that earlier packets have been handled; "age" is the run's duration [s].
         mailbox.handlers.update(
             ping=lambda peer, message, call: mailbox.answer(peer, call, admission.count_steps()),
             age=lambda peer, message, call: mailbox.answer(peer, call, self._measure_age()),
@@ -315,7 +319,9 @@ class Worker:
 
     def finish(self) -> None:
         """End a member whose program has returned; raises like :meth:`await_members`."""
+        # False if the others train on, so that this worker has left and recorded that instead.
         is_together = self.await_members()
+        # A run whose program has not produced its result stays open, so that it can run again.
         is_complete = self.departure.is_complete and not self.lacks_output
         if is_together:
             self.departure.record_finish(is_complete=is_complete)
