@@ -87,6 +87,7 @@ def allocation(variables: Mapping[str, str]) -> Allocation | None:
             # Both schedulers list a node once for each of its slots.
             counts = Counter(names or [socket.gethostname()])
             nodes = list(counts)
+            # This machine's index among the nodes; `None` if it is not one of them.
             place = next((k for k, node in enumerate(nodes) if _is_here(node)), None)
             name = f"job {variables[identity]} of {system}"
             return Allocation(name, ",".join(nodes), list(counts.values()), place, command)
@@ -115,6 +116,8 @@ def _slurm(variables: Mapping[str, str], number: str) -> Allocation:
     ]
     # There must be one entry per node; a node without a task count gets one slot.
     slots = (slots + [1] * count)[:count]
+    # Slurm sets this variable only on compute nodes. `place` is this machine's index among the
+    # job's nodes, and `None` outside of them, as on a login node.
     is_in_allocation = "SLURMD_NODENAME" in variables or any(map(_is_here, names.split(",")))
     place = min(int(variables.get("SLURM_NODEID", "0")), count - 1) if is_in_allocation else None
     return Allocation(f"job {number} of Slurm", names, slots, place, "srun")

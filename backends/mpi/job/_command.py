@@ -107,12 +107,14 @@ def command(
     """
     variables = environment(extra_env)
     words = [mpiexec(), "-n", str(n)]
+    # The bytes of a job that the driver may send before they are acknowledged.
     max_in_flight = _IN_FLIGHT
     if hosts:
         remote_shell = _resolve_launcher(hosts, launcher)
         vendor = _vendor(words[0])
         if vendor == "MPICH":
             words += _mpich_host_options(hosts, remote_shell[0])
+            # MPICH takes the remote shell's arguments only from this variable.
             if remote_shell[1:]:
                 variables["HYDRA_LAUNCHER_EXTRA_ARGS"] = " ".join(remote_shell[1:])
         else:
@@ -121,6 +123,7 @@ def command(
             if launcher or shutil.which("srun") is None:
                 words += _IGNORE_SCHEDULER[vendor]
             max_in_flight = _IN_FLIGHT_TO_HOSTS
+    # A batch job whose ranks must be launched on this machine.
     elif starts_here(n):
         words += _IGNORE_SCHEDULER.get(_vendor(words[0]), [])
     if hosts or allocation(variables):
@@ -130,7 +133,8 @@ def command(
         else:
             words += _export_options(variables, extra_env)
     # mpiexec fails on hosts that lack the driver's working directory, so ranks start in "/" and
-    # change to that directory if it exists.
+    # change to that directory if it exists. `_SHELL` and `_PYTHON` are startup scripts that report
+    # a missing Python or dectool.
     words += ["-wdir", "/", "/bin/sh", "-c", _SHELL]
     # -P keeps files in the working directory from shadowing modules. The last argument locates
     # this dectool.
@@ -262,6 +266,7 @@ def _own_address(names: Sequence[str]) -> str | None:
             except OSError:
                 continue
             address = str(probe.getsockname()[0])
+        # A loopback address means that the host is this machine.
         if not address.startswith("127."):
             return address
     return None

@@ -137,13 +137,15 @@ def execute(
         GraceExpired: A rank failed, and others did not stop in time.
     """
     global _running
-    _running = True
+    _running = True  # lets `check_outermost` refuse a nested run
     nodes = _find_nodes(world)
     local_ranks = nodes.local_ranks
     # Cores are counted over all ranks of the node, since each rank may be bound to its own cores.
     cores = len(frozenset().union(*nodes.local_comm.allgather(core_numbers())))
+    # The node's shared memory for blocking collectives.
     rendezvous = open_rendezvous(nodes.local_comm, local_ranks, cores)
     assign_gpu(local_rank := node_local_rank(local_ranks.index(world.rank)))
+    # The session holds this rank's GPU state. Its array functions are installed for the run.
     session = Session(
         own_device(local_rank), everywhere=nodes.have_devices, timeout=options.timeout
     )
@@ -186,6 +188,7 @@ def execute(
             ending = UNWOUND
             failed(stop)
         except BaseException as error:
+            # STOPPED: interrupted by another rank's failure. UNWOUND, above: asked to stop.
             ending = STOPPED if isinstance(error, PeerFailed) else FAILED
             failed(error)
         unreceived = [(source, world.rank, channel) for source, channel in engine.finish(ending)]
@@ -345,7 +348,9 @@ def _find_nodes(world: MPI.Intracomm) -> _NodeLayout:
         everyone = world.allgather((len(ranks), min(ranks), has_device()))
         # A node is identified by its leader, the lowest rank on it.
         sizes, leaders, devices = zip(*everyone, strict=True)
+        # The length of each run of consecutive ranks that share a node.
         run_lengths = tuple(len(list(run)) for _, run in itertools.groupby(leaders))
+        # The common number of ranks per node is taken as 1 if the nodes differ.
         layout = _NodeLayout(
             node, ranks, sizes[0] if len(set(sizes)) == 1 else 1, run_lengths, all(devices)
         )

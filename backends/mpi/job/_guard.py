@@ -82,23 +82,25 @@ class Guard:
     def __init__(
         self, rank: int, child: int, inputs: Mapping[int, int], jobs: int, channel: int
     ) -> None:
+        """Set up the process that supervises a rank, and connects its pipes to the driver."""
         self._rank = rank
         self._child = child
-        self._relay = find_relay()
+        self._relay = find_relay()  # the signal that mpiexec forwards in place of SIGTERM
         self._parent = os.getppid()
-        self._inputs = dict(inputs)
+        self._inputs = dict(inputs)  # the stream of each open pipe from the rank
         self._pipes = {stream: pipe for pipe, stream in inputs.items()}
         self._jobs_pipe = jobs
-        self._channel = channel
-        self._jobs = bytearray()
-        self._outgoing = bytearray()
+        self._channel = channel  # descriptor that leads to the driver
+        self._jobs = bytearray()  # bytes from the driver, not yet written to the rank
+        self._outgoing = bytearray()  # packets not yet written to the driver
         # Each rank gets an equal share of the job's limit on the output rate.
         self._seconds_per_byte = told_size() / _OUTPUT_RATE
-        self._next_print_at = 0.0
+        self._next_print_at = 0.0  # monotonic time before which printed output is not read [s]
         self._reads_jobs = rank == 0
-        self._is_exiting = False
-        self._kill_at = math.inf
+        self._is_exiting = False  # whether to exit once the rank has
+        self._kill_at = math.inf  # monotonic time at which the rank gets SIGKILL [s]
         self._exit_code: int | None = None
+        # Descriptor 0 is the standard input, on which the driver sends jobs.
         for pipe in (0, channel, jobs, *inputs):
             os.set_blocking(pipe, False)
         # The handlers do nothing: Python writes each signal's number to this pipe, so the event
@@ -174,6 +176,7 @@ class Guard:
         try:
             write_some(pipe, data)
         except OSError:
+            # The reader is gone. If that is the rank, its exit is reported separately.
             data.clear()
             if pipe == self._channel:
                 self._kill_child()

@@ -62,18 +62,21 @@ class Hub:
     """
 
     def __init__(self, interface: str, size: int) -> None:
+        """Start the TCP server through which the tasks of ``srun`` all-gather before MPI is up."""
         secret = os.urandom(32)
-        self._values: list[Any] = [None] * size
-        self._result: list[Any] = []
+        self._values: list[Any] = [None] * size  # each member's value in the current all-gather
+        self._result: list[Any] = []  # the values of the last complete one
         self._barrier = threading.Barrier(size, self._complete_round)
-        self._members_gone = threading.Semaphore(0)
+        self._members_gone = threading.Semaphore(0)  # released once by each member's thread
         self._has_ended = threading.Event()
         self._listener = Listener(Credentials(secret, encrypts=False), _PATIENCE)
+        # A member uses one connection for all-gathers, and another to learn of the hub's end.
         self._listener.services["gather"] = self._serve
         self._listener.services["watch"] = self._hold
-        port = self._listener.listen(interface, 0)
+        port = self._listener.listen(interface, 0)  # port 0 lets the system choose
         assert port is not None
         host = socket.gethostname() if interface == EVERY_INTERFACE else interface
+        # The address and the secret that a member needs to connect.
         self.invitation = Invitation(host, port, self._listener.name, secret.hex())
 
     def _complete_round(self) -> None:

@@ -54,7 +54,8 @@ def join(
     try:
         return _join(program, args, settings, seeds=True)
     except RunStoppedError:
-        # Not by the signal: a launcher kills all ranks when one dies, before they have flushed.
+        # Not by the signal: a launcher kills all ranks when one dies, before they have flushed. The
+        # status is the one that a shell reports for SIGTERM.
         raise SystemExit(128 + signal.SIGTERM) from None
     finally:
         _stop.remove_handlers()

@@ -45,10 +45,12 @@ _SITE_FOLDERS = (
 
 def find_wheel() -> Path | None:
     """Return the library directory of the MPICH wheel, if mpi4py would load MPI from it."""
+    # With these variables, the user has told mpi4py which MPI to load.
     if "MPI4PY_LIBMPI" in os.environ or "MPI4PY_MPIABI" in os.environ:
         return None
     prefixes = [sys.prefix, *([site.getuserbase()] if site.ENABLE_USER_SITE else [])]
     folders = (Path(prefix, "lib") for prefix in prefixes)
+    # The wheel is recognized by its bundled libfabric (`NAME`).
     return next((folder for folder in folders if (folder / "mpich" / NAME).exists()), None)
 
 
@@ -64,6 +66,7 @@ def find_site_library() -> Path | None:
     """Return the cluster's libfabric, if it is on the library path or in a standard directory."""
     folders = [Path(entry) for entry in os.environ.get("LD_LIBRARY_PATH", "").split(":") if entry]
     folders += [folder for pattern in _SITE_FOLDERS for folder in Path("/").glob(pattern)]
+    # A directory named "mpich" has the wheel's bundled copy.
     candidates = (folder / NAME for folder in folders if folder.name != "mpich")
     return next((path for path in candidates if os.path.exists(path)), None)
 

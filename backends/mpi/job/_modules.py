@@ -322,6 +322,7 @@ def _canonicalize(value: Any, budget: list[int] | None = None) -> Any:
         return [
             (_canonicalize(key, budget), _canonicalize(each, budget)) for key, each in value.items()
         ]
+    # A record is a dataclass without `__post_init__`.
     if type(value) is SimpleNamespace or _is_record(type(value)):
         return [type(value).__name__, _canonicalize(dict(vars(value)), budget)]
     raise TypeError
@@ -417,6 +418,7 @@ def _functions(
     for node in tree.body:
         if isinstance(node, ast.FunctionDef) and not node.decorator_list:
             yield (*outer, node.name)
+        # Only top-level classes are searched, as only their attributes are compared.
         elif isinstance(node, ast.ClassDef) and not outer:
             yield from _functions(node, (node.name,))
 

@@ -128,6 +128,8 @@ def describe_nodes(nodes: Sequence[int]) -> str:
     blocks: list[list[int]] = []
     for node, ranks in itertools.groupby(nodes):
         count = len(list(ranks))
+        # A block is [first node, nodes, ranks on each]. The next node extends the last block if it
+        # has as many ranks.
         if blocks and blocks[-1][2] == count and blocks[-1][0] + blocks[-1][1] == node:
             blocks[-1][1] += 1
         else:

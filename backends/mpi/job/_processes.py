@@ -73,13 +73,18 @@ class Processes:
         hosts: Sequence[Host] = (),
         launcher: Sequence[str] = (),
     ) -> None:
+        """Start ``mpiexec`` with ``n`` ranks, which then wait for jobs from this process."""
         self.n = n
+        # The host of each rank; empty unless hosts were given.
         self._planned_hosts = [host.name for host in hosts for _ in range(host.slots)]
         self._launcher = launcher
-        self._ready: set[int] = set()
-        self._pids: dict[int, int] = {}
-        self._hosts: dict[int, str] = {}
+        self._ready: set[int] = set()  # ranks that have initialized MPI
+        self._pids: dict[int, int] = {}  # by rank, as reported at startup
+        self._hosts: dict[int, str] = {}  # likewise
+        # `_max_in_flight` limits the bytes of a job that are sent but not yet acknowledged.
         words, variables, self._max_in_flight = command(n, hosts, launcher, env)
+        # The standard output has the messages of mpiexec itself. The standard error carries the
+        # ranks' output and control messages, and the standard input carries jobs.
         self._output = tempfile.TemporaryFile()  # noqa: SIM115
         self._process = subprocess.Popen(
             [*_IGNORING_SIGUSR2, *words],
@@ -90,18 +95,19 @@ class Processes:
             bufsize=0,
             start_new_session=True,
         )
-        self._watch = ParentWatch(self._process.pid)
+        self._watch = ParentWatch(self._process.pid)  # terminates mpiexec if this process dies
         assert self._process.stdin is not None
         assert self._process.stderr is not None
         self._streams = FrameStreams(self._process.stdin.fileno(), self._process.stderr.fileno())
-        self._launcher_output = ""
-        self._printed_bytes = 0
-        self._is_cancelled = False
+        self._launcher_output = ""  # all that mpiexec itself has printed; set by `kill`
+        self._printed_bytes = 0  # how much of `_output` was shown
+        self._is_cancelled = False  # whether another thread has terminated the job
+        # Passes stop signals on to the ranks; each run replaces it.
         self._supervisor = Supervisor(self._send_signal, self._give_up_stop)
-        self._is_overdue = False
-        self._exited: set[int] = set()
-        self._loaded = find_loaded()
-        self._changed: set[QualifiedName] = set()
+        self._is_overdue = False  # whether to stop waiting for the ranks to stop, and kill them
+        self._exited: set[int] = set()  # ranks whose processes have exited
+        self._loaded = find_loaded()  # the user's modules, to detect a reload
+        self._changed: set[QualifiedName] = set()  # module-level names whose values were sent
         self.alive = True
 
     def run(self, program: Callable[..., Any], args: Sequence[Any], settings: Settings) -> Outcome:
@@ -367,6 +373,7 @@ class Processes:
             for pipe in (self._process.stdin, self._process.stderr):
                 assert pipe is not None
                 pipe.close()
+            # Keep the messages of mpiexec for the error that explains the exit.
             self._output.seek(0)
             stdout = self._output.read().decode(errors="replace")
             self._launcher_output = self._streams.launcher_text + stdout
@@ -381,6 +388,7 @@ class Processes:
         limit = time.monotonic() + seconds
         while time.monotonic() < limit and not (self.alive and self._is_overdue):
             exited = self._process.poll() is not None
+            # `None` means that nothing was read, so after the exit the output is drained.
             messages = self._streams.pump(0.0 if exited else 5e-3, show=show)
             self._handle_frames(messages or [], None)
             if exited and messages is None:
@@ -388,25 +396,18 @@ class Processes:
 
 
 class _ActiveRun:
-    """The state of one run.
-
-    Attributes:
-        observer: Notified of the steps that the run has reached.
-        settled: Ranks that have ended the run, successfully or not.
-        failures: The failure of each rank that failed.
-        outcome: The pickled outcome, from rank 0.
-        has_stopped: Whether a rank has stopped before the end of its program.
-        limit: Deadline after which the driver stops waiting, in ``time.monotonic`` time [s].
-    """
+    """The state of one run."""
 
     def __init__(self, size: int, timeout: float, observer: Observer | None) -> None:
-        self.size = size
-        self.timeout = timeout
-        self.observer = observer
-        self.settled: set[int] = set()
-        self.failures: dict[int, Failure] = {}
-        self.outcome: bytes | memoryview | None = None
-        self.has_stopped = False
+        """Track what the ranks report to the driver during one run."""
+        self.size = size  # number of ranks that take part
+        self.timeout = timeout  # the run's timeout, which also extends the wait for startup [s]
+        self.observer = observer  # notified of the steps that the run has reached
+        self.settled: set[int] = set()  # ranks that have ended the run, successfully or not
+        self.failures: dict[int, Failure] = {}  # by rank
+        self.outcome: bytes | memoryview | None = None  # the pickled outcome, from rank 0
+        self.has_stopped = False  # whether a rank has stopped before the end of its program
+        # When the driver stops waiting, in `time.monotonic` time [s]; set by the first failure.
         self.limit = float("inf")
 
     @property

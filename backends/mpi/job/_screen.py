@@ -32,10 +32,12 @@ class OutputPrinter:
     """
 
     def __init__(self) -> None:
+        """Track the partial output of each label, which is a rank with stdout or stderr."""
+        # A chunk may end within a UTF-8 character, so each label has its own decoder.
         self._decoders: dict[Label, codecs.IncrementalDecoder] = {}
-        self._partial_lines: dict[Label, str] = {}
-        self._unfinished_line: Label | None = None
-        self._labeled = False
+        self._partial_lines: dict[Label, str] = {}  # text held back until its newline comes
+        self._unfinished_line: Label | None = None  # whose line the cursor is on, if any
+        self._labeled = False  # whether the "[rank]" prefix was printed since the last CR or LF
 
     def show(self, label: Label, content: bytes) -> None:
         """Print output of a rank; unfinished lines are kept for the next call.
@@ -57,9 +59,10 @@ class OutputPrinter:
         self._rewrite(label, text)
 
     def flush(self) -> None:
-        """Print unfinished lines."""
+        """Print the text that still lacks a newline, each with its "[rank]" prefix."""
         for label, decoder in self._decoders.items():
             rest = self._partial_lines.pop(label, "") + decoder.decode(b"", final=True)
+            # `_end_line` first ends a line that is open on the screen, such as a progress bar.
             if rest:
                 self._end_line()
                 _write(label, f"[{label[0]}] {rest}\n")

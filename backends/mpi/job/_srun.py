@@ -124,10 +124,14 @@ class _HubExchange:
     def __init__(
         self, rank: int, size: int, step: str, manager: int | None, deadline: float
     ) -> None:
+        """Connect to the hub, a TCP server of rank 0, through which MPI's addresses are exchanged.
+
+        ``step`` names the Slurm step, and ``manager`` is the descriptor of Slurm's PMI socket.
+        """
         self.name = step
         self.is_finalizing = False
-        self._known: dict[str, str] = {}
-        self._unsent: dict[str, str] = {}
+        self._known: dict[str, str] = {}  # the key-value pairs of all ranks so far
+        self._unsent: dict[str, str] = {}  # this rank's pairs since the last barrier
         is_one_node = os.environ.get("SLURM_STEP_NUM_NODES") == "1"
         self._hub = Hub(LOOPBACK if is_one_node else _find_interface(), size) if rank == 0 else None
         own_invitation = None if self._hub is None else self._hub.invitation
@@ -162,7 +166,7 @@ class _HubExchange:
 
     def finalize(self) -> None:
         """Wait for all ranks to finalize; rank 0 then closes the hub."""
-        self.is_finalizing = True
+        self.is_finalizing = True  # from now on, the hub's end does not mean a failure
         self.client.allgather(None, is_last=True)
         if self._hub is not None:  # it ends with this process
             self._hub.close()

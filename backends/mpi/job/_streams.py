@@ -50,19 +50,20 @@ class FrameStreams:
     """
 
     def __init__(self, jobs: int, output: int) -> None:
+        """Wrap the driver's two pipes to ``mpiexec``, which carry control messages (frames)."""
         self._jobs = jobs
         self._output = output
-        self._outgoing = bytearray()
-        self._credit = 0
-        self._is_open = True
-        self._packets = PacketParser()
-        self._taken_bytes = 0
-        self._frames: dict[tuple[int, int], FrameParser] = {}
+        self._outgoing = bytearray()  # frames for rank 0 that are not yet written
+        self._credit = 0  # bytes for which rank 0 has announced buffer space
+        self._is_open = True  # false once `output` is at EOF
+        self._packets = PacketParser()  # splits `output` by rank and stream
+        self._taken_bytes = 0  # how much of the launcher's own text was handed out
+        self._frames: dict[tuple[int, int], FrameParser] = {}  # by rank and stream
         self._printer = OutputPrinter()
-        self.stacks: dict[int, bytes] = {}
+        self.stacks: dict[int, bytes] = {}  # the stack trace that each rank has dumped
         for pipe in (jobs, output):
             os.set_blocking(pipe, False)
-        widen(output)
+        widen(output)  # a larger pipe blocks the ranks less often
 
     @property
     def launcher_text(self) -> str:

@@ -93,6 +93,7 @@ def _serve(
 
     store = TCPStore(*address, timeout=timedelta(seconds=timeout))
     try:
+        # Wait for all workers; they agree on the job's name and on the node of each rank.
         job, nodes = meet_workers(store, rank, size)
     except (DistStoreError, TimeoutError):
         print(
@@ -115,10 +116,11 @@ class _StoreExchange:
     """A ``_pmi.KeyValueExchange`` through torchrun's store."""
 
     def __init__(self, store: Any, name: str, nodes: list[int]) -> None:
+        """Exchange MPI's startup data through torchrun's ``TCPStore``."""
         self._store = store
-        self.name = name
-        self.nodes = nodes
-        self._barriers = itertools.count()
+        self.name = name  # the job's name, which prefixes its keys
+        self.nodes = nodes  # the node index of each rank
+        self._barriers = itertools.count()  # gives each barrier its own key
 
     def put(self, key: str, value: str) -> None:
         self._store.set(f"dectool/{self.name}/{key}", value)

@@ -45,6 +45,7 @@ def inside_job() -> bool:
     if present == ["PMIX_RANK"] and not any(n.startswith("PMIX_SERVER_URI") for n in os.environ):
         return False
     in_step = "SLURM_STEP_ID" in os.environ or "SLURM_STEPID" in os.environ
+    # A Slurm step with a single task, or with an interactive shell, is not an MPI job.
     return not (in_step and (told_size() == 1 or is_in_srun_shell()))
 
 

@@ -51,6 +51,8 @@ class DeathReporter:
     """
 
     def __init__(self, report: str, token: str) -> None:
+        """Start a shell that prints ``report`` if its input closes, as when this process dies."""
+        # The first reporter of a run creates this directory, which silences the others.
         folder = Path(tempfile.gettempdir()) / f"dectool-{token}"
         # If the launcher would not end the job, the script writes an abort request to this socket.
         manager = None if launcher_ends_job() else os.environ.get("PMI_FD")
@@ -84,6 +86,10 @@ class ParentWatch:
     """
 
     def __init__(self, pid: int) -> None:
+        """Start a shell that terminates ``pid`` if its input closes, as when this process dies.
+
+        The shell has its own session, so that signals to this process group do not reach it.
+        """
         self._process = subprocess.Popen(
             ["/bin/sh", "-c", _TERMINATE_SCRIPT, str(pid)],
             stdin=subprocess.PIPE,

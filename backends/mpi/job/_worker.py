@@ -91,8 +91,11 @@ def main(channel: int) -> NoReturn:
             signal.signal(number, signal.SIG_DFL)
         signal.signal(find_relay(), signal.SIG_IGN)
         _stop.install_handlers()
+        # The program's classes and functions have no file here, so child processes, such as a
+        # DataLoader's workers, must get them by value.
         send_definitions_to_children()
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+        # Choose this rank's GPU now, since starting MPI may initialize CUDA.
         with suppress(ArgumentError):  # the run reports it
             assign_before_mpi()
         _RankProcess(jobs, pipes[REPORT][1], pipes[STACK][1]).serve()
@@ -116,25 +119,28 @@ class _RankProcess:
     """
 
     def __init__(self, jobs: int, report: int, stack: int) -> None:
+        """Initialize MPI in a launched rank, which then runs the jobs that the driver sends."""
         load_mpi()
         from mpi4py import MPI
 
-        self._jobs = jobs
+        self._jobs = jobs  # pipe from the driver, which only rank 0 reads
         self._frames = FrameParser()
-        self._unread_frames: list[Frame] = []
-        self._report = report
-        self._stack = stack
+        self._unread_frames: list[Frame] = []  # control messages parsed but not yet handled
+        self._report = report  # pipe for control messages to the driver
+        self._stack = stack  # pipe to which the Python stack is dumped on request
         self._world: MPI.Intracomm = MPI.COMM_WORLD
         self._rank = self._world.rank
-        self._groups: dict[int, MPI.Intracomm] = {}
-        self._reported_at = 0.0
+        self._groups: dict[int, MPI.Intracomm] = {}  # communicator of the first k ranks, by k
+        self._reported_at = 0.0  # monotonic time of the last progress report [s]
 
     def serve(self) -> None:
         """Run jobs until an "end" frame arrives."""
+        # With this signal, the driver finds out where an unresponsive rank is.
         faulthandler.register(SHOW_STACK, self._stack, all_threads=False)
         self._send_frame("ready")
         _unname_shared_memory(self._world)
         while True:
+            # `size` is the job's number of ranks, or 0 to exit. Only rank 0 has the pickled job.
             size, packed = self._await_job()
             if not size:
                 break
@@ -142,7 +148,7 @@ class _RankProcess:
             # An earlier job may have replaced the signal handlers.
             _stop.install_handlers()
             self._run(broadcast(group, packed), group)
-            _stop.reset()
+            _stop.reset()  # a request to stop must not carry over to the next job
 
     def _await_job(self) -> tuple[int, memoryview | None]:
         """Return the next job's number of ranks (0 to exit) and, on rank 0, its content.
