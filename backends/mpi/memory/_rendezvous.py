@@ -83,10 +83,16 @@ class Rendezvous:
         start: int,
         cores: int,
     ) -> None:
+        """Wrap the shared memory in which the ranks of a node meet for blocking collectives.
+
+        ``maps`` has each rank's segment, whose data buffers begin at byte ``start``.
+        """
         # This reference keeps the descriptor open through which other ranks map the memory.
         self._own = own
+        # The index on this node of each world rank.
         self.place = {rank: position for position, rank in enumerate(ranks)}
         crowded = len(ranks) > cores
+        # How long the C extension spins in a wait [ns].
         self.patience = CROWDED_PATIENCE if crowded else PATIENCE
         self.native = native.Rendezvous(tuple(maps), me, crowded)
         # A time so far in the past that the first poll starts a new wait.

@@ -21,16 +21,18 @@ from dectool.backends.mpi.memory._shared_memory import MemoryHandle, SharedMemor
 
 @final
 class Shareable(mmap.mmap):
-    """Memory pages that hold one array; created by :func:`shareable_like`.
-
-    Attributes:
-        lent: A lock, held from :meth:`share` on for as long as other processes use the array.
-    """
+    """Memory pages that hold one array; created by :func:`shareable_like`."""
 
     def __init__(self, *_: int) -> None:
+        """Track private pages that can later move into shared memory at the same address.
+
+        The arguments are those of ``mmap.mmap``, whose ``__new__`` has already used them.
+        """
+        # Held from `share` on, for as long as other processes use the array.
         self.lent = threading.Lock()
         self._address = np.frombuffer(self, np.uint8).ctypes.data
-        self._shared: SharedMemory | None = None
+        self._shared: SharedMemory | None = None  # `None` while the pages are private
+        # The location and mapping of other ranks' arrays, by rank.
         self._others: dict[int, tuple[MemoryHandle, Any]] = {}
 
     def share(self) -> MemoryHandle:

@@ -114,15 +114,21 @@ class Outbox:
     """
 
     def __init__(self, node: Mapping[int, int], capacity: int, before: Outbox | None) -> None:
-        self._node = node
+        """Allocate the shared memory in which this rank sends to its node on one channel.
+
+        ``capacity`` is the size of a message slot [byte]; ``before`` is the outbox that it
+        replaces.
+        """
+        self._node = node  # the local index of each world rank on this node
         size = native.memory(len(node), capacity)
         self._memory = SharedMemory(size)
         # The reader index -1 opens the buffer as its writer.
         self.shared_buffer = native.SharedBuffer(self._memory.map, len(node), -1)
         if before is not None:
+            # Messages are numbered for each reader, and the numbering must continue.
             self.shared_buffer.go_on(before.shared_buffer.counts())
-        self._has_ticket: set[int] = set()
-        self._last: tuple[Message, int] | None = None
+        self._has_ticket: set[int] = set()  # ranks that were told where to map this buffer
+        self._last: tuple[Message, int] | None = None  # the last message written, and its slot
 
     def reaches(self, dest: int) -> bool:
         """Return whether a rank has mapped the shared buffer."""
@@ -188,10 +194,13 @@ class BufferReader:
     """
 
     def __init__(self, changed: Callable[[], None]) -> None:
+        """Merge one sender's messages on a channel, by shared memory and by MPI, in order."""
         self._on_new_buffer = changed
-        self.shared_buffer: Any = None
-        self._map: Any = None
-        self._received = 0
+        self.shared_buffer: Any = None  # the sender's buffer; `None` until one is mapped
+        self._map: Any = None  # the memory behind it
+        self._received = 0  # messages taken while there was no shared buffer to count them
+        # The messages that came by MPI: the position in the sender's order, the message, and the
+        # new (shared buffer, memory) that it announces, if any.
         self._queue: deque[tuple[int, Message, tuple[Any, Any] | None]] = deque()
 
     def arrive(self, number: int, message: Message, ticket: BufferTicket | None) -> None:
@@ -236,6 +245,7 @@ class BufferReader:
 
     def take(self) -> Message | None:
         """Take the next message, as a copy; ``None`` if it has not arrived."""
+        # The next message in the sender's order may have come by MPI.
         message = self.from_queue()
         if message is None and self.shared_buffer is not None:
             # The slot is -1 until the sender has completed the next message.
@@ -279,20 +289,19 @@ class SharedBuffers:
     Args:
         node: Maps the world ranks on this node to their local indices.
         cores: Total number of cores available to these ranks; default: those of this process.
-
-    Attributes:
-        near: World ranks on this node.
-        node: The same with their indices, or empty if they share no memory.
-        version: Incremented when a shared buffer is created, replaced or mapped.
     """
 
     def __init__(self, node: Mapping[int, int], cores: int | None = None) -> None:
-        self.near = frozenset(node)
+        """Keep the shared memory in which this rank exchanges messages with those of its node."""
+        self.near = frozenset(node)  # world ranks on this node
+        # The same with their local indices, or empty if they share no memory.
         self.node = node if native is not None and 1 < len(node) <= MOST_RANKS else {}
+        # With more ranks than cores, a waiting rank must yield its core.
         self.crowded = len(node) > (cores or usable_cores()) if self.node else False
+        # Incremented when a shared buffer is created, replaced or mapped, to invalidate caches.
         self.version = 0
-        self.written: dict[Channel, Outbox] = {}
-        self.read: dict[tuple[int, Channel], BufferReader] = {}
+        self.written: dict[Channel, Outbox] = {}  # this rank's buffers
+        self.read: dict[tuple[int, Channel], BufferReader] = {}  # by source and channel
 
     def open(self, channel: Channel, size: int) -> Outbox | None:
         """Return this rank's shared buffer for a channel, with room for ``size`` bytes.
@@ -325,7 +334,11 @@ class SharedBuffers:
         message: Message,
         ticket: BufferTicket | None,
     ) -> None:
-        """Queue a numbered message that arrived by MPI."""
+        """Queue a message that came by MPI from a rank that also uses shared memory.
+
+        ``number`` is its position among the source's messages on the channel, by either path.
+        ``ticket``, if any, locates the source's new shared buffer.
+        """
         reader = self.read.get((source, channel))
         if reader is None:
             reader = self.read[source, channel] = BufferReader(self._bump_version)

@@ -51,6 +51,7 @@ class SharedMemory:
     """
 
     def __init__(self, size: int) -> None:
+        """Create and map an anonymous file, which other processes can open with ``place``."""
         self._descriptor = _create_anonymous_file()
         # Other processes verify these random bytes, since process IDs and descriptors are reused.
         mark = os.urandom(_MARK)
@@ -143,7 +144,7 @@ def _map(at: int | None, size: int, flags: int, descriptor: int) -> int:
     address: int = _load_libc().mmap(
         at, size, mmap.PROT_READ | mmap.PROT_WRITE, flags, descriptor, 0
     )
-    if address == ctypes.c_void_p(-1).value:
+    if address == ctypes.c_void_p(-1).value:  # MAP_FAILED
         raise _last_os_error()
     return address
 
