@@ -75,9 +75,6 @@ class MPIEngine(MPIMailbox):
         tell: Prints a report.
         shared_buffers: Messages in shared memory with the ranks of the node.
         rendezvous: Collectives in shared memory, if the node has them.
-
-    Attributes:
-        is_polling: Whether the program waits, and calls MPI all the while.
     """
 
     def __init__(
@@ -89,23 +86,29 @@ class MPIEngine(MPIMailbox):
         shared_buffers: SharedBuffers,
         rendezvous: Rendezvous | None = None,
     ) -> None:
+        """Set up the event loop that advances a rank's messages and background operations."""
         super().__init__(comm, shared_buffers)
+        # A wait without progress is reported after the first time, and raises after the second [s].
         self._stall_timeout = stall_timeout
         self._timeout = timeout
-        self._tell = tell
-        self.rendezvous = rendezvous
+        self._tell = tell  # prints a report
+        self.rendezvous = rendezvous  # the node's shared memory for collectives
+        # `execute` sets `windows`, `devices` (the GPU state) and `stalls` (deadlock detection). The
+        # `ledger`, which checks the order of NCCL transfers, is created when GPUs first
+        # communicate.
         self.windows: WindowService | None = None
         self.devices: Session
         self.ledger: Ledger | None = None
         self.stalls: StallWatch | None = None
+        # Callbacks that run on every poll; each returns the receipts that it still waits for.
         self.meanwhile: list[Callable[[], Sequence[MPIReceipt]]] = []
-        self._awaited_transfers = 0
-        self._tasks: list[BackgroundTask] = []
-        self._scheduler = greenlet.getcurrent()
-        self._current: BackgroundTask | None = None
-        self._finishing = False
-        self.is_polling = False
-        self.all_returned = False
+        self._awaited_transfers = 0  # transfers on TCP streams that are being waited for
+        self._tasks: list[BackgroundTask] = []  # unfinished background operations
+        self._scheduler = greenlet.getcurrent()  # the greenlet to which a waiting task switches
+        self._current: BackgroundTask | None = None  # `None` while the program itself runs
+        self._finishing = False  # whether this rank has announced its end
+        self.is_polling = False  # whether the program waits, and calls MPI all the while
+        self.all_returned = False  # set by `finish` if no rank has failed or was stopped
 
     def create_sibling(self, comm: MPI.Intracomm) -> MPIEngine:
         """Return an engine with these settings on another communicator, without shared memory."""
@@ -247,6 +250,7 @@ class MPIEngine(MPIMailbox):
         progress_at = 0.0
         sleeping_since = 0.0
         spinning_since = 0.0
+        # Counts of MPI packets and of frames on TCP streams, whose change shows that data move.
         packets = self._completed_packets
         frames = -1
         while not done():
@@ -323,6 +327,7 @@ class MPIEngine(MPIMailbox):
     def _describe_wait(self, missing: Sequence[MPIReceipt]) -> str:
         """Return this rank's line in the report of a stall."""
         returned = {rank for rank, ending in self.ended.items() if ending == RETURNED}
+        # The line lists the missing messages, and those of their sources that have returned.
         line = waiting(self.comm.rank, missing, sorted({r.source for r in missing} & returned))
         unfinished = self.streams and self.streams.describe_unfinished()
         return f"{line}; {unfinished}" if unfinished else line

@@ -41,43 +41,40 @@ class MPIMailbox:
     Args:
         comm: A dedicated MPI communicator.
         shared_buffers: Messages in shared memory with the ranks of the node.
-
-    Attributes:
-        streams: The path of large arrays to other hosts, if there is one.
-        wake: Set when a transfer ends, so that nothing has to poll for it.
-        unclaimed: Messages that have arrived before their receipt, by source and channel.
-        on_note: Called with the source of each note on a deadlock, and the note.
-        final_counts: The step count of each rank that has told of its script's end.
-        ended: How each rank ended whose last message has arrived.
-        failed: Whether any rank has ended otherwise than by returning.
-        messages: Messages that the program has sent.
-        bytes: Their payload.
     """
 
     def __init__(self, comm: MPI.Intracomm, shared_buffers: SharedBuffers) -> None:
+        """Set up a rank's queues, which match arriving messages with receipts (futures)."""
         from mpi4py import MPI
 
         self._mpi = MPI
         self.comm = comm
         self.shared_buffers = shared_buffers
+        # At most one of these threads calls MPI while the program computes.
         self.progress_thread: ProgressThread | None = None
         self.send_flusher: SendFlusher | None = None
-        self._test_lock = threading.Lock()
-        self.recorder: TraceRecorder | None = None
+        self._test_lock = threading.Lock()  # serializes the testing of `_pending_sends`
+        self.recorder: TraceRecorder | None = None  # set if the run is traced
         self._status = MPI.Status()
+        # By source and channel: messages that have arrived before their receipt, and receipts whose
+        # message has not arrived.
         self.unclaimed: dict[Any, deque[Message]] = {}
         self._expected: dict[Any, deque[MPIReceipt]] = {}
-        self._incoming: dict[int, deque[IncomingMessage]] = {}
-        self.streams: HostStreams | None = None
-        self.wake = threading.Event()
-        self._completed_packets = 0
+        self._incoming: dict[int, deque[IncomingMessage]] = {}  # partly received, by source
+        self.streams: HostStreams | None = None  # TCP connections for large arrays to other hosts
+        self.wake = threading.Event()  # set when a transfer ends, so that nothing has to poll
+        self._completed_packets = 0  # grows while data move, which restarts a wait's timeout
+        # Each MPI request with its data, which must stay alive until it completes.
         self._pending_sends: deque[tuple[Any, Any]] = deque()
+        # Called with the source and content of each control message of the deadlock detection.
         self.on_note: Callable[[int, Any], None] = lambda source, note: None
+        # The step count of each rank that has told of its script's end.
         self.final_counts: dict[int, int] = {}
+        # How each rank ended whose last message has arrived, such as RETURNED.
         self.ended: dict[int, int] = {}
-        self.failed = False
-        self.messages = 0
-        self.bytes = 0
+        self.failed = False  # whether any rank has ended with an error
+        self.messages = 0  # messages that the program has sent
+        self.bytes = 0  # their payload
 
     # -- sending ---------------------------------------------------------------------------------
 
@@ -92,6 +89,7 @@ class MPIMailbox:
         if dest == self.comm.rank:
             self._deliver(dest, channel, message)
             return
+        # This rank's shared memory for the channel, if it has any.
         outbox = self.shared_buffers.written.get(channel)
         is_on_node = dest in self.shared_buffers.near
         packet_size = _wire.CUT if is_on_node else _wire.PIECE
@@ -130,7 +128,7 @@ class MPIMailbox:
         self._keep_sending()
 
     def _count(self, message: Message, dest: int, channel: Channel, *, counted: bool) -> None:
-        """Add a send to the counters and to the trace."""
+        """Add a send to the trace and, if it is the program's (``counted``), to the counters."""
         if counted:
             self.messages += 1
             self.bytes += message.nbytes
@@ -210,6 +208,7 @@ class MPIMailbox:
         is_next = self._expected[receipt.source, receipt.channel][0] is receipt
         if not (is_next and queue and queue[0].header.channel == receipt.channel):
             return None, 0
+        # Each pending MPI request is for one packet of at most `piece` bytes.
         return queue[0].message, len(queue[0].requests) * queue[0].header.piece
 
     def has_received_all(self, source: int) -> bool:
@@ -259,6 +258,7 @@ class MPIMailbox:
             # As progress, a note would keep a wait from timing out.
             return self._receive_first_packet()
         if tag == _wire.END:
+            # The byte tells how the rank ended; UNWOUND means that it was asked to stop.
             self.ended[source] = int(first[0])
             self.failed = self.failed or first[0] not in (RETURNED, UNWOUND)
         else:

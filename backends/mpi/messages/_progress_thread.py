@@ -67,9 +67,9 @@ class ThreadFuture(MPIReceipt):
 
     @property
     def content(self) -> Any:
-        """The result."""
+        """The operation's result; if it has failed, reading this raises its error."""
         if self._error is not None:
-            self._was_raised = True
+            self._was_raised = True  # so that the end of the run does not raise it again
             raise self._error
         return self._result
 
@@ -92,15 +92,19 @@ class ProgressThread:
     """
 
     def __init__(self, engine: MPIEngine, program: MPIEngine) -> None:
-        self.engine = engine
-        self._program = program
+        """Prepare the thread that advances operations while the program computes."""
+        self.engine = engine  # the thread's own engine, with its own MPI communicator
+        self._program = program  # the engine of the program's thread
+        # Operations that the thread has not begun yet.
         self._submitted: deque[tuple[Callable[[], Any], ThreadFuture]] = deque()
-        self._futures: list[ThreadFuture] = []
+        self._futures: list[ThreadFuture] = []  # kept to report errors that nobody has read
         self._thread: threading.Thread | None = None
         self._is_stopping = False
-        self._wake = engine.wake
-        self._finished = threading.Event()
-        self._is_awaited = False
+        self._wake = engine.wake  # ends the thread's sleep
+        self._finished = threading.Event()  # set when an operation ends, to wake the program
+        self._is_awaited = False  # whether the program is waiting for an operation
+        # For the deadlock detection: whether the last poll found nothing to do, and how often the
+        # thread has begun an operation or made progress.
         self._is_resting = True
         self._actions = 0
 

@@ -39,11 +39,12 @@ class MPIReceipt(Pending):
         task: BackgroundTask | None = None,
         engine: MPIMailbox | None = None,
     ) -> None:
+        """Create a future for a message from ``source``, or for a background operation."""
         self.source = source
         self.channel = channel
-        self.task = task
-        self.engine = engine
-        self.content: Any = MISSING
+        self.task = task  # the background operation whose result it is, if any
+        self.engine = engine  # the engine that receives it; `None` means the program's
+        self.content: Any = MISSING  # the result, once the receipt is complete
 
     @property
     def complete(self) -> bool:
@@ -74,7 +75,8 @@ class DerivedReceipt(MPIReceipt):
     __slots__ = ("_finish", "_parts", "_result")
 
     def __init__(self, parts: Sequence[MPIReceipt], finish: Callable[..., Any]) -> None:
-        self._result: Any
+        """Create a future whose result is ``finish`` of the contents of the futures ``parts``."""
+        self._result: Any  # set to MISSING by the base class, through the `content` setter
         # It has no source (-1) or channel of its own. The task lists the parts for stall reports.
         super().__init__(-1, (), BackgroundTask(parts))
         self._parts = parts
@@ -109,25 +111,23 @@ class OptionalReceipt(DerivedReceipt):
         (part,) = self._parts
         engine = part.engine
         assert engine is not None
+        # After a failure it stays incomplete, so that the wait raises for that failure instead.
         return part.complete or (engine.has_received_all(part.source) and not engine.failed)
 
 
 class BackgroundTask:
-    """A background operation: its greenlet, and what it waits for.
-
-    Attributes:
-        thread: The thread that owns the greenlet; autograd hooks of GPU tensors run on another one.
-        waits: The receipts that are missing.
-        until: Makes progress and returns whether the operation can resume; if ``None``, it can
-            resume once the receipts are complete.
-    """
+    """A background operation: its greenlet, and what it waits for."""
 
     __slots__ = ("greenlet", "thread", "until", "waits")
 
     def __init__(self, waits: Sequence[MPIReceipt] = ()) -> None:
-        self.greenlet: greenlet.greenlet
+        """Track a background operation, which runs in a greenlet, and what it waits for."""
+        self.greenlet: greenlet.greenlet  # set by the engine when it starts the operation
+        # The thread that owns the greenlet; autograd hooks of GPU tensors run on another one.
         self.thread = threading.get_ident()
-        self.waits = waits
+        self.waits = waits  # the receipts that are missing
+        # Makes progress and returns whether the operation can resume. If it is `None`, the
+        # operation can resume once the receipts are complete.
         self.until: Callable[[], bool] | None = None
 
     @property

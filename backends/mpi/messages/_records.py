@@ -26,10 +26,11 @@ class StepRecorder:
     def __init__(
         self, engine: MPIEngine, observer: Observer | None, reached: Callable[[int], None]
     ) -> None:
+        """Collect the values that a rank records at its steps, for the run's observer."""
         self._engine = engine
-        self._observer = observer
-        self._reached = reached
-        self.kept: list[StepRecord] = []
+        self._observer = observer  # `None` if nothing is recorded
+        self._reached = reached  # called on rank 0 with each recorded step, to show progress
+        self.kept: list[StepRecord] = []  # records that the observer gets only after the run
 
     def take(self, step: int, value: Any, now: float, forget: Callable[[float], None]) -> None:
         """Record a value.

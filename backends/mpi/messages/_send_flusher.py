@@ -26,10 +26,11 @@ class SendFlusher:
     """
 
     def __init__(self, advance: Callable[[], bool]) -> None:
-        self._advance = advance
-        self._needed = threading.Event()
+        """Prepare a thread that completes pending sends while the program computes."""
+        self._advance = advance  # calls MPI; returns whether all sends are complete
+        self._needed = threading.Event()  # set when a send is left incomplete
         self._stopped = threading.Event()
-        self._thread: threading.Thread | None = None
+        self._thread: threading.Thread | None = None  # started by the first `wake`
 
     def wake(self) -> None:
         """Make the thread complete the pending sends; start it on the first call."""
@@ -43,7 +44,7 @@ class SendFlusher:
     def stop(self) -> None:
         """Stop the thread and join it."""
         self._stopped.set()
-        self._needed.set()
+        self._needed.set()  # wakes the thread, so that it sees `_stopped`
         if self._thread is not None:
             self._thread.join()
 

@@ -29,6 +29,11 @@ class StallWatch:
     """
 
     def __init__(self, engine: MPIEngine) -> None:
+        """Attach deadlock detection to a rank's engines.
+
+        The probe exchanges control messages (notes) with the other ranks, to prove that all of them
+        wait and that no message is in flight.
+        """
         self._engine = engine
         thread = engine.progress_thread
         engines = [engine] if thread is None else [engine, thread.engine]
@@ -36,8 +41,9 @@ class StallWatch:
         # Each engine has its own communicator, so the probe must flush each path separately.
         for path, each in enumerate(engines):
             each.on_note = functools.partial(self._probe.receive, path=path)
-        self._has_told_of_end = False
-        # The watchdog calls this from its own thread, and it calls MPI.
+        self._has_told_of_end = False  # whether this rank's final step count was sent
+        # The watchdog calls this from its own thread, and it calls MPI. It lets the GPU's watchdog
+        # name a peer whose script has ended too early.
         if threads_may_call():
             engine.devices.watchdog.explain_delay = self._find_missed_round
 
@@ -48,6 +54,8 @@ class StallWatch:
             progress_at: When the wait has last made progress [s].
             missing: The messages that it is for.
         """
+        # Send this rank's final step count if that is due. Then give the probe this rank's state,
+        # which is `None` unless it is idle; the probe compares it with the other ranks' states.
         self._tell_of_end()
         self._probe.poll(self._observe(progress_at, missing))
         self._probe.collect()

@@ -91,7 +91,9 @@ def open_streams(
     # Each rank learns to which address every other rank resolves its host name.
     found_at: list[str | None] = world.alltoall([addresses[host] for host in hosts])
     credentials = Credentials(world.bcast(os.urandom(32)), encrypts=False)
+    # A peer's data that no receive has claimed yet may take a quarter of the machine's memory.
     streams = StreamServer(credentials, _PATIENCE, MEMORY // 4)
+    # Peers connect to this empty service to test whether they can reach this rank.
     streams.listener.services["ping"] = lambda connection, hello: None
     remote = [address for rank, address in enumerate(found_at) if rank not in near]
     # Each answer is the address on which a rank listens, or the reason why it cannot.
@@ -151,15 +153,16 @@ class HostStreams:
         count: int | None,
         tell: Callable[[str], None],
     ) -> None:
-        self._streams = streams
-        self._listeners = listeners
+        """Keep the TCP connections that carry large arrays to other hosts in place of MPI."""
+        self._streams = streams  # receives from the other ranks
+        self._listeners = listeners  # where each rank listens
         self._rank = rank
-        self._count = count
-        self._tell = tell
+        self._count = count  # connections to each peer; `None` is automatic
+        self._tell = tell  # prints why MPI is used instead
         # `None` means that MPI is used, as it always is for the ranks of this node.
         self._senders: dict[int, Sender | None] = dict.fromkeys(near)
-        self._lock = threading.Lock()
-        self._has_failed = False
+        self._lock = threading.Lock()  # guards `_senders`, which all threads use
+        self._has_failed = False  # after one failed connection, no more are tried
 
     def locate(self, rank: int) -> str:
         """Return the address and port on which a rank listens."""

@@ -133,6 +133,7 @@ def fill(buffers: Sequence[Buffer], data: _Bytes) -> None:
     """Copy the data of a first packet into the buffers."""
     start = 0
     for buffer in buffers:
+        # Other buffers stand for meta tensors, which have no data.
         if isinstance(buffer, np.ndarray):
             flat = as_bytes(buffer)
             flat[:] = data[start : start + flat.size]
@@ -142,6 +143,7 @@ def fill(buffers: Sequence[Buffer], data: _Bytes) -> None:
 def raw(buffers: Sequence[Buffer], size: int) -> Iterator[_Bytes]:
     """Yield the bytes of all buffers as views, one for each data packet."""
     for buffer in buffers:
+        # Other buffers stand for meta tensors, which have no data.
         if isinstance(buffer, np.ndarray):
             flat = as_bytes(buffer)
             for start in range(0, flat.size, size):
@@ -154,7 +156,10 @@ def as_bytes(buffer: np.ndarray[Any, Any]) -> _Bytes:
 
 
 def _spec(buffer: Buffer) -> tuple[str, tuple[int, ...], int]:
-    """Return dtype code, shape and item size of a buffer; a phantom has an empty code."""
+    """Return dtype code, shape and item size of a buffer, for a message's header.
+
+    A phantom, which stands for a meta tensor and has no data, has an empty code.
+    """
     if isinstance(buffer, Phantom):
         return ("", buffer.shape, buffer.itemsize)
     # For the types of ml_dtypes, dtype.str is ambiguous; their name works once it is imported.
