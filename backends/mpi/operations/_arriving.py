@@ -40,6 +40,11 @@ class ArrivingAverage(MPIReceipt):
         receipts: Sequence[MPIReceipt],
         plan: NeighborPlan,
     ) -> None:
+        """Create a future for a neighbor average that is summed while the arrays still arrive.
+
+        ``mine`` is this rank's message, and ``receipts`` are the futures of the neighbors'
+        messages.
+        """
         # It has no source (-1) or channel of its own. The task lists the receipts for stall
         # reports.
         super().__init__(-1, (), BackgroundTask(receipts), engine)
@@ -47,13 +52,13 @@ class ArrivingAverage(MPIReceipt):
         self._receipts = receipts
         self._plan = plan
         self._layout = layout
-        self._sequence = mine.sequence
+        self._sequence = mine.sequence  # the call's number, which the neighbors' must match
         own: Any = mine.buffers[0]
         self._own = own
         self._result = empty_message(own.shape, own.dtype)
-        self._summed_elements = 0
-        self._thread = threading.get_ident()
-        self.content = None
+        self._summed_elements = 0  # length of the prefix of `_result` that is done
+        self._thread = threading.get_ident()  # only this thread may sum
+        self.content = None  # becomes `_result` once all of it is summed
 
     @property
     def complete(self) -> bool:

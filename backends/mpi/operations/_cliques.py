@@ -65,10 +65,13 @@ class CliqueAverage:
     """One average of a rank whose clique is entirely on its node."""
 
     def __init__(self, ops: MPIOperations, topology: Topology) -> None:
+        """Prepare one average among a clique: ranks that all average with each other only."""
         self._ops = ops
         self._plan = ops.plan(topology)
-        self._members = topology.row(ops.rank)[0]
+        self._members = topology.row(ops.rank)[0]  # a row is (ranks, weights)
+        # The clique's block of the mixing matrix.
         self._W = [topology.row(j)[1] for j in self._members]
+        # The average takes the next sequence number on the channel, as one by messages would.
         self._channel, self._number = ops.numbered("neighbor_allreduce")
 
     def replace(self, x: _Array, layout: Layout) -> None:
@@ -108,6 +111,7 @@ class CliqueAverage:
         The call is collective over the clique. ``pages`` is the shareable memory behind ``x``, if
         any.
         """
+        # The two halves of the layout's digest. An offer is these and the location of the memory.
         digest = describe(layout, (x,))[:2]
         # A rank that cannot share its array offers zeros, which match no layout's digest.
         own_offer = bytes(_OFFER.size)
@@ -118,6 +122,7 @@ class CliqueAverage:
         if pages is None or any(offer[:2] != digest for offer in offers):
             return []
         try:
+            # `counterpart` maps the memory that rank j has offered.
             return [
                 x
                 if j == self._ops.rank

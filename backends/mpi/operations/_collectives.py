@@ -113,11 +113,13 @@ class SharedMemoryCollectives:
     def __init__(
         self, engine: MPIEngine, group: RendezvousGroup, context: Channel, rank: int, size: int
     ) -> None:
+        """Set up the collectives of a communicator whose ranks share one node's memory."""
         self._engine = engine
-        self._group = group
-        self._context = context
+        self._group = group  # synchronizes the ranks and moves their data
+        self._context = context  # prefix of the communicator's channels, for reports
         self._rank = rank
         self._size = size
+        # Plans by operation, shapes and dtypes, and by operation and layout for a faster lookup.
         self._by_key: dict[Any, _PreparedCollective] = {}
         self._by_layout: dict[tuple[str, Layout | None], _PreparedCollective] = {}
 
@@ -242,6 +244,7 @@ class SharedMemoryCollectives:
             sends = [(dest, sum(row_bytes)) for dest, _ in _rounds.pairwise(self._rank, self._size)]
             shapes = _shapes(buffers)
             if op is not None:
+                # A reduction removes the leading axis, which has one row for each rank.
                 shapes = [(shape[1:], dtype) for shape, dtype in shapes]
             channel = (*self._context, operation)
             digest = digest_numbers(key)
@@ -289,7 +292,8 @@ class SharedMemoryCollectives:
         steps = [
             list(steps_of(rounds, rank, self._size, buffers, cuts)) for rank in range(self._size)
         ]
-        # A destination of -1 marks a round in which this rank sends nothing.
+        # A destination of -1 marks a round in which this rank sends nothing. A step has one entry
+        # for each buffer, all with the same peers.
         sent = [step for step in steps[self._rank] if step[0].dest >= 0]
         itemsizes = [buffer.itemsize for buffer in buffers]
         sends = [(int(step[0].dest), _sent_bytes(step, itemsizes)) for step in sent]
@@ -300,7 +304,7 @@ class SharedMemoryCollectives:
             if segments is not None:
                 plan = plan_of(segments, self._rank, self._size, itemsizes, ROOM)
         digest = digest_numbers(key)
-        channel = (*self._context, key[0])
+        channel = (*self._context, key[0])  # a key begins with the operation's name
         return _PreparedCollective(
             digest, _shapes(buffers), plan, sends, nbytes, channel, op, dtypes
         )
@@ -325,6 +329,7 @@ class SharedMemoryCollectives:
             spans = [(piece.buffer, piece.start, piece.stop) for piece in first_writes]
             if prepared.small is None:
                 return
+            # Unless the pieces are exactly the whole buffers, they must be whole rows.
             if spans != [(i, 0, b.nbytes) for i, b in enumerate(buffers)]:
                 prepared.rows = _whole_rows(spans, [b.nbytes // self._size for b in buffers])
                 if prepared.rows is None:
@@ -417,7 +422,10 @@ def _whole_rows(
 
 
 def _are_plain_arrays(buffers: Sequence[Buffer]) -> bool:
-    """Return whether all buffers are NumPy arrays whose items divide the alignment."""
+    """Return whether all buffers are NumPy arrays whose items divide the alignment.
+
+    Plans cut buffers at multiples of the alignment, which must not split an item.
+    """
     return all(
         isinstance(buffer, np.ndarray) and _wire.ALIGNED % buffer.itemsize == 0
         for buffer in buffers

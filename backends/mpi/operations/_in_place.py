@@ -65,16 +65,23 @@ class NodeExchange:
     def __init__(
         self, shared_buffers: SharedBuffers, outbox: Outbox, plan: NeighborPlan, channel: Channel
     ) -> None:
+        """Bind the C loop that averages with neighbors directly from their shared memory.
+
+        ``outbox`` is the shared buffer that this rank writes, and ``plan`` is in world ranks.
+        """
         self._shared_buffers = shared_buffers
-        self._version = shared_buffers.version
+        self._version = shared_buffers.version  # the exchange is stale once any buffer changes
         self._outbox = outbox
         self._channel = channel
         self.sources = plan.sources
         self._destinations = plan.destinations
-        self._messages = len(plan.destinations)
+        self._messages = len(plan.destinations)  # messages to count for each average
+        # Set by `prepare`: the current layout, its `SlotDescription` for the C loop, and the bytes
+        # to count for each average.
         self._layout: Layout | None = None
         self._described: tuple[Any, ...] = ()
         self._bytes = 0
+        # How long the C loop spins [ns]; "crowded" means more ranks than cores.
         self._patience = CROWDED_PATIENCE if shared_buffers.crowded else PATIENCE
         self._readers = [shared_buffers.read[source, channel] for source in plan.sources]
         self._native = native.Exchange(
@@ -88,7 +95,10 @@ class NodeExchange:
         )
 
     def is_for(self, layout: Layout, channel: Channel) -> bool:
-        """Return whether the last preparation was for this layout and is still valid."""
+        """Return whether the last :meth:`prepare` was for this layout and is still valid.
+
+        The version changes whenever a shared buffer is created, replaced or mapped.
+        """
         return (
             self._layout is layout
             and self._channel is channel
@@ -114,7 +124,8 @@ class NodeExchange:
         ):
             return False
         self._layout = layout
-        self._described = tuple(described)
+        self._described = tuple(described)  # the C loop's arguments that describe the layout
+        # The traffic to count for each average: one copy for each destination.
         self._bytes = self._messages * sum(buffer.nbytes for buffer in buffers)
         return True
 
@@ -186,7 +197,10 @@ class NodeExchange:
         return state == DONE, by_mpi
 
     def received(self, by_mpi: dict[int, Message]) -> list[Message]:
-        """Return the messages of all sources; those in shared buffers are views."""
+        """Return the messages of all sources; those in shared buffers are views.
+
+        ``by_mpi`` has the messages that came by MPI instead, by the position of their source.
+        """
         slots = self._native.slots()
         return [
             by_mpi[position] if position in by_mpi else reader.view(slots[position])
@@ -196,6 +210,7 @@ class NodeExchange:
     def record(self, recorder: TraceRecorder, start: float) -> None:
         """Add the average that began at ``start`` and is complete now to the trace."""
         for dest in self._destinations:
+            # `_bytes` is the total over all `_messages` destinations.
             recorder.sent(dest, self._channel, self._bytes // self._messages, start)
         recorder.arrived(self._channel, *self.sources)
         recorder.record_wait(start, self.sources)

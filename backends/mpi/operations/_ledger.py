@@ -90,19 +90,21 @@ class Ledger:
 
     Args:
         engine: The engine of the rank.
-
-    Attributes:
-        deferred: If not ``None``, collects the checks that an operation would otherwise wait for.
-        count: Number of transfers that this rank has entered.
     """
 
     def __init__(self, engine: MPIEngine) -> None:
+        """Keep checksums of a rank's NCCL transfers, to detect peers that use another order."""
         self._engine = engine
+        # Otherwise, only the first transfer of each operation and layout is checked with the peer.
         self._checks_always = is_set("DECTOOL_DEBUG")
+        # The state for each world rank and direction, which is true for sending.
         self._edges: dict[tuple[int, bool], _Edge] = defaultdict(_Edge)
+        # Checks whose answer is pending: its receipt, the edge, and this rank's end of the
+        # transfer.
         self._awaited: list[tuple[MPIReceipt, _Edge, _LedgerEntry]] = []
+        # If not `None`, it collects the checks that an operation would otherwise wait for.
         self.deferred: list[MPIReceipt] | None = None
-        self.count = 0
+        self.count = 0  # number of transfers that this rank has entered
         # The engine calls this on every poll, so a mismatch raises during any wait.
         engine.meanwhile.insert(0, self._check_notes)
 
@@ -161,6 +163,7 @@ class Ledger:
         if crcs is None:
             if len(edge.known) >= _MAX_CACHED:
                 edge.known.clear()
+            # One CRC of the operation's name alone, and one that includes layout and size.
             crcs = edge.known[key] = _crc(key[0]), _crc(key)
         operation, content = crcs
         self.count += 1
@@ -172,6 +175,7 @@ class Ledger:
             # Kept for the error message, in case the peer does send a note for this transfer.
             edge.unannounced.append(entry)
             return []
+        # A note is padded to the size of an IPC handle, like every announcement of device data.
         note = _NOTE.pack(entry.number, entry.checksum, entry.operation).ljust(HANDLE)
         world_peer = ops.world(peer)
         send_channel, receive_channel = (channel, _RECEIVES) if sending else (_RECEIVES, channel)
@@ -195,8 +199,10 @@ class Ledger:
         for (source, channel), messages in self._engine.unclaimed.items():
             # A note on the receivers' channel concerns a transfer that this rank has sent.
             edge = self._edges.get((source, channel == _RECEIVES))
+            # `counterpart` finds the note's transfer among those for which this rank sent no note.
             if edge and (entry := edge.counterpart(messages[0])):
                 _check(entry, messages[0])
+        # Then check the answers to this rank's own notes.
         if self._awaited:
             answered = [awaited for awaited in self._awaited if awaited[0].complete]
             self._awaited = [awaited for awaited in self._awaited if not awaited[0].complete]
@@ -267,6 +273,7 @@ def _check_layout(entry: _LedgerEntry, received: Message) -> None:
     assert entry.about.layout is not None
     assert received.layout is not None
     who = f"rank {entry.ops.rank} and rank {entry.peer}"
+    # The peer's note has a marked layout, which says that the data are on a device.
     same_layout(mark_layout(entry.about.layout), received.layout, who)
 
 

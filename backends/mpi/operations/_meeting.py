@@ -42,20 +42,22 @@ class RendezvousGroup:
         members: Sequence[int],
         me: int,
     ) -> None:
+        """Bind a communicator to the rendezvous, the node's shared memory for collectives."""
         self._engine = engine
         self._rendezvous = rendezvous
         self._native = rendezvous.native
-        self._number = number
-        self.members = members
-        self._me = me
+        self._number = number  # the communicator's index in the C extension
+        self.members = members  # world ranks, in the communicator's order
+        self._me = me  # this rank in the communicator
         self._size = len(members)
         # A place is a rank's index among all ranks of the node, by which the C extension knows it.
         self._places = tuple([rendezvous.place[member] for member in members])
+        # The two data buffers of each member.
         self._shared = [rendezvous.buffers[place] for place in self._places]
-        self._ranks = dict(zip(self._places, members, strict=True))
+        self._ranks = dict(zip(self._places, members, strict=True))  # world rank by place
         self._others = [rank for rank in range(self._size) if rank != me]
         self._other_places = tuple([place for place in self._places if place != self._places[me]])
-        self._closed = False
+        self._closed = False  # true once a member has ended; all collectives then use MPI
 
     def small(
         self,

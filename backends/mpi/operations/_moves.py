@@ -209,6 +209,8 @@ def rows_plan(rows: Sequence[int], me: int, size: int, room: int) -> Rows:
                 for b, start, stop, offset in step
             ]
         )
+    # This rank's own row is copied locally. `pieces` locates the rows addressed to it within each
+    # rank's shared buffer, for a reduce-scatter.
     copies = [Copy(b, me * row, (me + 1) * row, me * row) for b, row in enumerate(rows)]
     pieces = [
         [Piece(b, start, stop, offset_of[me] + offset) for b, start, stop, offset in step]

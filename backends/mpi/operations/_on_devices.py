@@ -37,12 +37,13 @@ class ProcessRanks:
     """The processes of a communicator, as :class:`dectool.backends.devices._device.Ranks`."""
 
     def __init__(self, ops: MPIOperations) -> None:
+        """Give the GPU transports a way to exchange small objects between ranks on the host."""
         self._engine = ops.engine
-        self._world = ops.world
+        self._world = ops.world  # maps a rank of the communicator to its world rank
         self._channel = (*ops.context, "devices")
         self.rank = ops.rank
         self.size = ops.size
-        self.node = min(ops.engine.shared_buffers.near)
+        self.node = min(ops.engine.shared_buffers.near)  # a node is named by its lowest rank
         self.members = ops.members
         self.is_world = ops.size == ops.engine.comm.size
 
@@ -61,6 +62,7 @@ class ProcessRanks:
         ]
 
     def settled(self, receipts: Sequence[Any]) -> bool:
+        """Return whether each message has arrived, or never will since its source has ended."""
         return all(
             receipt.complete or self._engine.has_received_all(receipt.source)
             for receipt in receipts
@@ -89,6 +91,11 @@ class _SideStreamReceipt(DerivedReceipt):
     def __init__(
         self, checks: Sequence[MPIReceipt], streams: Streams, branch: Branch, result: Any = None
     ) -> None:
+        """Create a future for ``result``, which the work ``branch`` on a side stream computes.
+
+        ``checks`` are futures that raise if a peer has started a different transfer.
+        """
+
         def finish(*checked: Any) -> Any:
             """Make the program's stream wait for the side stream, once all checks have passed."""
             branch.join()
@@ -129,6 +136,7 @@ class DeviceMessages:
     """
 
     def __init__(self, ops: MPIOperations) -> None:
+        """Connect the GPUs of a communicator's ranks, each pair by NCCL, CUDA IPC or the host."""
         self._ops = ops
         engine = ops.engine
         self._session = session = engine.devices
@@ -140,6 +148,7 @@ class DeviceMessages:
         self.links = session.links[ops.members]
         # The run's outcome reports which transport each pair of ranks has used.
         for rank, transport in self.links.transports.items():
+            # "torch" means that the transfers go through torch.distributed.
             name = "torch" if transport == NCCL and self.links.by_torch else transport
             session.transports.setdefault(ops.world(rank), name)
 
@@ -217,6 +226,7 @@ class DeviceMessages:
             scratch = type(buffers) is Scratch
             buffers = Scratch(x.scaled(1.0, n, out=x if scratch else None) for x in buffers)
         results = results or call.allocate(buffers, n)
+        # `prepare` returns a function, which is called at once to enqueue the collective.
         started = self.prepare(call, buffers, results, layout, channel)()
         ops.engine.progress()  # raises if a peer has already announced a different transfer
         ops.wait([started])
@@ -329,6 +339,7 @@ class DeviceMessages:
         for message, dests in _by_message(sends).items():
             announced = announcement(message, mailbox.write(message.buffers, dests))
             for dest in dests:
+                # The device data count as traffic, and their announcement does not.
                 ops.engine.post(announced, ops.world(dest), channel, counted=False)
                 self._count(dest, message.nbytes, channel)
 
@@ -373,6 +384,7 @@ class DeviceMessages:
         # The first transfer with a peer blocks in NCCL until both ends connect. Waiting for its
         # check here gives a deadlock report, should the peer never come.
         if first_contacts:
+            # A CUDA graph cannot capture this wait. Any buffer tells the array library.
             self._session.arrays.streams.refuse_capture((sends or likes)[0][1].buffers[0].package)
             ops.wait(first_contacts)
         targets = {

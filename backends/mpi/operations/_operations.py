@@ -182,7 +182,10 @@ class MPIOperations(StreamingOperations):
         return are_on_device(buffers) and self.engine.devices.native and self.devices_overlap()
 
     def native_in_place(self, rows: Sequence[Any], layout: Layout, *, reduces: bool) -> None:
-        """Reduce-scatter (sum) into this rank's row, or all-gather into the other rows."""
+        """Reduce-scatter (sum) into this rank's row, or all-gather into the other rows, by NCCL.
+
+        Each buffer in ``rows`` is on a device and has one row for each rank.
+        """
         own_rows = [buffer[self.rank] for buffer in rows]
         call, inputs, out = (
             (_REDUCE_SCATTER, rows, own_rows) if reduces else (_ALL_GATHER, own_rows, rows)
@@ -287,6 +290,7 @@ class MPIOperations(StreamingOperations):
         Returns the receipts of the neighbors' messages, and a function that computes the weighted
         sum from these messages.
         """
+        # Nothing is received, so the generic implementation suffices.
         if not plan.sources:
             return super().start_average(buffers, layout, plan)
         channel, number = self.next("neighbor_allreduce", plan)
@@ -376,6 +380,7 @@ class MPIOperations(StreamingOperations):
             return self._start_on_devices(own(cast("Any", buffers)), layout, plan)
         if self.engine.progress_thread is not None and is_large(buffers):
             self.engine.progress_thread.ensure_running()  # packets move only while MPI is called
+        # One large array for other nodes is sent in packets, and summed while these arrive.
         if self._leaves_in_packets(buffers, plan):
             numbered = self.numbered("neighbor_allreduce")
             return self._start_in_packets(buffers, layout, plan, *numbered)
@@ -426,13 +431,14 @@ class MPIOperations(StreamingOperations):
         # The C extension cannot sum these buffers.
         if described.kinds is None:
             return None
+        # The cached object can take a new layout if that fits its shared memory.
         if cached is None or not cached.prepare(layout, described, buffers, channel):
             world_plan = replace(
                 plan,
                 destinations=tuple(map(self.world, plan.destinations)),
                 sources=tuple(map(self.world, plan.sources)),
             )
-            size = described.room(buffers)
+            size = described.room(buffers)  # bytes that one message takes in shared memory
             plan.route = cached = exchange_of(self.engine, world_plan, channel, size)
             if cached is not None:
                 cached.prepare(layout, described, buffers, channel)
@@ -447,8 +453,12 @@ class MPIOperations(StreamingOperations):
         plan: NeighborPlan,
         out: Sequence[Buffer],
     ) -> Sequence[Buffer]:
-        """Finish an average in shared memory; if layouts differ, ``reduce`` raises the error."""
+        """Finish an average in shared memory; if layouts differ, ``reduce`` raises the error.
+
+        ``number`` is the call's sequence number, and the sums are written to ``out``.
+        """
         mine = Message(buffers, layout, number)
+        # `by_mpi` has the neighbors' messages that came by MPI instead of shared memory.
         is_summed, by_mpi = exchange.complete(self.engine, mine)
         if is_summed:
             return out
@@ -463,6 +473,7 @@ class MPIOperations(StreamingOperations):
     @property
     def _shared_collectives(self) -> SharedMemoryCollectives | None:
         """The collectives in shared memory; ``None`` if the ranks do not all share memory."""
+        # `kept` is the communicator's cache, which also remembers a result of `None`.
         try:
             return self.kept["near"]  # type: ignore[no-any-return]
         except KeyError:
@@ -520,6 +531,8 @@ class MPIOperations(StreamingOperations):
         if gathered := self._by_nccl(_ALL_GATHER, "allgather", buffers, layout):
             return gathered
         buffers, shared_memory = self._choose_path(buffers)
+        # With a `placement` (several nodes, some with several ranks), the node-aware algorithm
+        # runs.
         result = (
             None
             if shared_memory is None or self.placement

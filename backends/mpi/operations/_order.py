@@ -97,6 +97,7 @@ def _simulate_rounds(
             source = int(step.source)
             if source < 0:
                 continue
+            # The span that was sent must be the one received; start -1 fails that if none was.
             start, received = sent.get((source, rank), (-1, []))
             if (start, start + len(received)) != tuple(index[int(place)] for place in step.receive):
                 return None

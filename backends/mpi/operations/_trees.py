@@ -31,7 +31,11 @@ def value(tree: Tree, terms: Sequence[_Array], op: str, dtype: str) -> _Array:
 
 
 def reduce_into(out: _Array, tree: Tree, terms: Sequence[_Array], op: str, dtype: str) -> None:
-    """Reduce the terms in the order of a tree into an array of their shape, block by block."""
+    """Reduce the terms in the order of a tree into an array of their shape, block by block.
+
+    A tree is the index of a term, or a pair of trees to combine. Blocks keep the intermediate
+    results small.
+    """
     if isinstance(tree, int):
         out[:] = terms[tree]
         return
