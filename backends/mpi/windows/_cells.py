@@ -78,12 +78,13 @@ class LocalLine:
     """
 
     def __init__(self, lock: threading.Lock, me: int) -> None:
+        """Create the lock and counters of a window's value, for use without the C extension."""
         self._lock = lock
-        self._me = me
-        self.version = 0
-        self.received = 0
-        self.weight = 0.0
-        self.time = 0.0
+        self._me = me  # this rank plus 1, since a holder of 0 means free
+        self.version = 0  # number of writes
+        self.received = 0  # number of remote operations, including lost ones
+        self.weight = 0.0  # weight of push-sum
+        self.time = 0.0  # when the last written value was sent [s]
 
     def take(self, patience: int, /) -> bool:
         """Try to lock the cell for at most ``patience`` nanoseconds; return ``True`` if locked."""
@@ -121,9 +122,10 @@ class SharedCell(Cell):
         wait: Callable[[Line], None],
         device: DeviceValues | None = None,
     ) -> None:
-        self._device = device
-        self._line = line
-        self._wait = wait
+        """Wrap one value of a window, the owner's or a neighbor's, which other ranks may map."""
+        self._device = device  # the device storage of the buffers; `None` on the host
+        self._line = line  # the value's lock and counters
+        self._wait = wait  # blocks until this rank holds a line that another has locked
         self.buffers = buffers
 
     def exclusive(self) -> AbstractContextManager[None]:
@@ -230,10 +232,15 @@ class Region:
         wait: Callable[[Line], None],
         device: DeviceValues | None = None,
     ) -> None:
+        """Create views of a rank's part of a window, which lies in ``memory``.
+
+        ``me`` is the world rank that locks, ``like`` gives the shapes and dtypes of a value, and
+        ``wait`` blocks until a contended lock is acquired.
+        """
         self._memory = memory
-        self._make = make_line
-        self._mutex = threading.Lock()
-        self.mutex = self.mutex_of(me)
+        self._make = make_line  # `None` without the C extension
+        self._mutex = threading.Lock()  # backs the mutex in that case
+        self.mutex = self.mutex_of(me)  # what `Window.lock` locks; the memory begins with it
         # After the mutex come the number of in-neighbors and their ranks, as 64-bit integers.
         count = int(np.ndarray(1, np.int64, memory, ALIGNED)[0])
         sources = np.ndarray(count + 1, np.int64, memory, ALIGNED)[1:].tolist()

@@ -91,18 +91,22 @@ class WindowTransport:
     def __init__(
         self, comm: MPI.Intracomm, near: frozenset[int], streams: HostStreams | None
     ) -> None:
+        """Set up the queues for requests to other ranks' windows, and for their responses."""
         from mpi4py import MPI
 
         self._mpi = MPI
         self._comm = comm
-        self._near = near
-        self._streams = streams
-        self._transfers: list[OutgoingTransfer] = []
+        self._near = near  # ranks on this node
+        self._streams = streams  # TCP connections for large values, if any
+        self._transfers: list[OutgoingTransfer] = []  # unfinished sends on them
         self._status = MPI.Status()
-        self._incoming: dict[int, deque[IncomingMessage]] = {}
-        self._pending_sends: deque[tuple[Any, Any]] = deque()
+        self._incoming: dict[int, deque[IncomingMessage]] = {}  # not yet handled, by source
+        self._pending_sends: deque[tuple[Any, Any]] = deque()  # MPI requests with their data
+        # The rest of a large response, by destination: the MPI request after which it is sent, its
+        # packets, and the monotonic time at which it is sent anyway [s].
         self._held: dict[int, tuple[Any, list[Any], float]] = {}
         self._reading: dict[int, int] = {}  # ticket of the unanswered read, by rank
+        # Ranks that have not yet announced that they send no more.
         self._running_ranks = set(range(comm.size)) - {comm.rank}
 
     @property
@@ -193,7 +197,7 @@ class WindowTransport:
         """Notify all ranks that this one will send no more messages."""
         for dest in range(self._comm.size):
             if dest != self._comm.rank:
-                self._release(dest)
+                self._release(dest)  # packets that were held back must precede the notice
                 self._send([np.empty(0, np.uint8)], dest, _wire.END)
 
     def ended(self) -> bool:
@@ -209,6 +213,7 @@ class WindowTransport:
         for source, queue in list(self._incoming.items()):
             while queue and queue[0].advance():
                 incoming = queue.popleft()
+                # The request's header travels in the field for the channel.
                 header = RequestHeader(*incoming.header.channel)
                 # This answers the pending read, so responses to that rank may be held back again.
                 if header.kind in ("done", "gone") and self._reading.get(source) == header.ticket:

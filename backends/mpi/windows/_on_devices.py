@@ -30,19 +30,18 @@ class DeviceValues:
         like: Buffers with the shapes and dtypes of the window's value.
         rank: This rank.
         size: Number of ranks.
-
-    Attributes:
-        tail: Size of the trailer [byte].
     """
 
     def __init__(self, session: Session, like: Sequence[OnDevice], rank: int, size: int) -> None:
-        self._sharing = session.sharing
+        """Manage a window's values in GPU memory, which neighbors map with CUDA IPC."""
+        self._sharing = session.sharing  # allocates and maps such memory
         self._streams = session.arrays.streams
-        self._like = like
+        self._like = like  # buffers with the shapes and dtypes of one value
         self._rank = rank
-        self._direct = session.direct
+        self._direct = session.direct  # whether transfers between devices are allowed
+        # Size of the trailer in host memory: the IPC handle, and one flag for each rank [byte].
         self.tail = HANDLE + size
-        self._neighbors: dict[int, Any] = {}
+        self._neighbors: dict[int, Any] = {}  # the host memory of each neighbor's part, by rank
 
     def allocate(self, memory: Any, cells: int) -> None:
         """Allocate device memory for the cells of this rank's part."""

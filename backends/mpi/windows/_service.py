@@ -80,23 +80,24 @@ class WindowService:
     """
 
     def __init__(self, engine: MPIEngine, comm: MPI.Intracomm) -> None:
-
+        """Serve one-sided operations by messages, for neighbors that cannot map a window."""
         self._engine = engine
         self._comm = comm
-        self._transport: WindowTransport | None = None
-        self._threads = threads_may_call()
-        self._lock = threading.Lock()
-        self._numbers = itertools.count()
-        self._open: dict[int, OpenWindow] = {}
-        self._remote_windows: set[int] = set()
-        self._pending: dict[int, ResponseReceipt] = {}
+        self._transport: WindowTransport | None = None  # created with the first window
+        self._threads = threads_may_call()  # whether MPI allows a service thread
+        self._lock = threading.Lock()  # held by the thread that uses the transport
+        self._numbers = itertools.count()  # numbers both windows and requests (tickets)
+        self._open: dict[int, OpenWindow] = {}  # by window number
+        self._remote_windows: set[int] = set()  # those with neighbors that send requests
+        self._pending: dict[int, ResponseReceipt] = {}  # this rank's unanswered requests, by ticket
+        # For the trace, by ticket: the kind of request, its bytes, and its start time [s].
         self._traced: dict[int, tuple[str, int, float]] = {}
         self._thread: threading.Thread | None = None
         self._stop = threading.Event()
-        self._error: BaseException | None = None
-        self._calls = 0
+        self._error: BaseException | None = None  # raised in the thread, to re-raise in the program
+        self._calls = 0  # calls of `progress`, which polls once in `_calls_per_poll`
         self._calls_per_poll = _CALLS_PER_POLL
-        self._pauses = 0
+        self._pauses = 0  # nonzero while the program waits for a lock and must not serve
 
     # -- windows of this rank ------------------------------------------------------------------
 
@@ -174,6 +175,7 @@ class WindowService:
 
     def _drain_failed_run(self) -> None:
         """Drain the messages that a failed run has left in flight."""
+        # Every rank must announce its end, even one that has never opened a window.
         transport = self._transport or WindowTransport(
             self._comm, self._engine.shared_buffers.near, self._engine.streams
         )
@@ -273,6 +275,7 @@ class WindowService:
             # Try once, without waiting, to lock on behalf of the first rank in the queue.
             while window.waiting and window.part.mutex_of(window.waiting[0][0]).take(0):
                 rank, ticket = window.waiting.popleft()
+                # The response repeats the request's number (ticket), and needs no window (0).
                 self._send(rank, RequestHeader("done", 0, ticket))
                 progressed = True
         return progressed
@@ -319,6 +322,7 @@ class WindowService:
             self._error = error
 
     def _end_thread(self) -> None:
+        """Stop and join the thread that serves requests, if it runs."""
         if self._thread is not None:
             self._stop.set()
             self._thread.join()

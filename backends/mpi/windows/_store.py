@@ -75,21 +75,23 @@ class MPIStore(Store):
     """
 
     def __init__(self, ops: MPIOperations, opening: Opening, service: WindowService) -> None:
+        """Allocate and initialize this rank's part of a window, and start serving requests."""
         self._ops = ops
         self._engine = ops.engine
         self._service = service
         self._channel: Channel = (*ops.context, "window", opening.name)
-        self._like = tuple(map(_without_data, opening.buffers))
+        self._like = tuple(map(_without_data, opening.buffers))  # shapes and dtypes only
         size = part_size(opening.buffers, len(opening.sources))
-        self._device: DeviceValues | None = None
+        self._device: DeviceValues | None = None  # set if the values are on a GPU
         if are_on_device(opening.buffers):
             self._device = DeviceValues(ops.engine.devices, self._like, ops.rank, ops.size)
             size += self._device.tail
         self._shared = _memory(size, ops)
-        memory, self._place = _map(self._shared)
+        memory, self._place = _map(self._shared)  # `_place` tells neighbors how to map it
         if self._device is not None:
             self._device.allocate(memory, len(opening.sources) + 1)
-        self._number = service.number()
+        self._number = service.number()  # identifies the window in requests to this rank
+        # `_part_in` reads the list of in-neighbors from the memory, as the neighbors do.
         write_sources(memory, opening.sources)
         self._part = self._part_in(memory)
         self.own = self._part.own
@@ -102,6 +104,7 @@ class MPIStore(Store):
             if self._device is not None or any(map(_has_bits, opening.buffers)):
                 write(self.own, opening.buffers, 1.0, self.layout.dtypes)
             self.own.weight = opening.first_weight if opening.push_sum else 0.0
+            # Slots start from this rank's value or from zero. Only device memory needs clearing.
             for cell in self.slots.values():
                 if not opening.zero:
                     write(cell, opening.buffers, 1.0, self.layout.dtypes)
@@ -115,7 +118,11 @@ class MPIStore(Store):
         service.enter(self._number, self, self._part)
 
     def _part_in(self, memory: Any) -> Region:
-        """Return the cells of a rank's part that lies in this memory."""
+        """Return views of a rank's part of the window, which lies in this memory.
+
+        Its cells are the rank's value and a slot for each in-neighbor. The callback waits for a
+        cell that another rank has locked.
+        """
         # The cells must not refer to the store: a reference cycle would delay freeing both.
         service = self._service
         channel = self._channel
@@ -205,7 +212,7 @@ class MPIStore(Store):
         return [self._read_one(source) for source in sources]
 
     def read_at_once(self, source: int, into: Sequence[Any]) -> bool:
-        """Copy the value of a mapped rank; return ``False`` if ``source`` is not mapped."""
+        """Copy a rank's value straight from shared memory; ``False`` if that needs a request."""
         if source in self._remote:
             return False
         start = time.perf_counter()
@@ -249,7 +256,7 @@ class MPIStore(Store):
         """
         if (recorder := self._engine.recorder) is not None:
             now = time.perf_counter()
-            name = self._channel[-1]
+            name = self._channel[-1]  # the channel ends with the window's name
             world = self._ops.world
             recorder.uses += [
                 (world(j), now, age, name) for j, age in ages.items() if age < math.inf
@@ -301,6 +308,7 @@ class MPIStore(Store):
     def release(self, owner: int) -> None:
         """Unlock the mutex of a rank, even if its window was freed meanwhile."""
         line = self._held.pop(owner)
+        # `acquire` has stored the lock itself, or `None` if it was locked by a request.
         if line is not None:
             line.give_back()
         else:
@@ -334,6 +342,7 @@ def _has_bits(buffer: Any) -> bool:
 
 def _memory(size: int, ops: MPIOperations) -> SharedMemory | mmap.mmap | None:
     """Allocate the memory of a part: shared if other ranks are on the node, else private."""
+    # Without the C extension (`make_line`), there is no lock that works across processes.
     if make_line is not None and ops.engine.shared_buffers.node:
         try:
             return SharedMemory(size)
