@@ -5,10 +5,14 @@ Invariant: only integers are kept between calls, so that no tensor of the progra
 
 from __future__ import annotations
 
+import dis
+import functools
 import inspect
+import itertools
 import sys
 import traceback
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from types import CodeType, FrameType
 from typing import final
 
 from dectool._display._tracebacks import LIBRARIES
@@ -17,17 +21,26 @@ _MAX_OFFSET = 2
 """Largest difference between a variable that counts all steps and their number."""
 
 
-def read_variables(names: Collection[str] | None = None) -> dict[str, object]:
-    """Return the variables of the user's frames, or some of them, as "function:variable"."""
-    by_name: dict[str, object] = {}
+def _walk_user_frames() -> Iterator[FrameType]:
+    """Yield the frames of the user's running functions, the innermost first."""
+    has_yielded = False
     for frame, _ in traceback.walk_stack(sys._getframe()):
         code = frame.f_code
         module = str(frame.f_globals.get("__name__"))
         if code.co_filename.startswith(LIBRARIES) or module.partition(".")[0] == "dectool":
             # These start a program: integrations/script/_rank.py and communicator/_ambient.py.
-            if code.co_name in ("run_rank", "call") and by_name:
-                break  # further out is the launcher, or the simulation with all ranks' objects
+            if code.co_name in ("run_rank", "call") and has_yielded:
+                return  # further out is the launcher, or the simulation with all ranks' objects
             continue
+        has_yielded = True
+        yield frame
+
+
+def read_variables(names: Collection[str] | None = None) -> dict[str, object]:
+    """Return the variables of the user's frames, or some of them, as "function:variable"."""
+    by_name: dict[str, object] = {}
+    for frame in _walk_user_frames():
+        code = frame.f_code
         variables = frame.f_locals
         for name, value in [*variables.items()]:
             if names is None or f"{code.co_name}:{name}" in names:
@@ -36,6 +49,36 @@ def read_variables(names: Collection[str] | None = None) -> dict[str, object]:
         if type(variables) is dict and code.co_flags & inspect.CO_OPTIMIZED and not frame.f_trace:
             variables.clear()
     return by_name
+
+
+def read_outer_loop() -> dict[str, int]:
+    """Return the variable of the user's outermost running ``for`` loop, such as the epoch.
+
+    The result has one entry, named as by :func:`read_variables`, or none unless it is an integer.
+    """
+    for frame in reversed([*_walk_user_frames()]):
+        for offsets, variable in _list_loops(frame.f_code):
+            if frame.f_lasti in offsets:
+                variables = read_variables([f"{frame.f_code.co_name}:{variable}"])
+                return {name: value for name, value in variables.items() if type(value) is int}
+    return {}
+
+
+@functools.lru_cache(maxsize=64)
+def _list_loops(code: CodeType) -> list[tuple[range, str]]:
+    """Return the bytecode offsets and the variable of each ``for`` loop, outer loops first.
+
+    A loop that unpacks its items has no variable here.
+    """
+    instructions = [i for i in dis.get_instructions(code) if i.opname != "EXTENDED_ARG"]
+    loops = []
+    for head, store in itertools.pairwise(instructions):
+        if head.opname == "FOR_ITER":
+            # From Python 3.13, a store may be fused with the next instruction, and has two names.
+            target = store.argval[0] if isinstance(store.argval, tuple) else store.argval
+            variable = target if store.opname.startswith("STORE_") else ""
+            loops.append((range(head.offset, head.argval), variable))
+    return loops
 
 
 @final

@@ -14,7 +14,7 @@ import dectool
 from dectool import optim
 from dectool._experiments.studies._function import _follow
 from dectool._experiments.studies._logs import curves_of
-from dectool.errors import BackendError
+from dectool.errors import BackendError, ContractError
 
 pytestmark = pytest.mark.slow
 
@@ -122,3 +122,39 @@ def test_a_resumed_run_of_a_study_logs_only_real_steps(elastic, tmp_path, train,
     curves = curves_of([log for log, _ in run().values], "")
     assert curves["step"].tolist() == [6, 7, 8]
     assert curves["loss"].tolist() == [-5, -6, -7]
+
+
+def train_from_own_epoch(comm):
+    """Resume the epoch from a file, without the optimizer's state; return the weight."""
+    import torch
+
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    sgd = torch.optim.SGD(model.parameters(), lr=1.0)
+    optimizer = optim.DistributedOptimizer(sgd, comm, optim.AllReduce(), model)
+    first = int(Path("epoch").read_text()) if Path("epoch").exists() else 0
+    for epoch in range(first, 6):
+        for batch in range(3):
+            if (epoch, batch) == (1, 1) and Path("stop").exists():
+                comm.barrier()
+                os.kill(os.getpid(), signal.SIGTERM)
+            (-model(torch.ones(1)).sum()).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    return model.weight.item()
+
+
+def test_a_resume_that_would_skip_epochs_stops_and_loses_nothing(elastic, tmp_path):
+    def run():
+        backend = elastic(max_restarts=0)
+        return dectool.run(train_from_own_epoch, 2, backend=backend, missing="self")
+
+    (tmp_path / "stop").touch()
+    with suppress(BackendError):
+        run()
+    (tmp_path / "stop").unlink()
+    (tmp_path / "epoch").write_text("1")
+    with pytest.raises(ContractError, match="has epoch=2, but the run had epoch=1"):
+        run()
+    (tmp_path / "epoch").unlink()
+    assert run().values == [18, 18]

@@ -120,6 +120,11 @@ class Checkpointer:
             self._identity.join(RunSession(*session))
             self.session = RunSession(*session)
 
+    @property
+    def is_forced(self) -> bool:
+        """Whether the user has asked to resume whatever differs from the checkpoint."""
+        return self._identity.mode == "force"
+
     def check_options(self, state: RunState) -> None:
         """Raise an ``ArgumentError`` if a state was begun with other options, unless forced.
 
@@ -132,7 +137,7 @@ class Checkpointer:
             if number in state["steppers"]
             for text in stepper.list_differences(state["steppers"][number])
         ]
-        if differences and self._identity.mode != "force":
+        if differences and not self.is_forced:
             step = sum(state["positions"].values())
             raise self._site.directory.ask(step, f"with {listing(differences, most=4)}")
         if differences and not self._has_changed_options and self._progress.leads_site:

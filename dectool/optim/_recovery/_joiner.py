@@ -17,7 +17,7 @@ from typing import Any, cast, final
 
 import torch
 
-from dectool._replay._frames import measure_lead
+from dectool._replay._frames import measure_lead, read_outer_loop
 from dectool.communicator import Communicator
 from dectool.communicator.operations._survivors import Fallible
 from dectool.errors import ContractError
@@ -264,11 +264,40 @@ class Joiner:
         if self._checkpointer is not None and received.get("is_exact"):
             self._checkpointer.check_options(received)
 
+    def _check_outer_loop(self, received: RunState) -> None:
+        """Check that a replay from step 0 has not gone further in the epochs than the run.
+
+        It does if the program has resumed its epoch from a checkpoint of its own, but not the
+        optimizer with its step count. The epochs between would then never be trained.
+
+        Raises:
+            ContractError: The state is this rank's own, and the resume is not forced. Otherwise
+                the epoch may differ for a good reason, such as a new batch size, so it only warns.
+        """
+        if not self._progress.has_taken_every_step:
+            return
+        theirs = received.get("outer_loop", {})  # checkpoints of version 0.4 have none
+        for name, value in read_outer_loop().items():
+            if value <= theirs.get(name, value):
+                continue
+            variable = name.rpartition(":")[2]
+            text = (
+                f"after {self._progress.total} steps the program has {variable}={value}, but the "
+                f"run had {variable}={theirs[name]}, so a part of the training would be skipped. "
+                "If the program resumes from a checkpoint of its own, save and load the "
+                "optimizer's state_dict too, or move that checkpoint away"
+            )
+            is_own = self.phase is Phase.RESTORING and received["rank"] == self._progress.rank
+            if is_own and self._checkpointer is not None and not self._checkpointer.is_forced:
+                raise ContractError(f"{text}; --resume (resume='force') continues as it is")
+            logger.warning("rank %d: %s", self._progress.rank, text)
+
     def _apply_state(self, received: RunState) -> None:
         """Replace the state of all steppers and registered objects, and end the dry steps."""
         progress = self._progress
         self._check_setups(received)
         self._check_options(received)
+        self._check_outer_loop(received)
         saved = received["steppers"]
         steppers = {n: stepper for n, stepper in sorted(progress.steppers.items()) if n in saved}
         with torch.no_grad():

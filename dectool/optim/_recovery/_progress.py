@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, cast, final
 
-from dectool._replay._frames import StepCounters
+from dectool._replay._frames import StepCounters, read_outer_loop
 from dectool.communicator import Communicator
 from dectool.communicator.operations._survivors import Fallible
 from dectool.optim._engine._iterations import Iterations
@@ -62,6 +62,11 @@ class Progress:
         """The position of the run, which is the sum of all steppers' positions."""
         return sum(self.positions.values())
 
+    @property
+    def has_taken_every_step(self) -> bool:
+        """Whether this process has run all steps up to its position, and skipped none."""
+        return self._steps_counted == self.total
+
     def count_step(self, number: int) -> None:
         """Note that a stepper has ended a step, dry or real."""
         self.positions[number] += 1
@@ -108,6 +113,7 @@ class Progress:
             "positions": dict(self.positions),
             "progress": self.describe_framework(),
             "counters": self.counters.offsets,
+            "outer_loop": read_outer_loop(),
             "mark": marks[0 if has_several else -1] if marks else None,
         }
 

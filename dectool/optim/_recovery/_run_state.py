@@ -41,6 +41,7 @@ class RunState(TypedDict, total=False):
     positions: dict[int, int]
     progress: tuple[int, object] | None  # the number of a framework's loop, and its counters
     counters: dict[str, int]  # StepCounters.offsets
+    outer_loop: dict[str, int]  # the result of read_outer_loop, such as the epoch
     mark: Any  # an IterationStart, or in a message its plain form; None outside of comm.steps
     setups: dict[int, Setup]
     steppers: dict[int, dict[str, Any]]  # results of Trainable.capture or Trainable.save
