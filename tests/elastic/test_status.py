@@ -78,6 +78,10 @@ def test_a_run_from_its_first_site_to_a_lost_worker(elastic, port, tmp_path, mon
     options = {"gossip_timeout": 0.5, "max_restarts": 0, "checkpoint_every": 0.1}
     with ThreadPoolExecutor() as pool:
 
+        def list_keys():
+            # The sites themselves announce each checkpoint under a new key.
+            return {key for key in store.list_keys() if "/checkpoint " not in key}
+
         def start(name, slots):
             site = elastic(join, slots, checkpoint_dir=name, **options)
             return pool.submit(dectool.run, train, 3, backend=site, missing="self")
@@ -91,20 +95,21 @@ def test_a_run_from_its_first_site_to_a_lost_worker(elastic, port, tmp_path, mon
             while not all(any(Path(name).glob("*/step-*/checkpoint.json")) for name in "ab"):
                 assert not first.done()
                 time.sleep(0.02)
-            keys = store.num_keys()
+            keys = list_keys()
             code, run = await_status(
                 join, lambda slots: all((s["step"] or 0) > 20 and not s["silent"] for s in slots)
             )
-            assert (code, run["state"], store.num_keys()) == (0, "training", keys)
+            assert (code, run["state"], list_keys()) == (0, "training", keys)
             for slot in run["slots"]:
                 assert (slot["host"], slot["restarts"]) == (socket.gethostname(), 0)
             # An all-reduce sends each rank's gradient at least once, and to two peers at most.
             sent = sum(s["bytes_per_second"] / s["steps_per_second"] for s in run["slots"])
             assert 3 * 4000 <= sent <= 7 * 4000
             sites = zip(run["checkpoints"], "ab", ([0, 1], [2]), strict=True)
-            for found, name, ranks in sites:
-                assert (found["ranks"], Path(found["path"]).parent) == (ranks, tmp_path / name)
-                assert found["path"].endswith(f"-step-{found['step']}.safetensors")
+            for checkpoint, name, ranks in sites:
+                (directory,) = (tmp_path / name).glob("train-*")
+                assert (checkpoint["ranks"], Path(checkpoint["path"])) == (ranks, directory)
+                assert checkpoint["step"] > 0
 
             os.kill(frozen := run["slots"][2]["pid"], signal.SIGSTOP)
             text = ""

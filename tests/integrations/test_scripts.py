@@ -141,7 +141,7 @@ def test_ranks_that_train_alone_are_stopped_early(option, wrapped, message, tmp_
     """
     output = call(*DECTOOL, written(tmp_path, text), "-n", 2, option, succeeds=False)
     assert message in output
-    assert output.count("took a step") == 2 * 4
+    assert output.count("took a step") == 4  # rank 0 never waits, so rank 1 has not begun
 
 
 @pytest.mark.rotating
@@ -285,7 +285,8 @@ def test_a_script_survives_a_restart_with_its_own_collectives(tmp_path):
     command = [*DECTOOL, written(tmp_path, FAULTY), "-n", 3, "--compute", "constant:1"]
     command += ["--missing", "self", "--fault", "crash:0,at=2.5,restart_after=3"]
     output = call(*command, "--strategy", "allreduce", "--", tmp_path)
-    assert "[3 6]" * 2 + "[2 9]" * 3 + "[3 6]" * 7 in output
+    # Rank 0 gets the state in step 5, whose values are still dry, so it counts from step 6 on.
+    assert "[3 6]" * 2 + "[2 9]" * 4 + "[3 6]" * 6 in output
     assert "12 steps" in output
     rows = (tmp_path / "0.log").read_text().splitlines()
     assert rows == [f"{step} 3" for step in (0, 1, *range(6, 12))]
