@@ -116,6 +116,12 @@ def list_commands(scenario: Scenario, prediction: Prediction | None) -> dict[str
     return commands
 
 
+def format_ports(scenario: Scenario) -> str:
+    """Return the option that fixes a host's address, and two ports for each of its ranks."""
+    last = _PORT + 2 * max(scenario.fabric.node_sizes)
+    return f"--backend elastic:address=PUBLIC_IP,ports={_PORT + 1}-{last}"
+
+
 def _simplify(name: str) -> str:
     """Return a name that a shell need not quote."""
     return re.sub(r"[^\w.-]+", "-", name).strip("-.")

@@ -87,4 +87,5 @@ def instruct(plan: Plan, scenario: Scenario) -> list[str]:
         "To start it, with your own script, and the first host's address in --join:",
         "  export DECTOOL_TOKEN=...  # the same on every host, such as from: openssl rand -hex 32",
         *lines,
+        f"Behind a firewall, add {_advice.format_ports(scenario)} and open these ports.",
     ]

@@ -167,7 +167,8 @@ class _Checker:
             result.doubts.append(
                 f"no step of a torch.optim.Optimizer has changed a parameter (steps taken: "
                 f"{max((record.count for record in optimizers), default=0)}); let the script train "
-                f"with a learning rate above zero within its first {MOST_IDLE_STEPS} steps"
+                "with nonzero gradients and a learning rate above zero within its first "
+                f"{MOST_IDLE_STEPS} steps"
             )
             return None
         if (averaged := self._run("allreduce", trial, result.faults, "with allreduce")) is None:
