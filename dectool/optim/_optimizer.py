@@ -159,10 +159,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 "worker_topology applies only to parameters sharded by FSDP2; pass the topology "
                 "to dectool.run or dectool.init"
             )
+        # A subclass may change which parameters the strategy sees.
         optimizer = self._select_parameters(optimizer, strategy)
         tensors = ModelTensors(
             optimizer, comm, strategy, model, broadcast=broadcast, buffers=buffers
         )
+        # The stepper runs the strategy's communication around each local step.
         with torch.no_grad():
             self._stepper = StrategyStepper(
                 tensors, flops=flops, check=check, sync=sync, loaded=loaded
@@ -466,6 +468,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _step(self) -> bool:
         """Take a step; return ``False`` if all ranks skip it after an overflow."""
+        # torch.distributed.checkpoint calls step() just to create the optimizer's state.
         # Such a call may come on some ranks only, so it must not communicate or count as a step.
         if self._is_asked_for_state():
             self._inner.step()
@@ -477,6 +480,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._inner.state.clear()  # Adam has counted the step that only created its state
         self._provisional = None
         replica = self._replica
+        # No backward pass was seen, and the program has set no gradient by hand.
         if not replica.passes.any and all(p.grad is None for p in parameters_of(self._inner)):
             self._warn_of_no_gradients()
         # GradScaler sets these two attributes for the duration of the call.

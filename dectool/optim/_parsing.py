@@ -34,6 +34,7 @@ def parse_strategy(text: str, ranks: int, nodes: int) -> Any:
     for name, algorithm in algorithms.ALGORITHMS.items():
         classes[name.lower()] = algorithm
         classes[f"algorithms.{name.lower()}"] = algorithm
+    # Strategies come second, so that they replace algorithms of the same name.
     for name in optim.__all__:
         kind = getattr(optim, name)
         if dataclasses.is_dataclass(kind) and issubclass(kind, optim.Strategy):  # type: ignore[arg-type]
@@ -51,12 +52,14 @@ def parse_strategy(text: str, ranks: int, nodes: int) -> Any:
         raise ArgumentError(f"strategy {written_name!r} is unknown; {nearest(name, known)}")
     topology_size = nodes if classes[name] in (optim.PerNode, optim.Hierarchical) else ranks
     converters: dict[str, Convert] = {
+        # The strategy between nodes sees each node as one rank.
         "between": functools.partial(parse_strategy, ranks=nodes, nodes=nodes),
         "topology": functools.partial(parse_topology, n=topology_size),
         "compressor": lambda spec: None if spec.lower() == "none" else spec.replace(";", ","),
         "bucket_bytes": lambda spec: round(units.size(spec)),
     }
     example = "diloco:every=50,lr=0.7"
+    # A form lists the options of the class, and how to convert the text of each.
     form = _spec.derive_form(classes[name], _parse_optional, example, **converters)._replace(
         nests=True
     )

@@ -207,6 +207,7 @@ class Replica:
     @vector.setter
     def vector(self, x: Any) -> None:
         # Copy values into the model: buckets with or without its padding, or a NumPy array.
+        # changed() tells autograd of a write to the weights; the setter of ``x`` calls it itself.
         # First, buckets without padding, which write() spreads over the padded buffers.
         if isinstance(x, Buckets) and [*map(len, x.flats)] == [*map(_flat.numel, self.x)]:
             for bucket, flat in zip(self.x, x.flats, strict=True):
@@ -273,6 +274,7 @@ class Replica:
         The windows that ``init`` opens are recorded in :attr:`windows`. Those of other optimizers
         are hidden meanwhile, so two can use the same names.
         """
+        # Register this strategy's windows under their names again, in order to close them.
         self.show_windows()
         for window in self.windows.values():
             window.fence()

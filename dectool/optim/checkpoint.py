@@ -105,6 +105,7 @@ def _save(
             comm._operations.synchronize_devices()  # an aborted transfer leaves invalid weights
             return optimizer._replica.k
 
+        # The manifest, the checkpoint's index file, has the step of the lowest live rank.
         step = group.run(capture)[ranks[0]]
         strategy = _serialization.identity(optimizer._strategy)
         about = {"ranks": comm.size, "strategy": strategy, "step": step, "owner": owner}
@@ -113,6 +114,7 @@ def _save(
     for member in optimizers:
         # Writes to a strategy's one-sided windows must have arrived before their content is saved.
         member._lifecycle.fence()
+    # Call write() with a communicator of the live ranks, and their numbers in ``comm``.
     comm._among_survivors("optim.save", write)
     _leave_together(comm)
 
@@ -158,10 +160,12 @@ def load(
         group.run(lambda: rest.update(_state.restore(tree, optimizer, others)))
         return tree["rng"]
 
+    # Call read() with a communicator of the live ranks, and their original numbers.
     rng = optimizer._comm._among_survivors("optim.load", read)
     for member in optimizers:
         # Let the strategy continue from the state that was just loaded; collective.
         member._lifecycle.resume()
+    # A rank that has no file of its own gets no RNG state.
     if rng is not None:
         restore_rng(optimizer._comm, optimizer._replica.trained[0].device, rng)
     _leave_together(optimizer._comm)
@@ -180,7 +184,9 @@ def _read(
         directory,
         manifest,
         size,
+        # Under FSDP, which shard of which replica this rank holds; otherwise None.
         shards and shards.workers.shard,
+        # Converts a file of checkpoint format 1 to the current form.
         lambda tree, rank: _format1.migrate(tree, manifest, rank, optimizer),
     ).read()
     for name, state in tree["others"].items():

@@ -119,6 +119,7 @@ def count_flops(model: torch.nn.Module, *inputs: Any, **keyword_inputs: Any) -> 
             flops_at_gradient = dict.fromkeys(
                 flops_at_gradient, forward + COMPILED * (total() - forward)
             )
+        # A Work is the number of FLOPs; ``ready`` has the share of it done at each gradient.
         work = Work(total())
         work.ready = (
             {name: flops / work for name, flops in flops_at_gradient.items()} if work else {}
@@ -127,6 +128,7 @@ def count_flops(model: torch.nn.Module, *inputs: Any, **keyword_inputs: Any) -> 
 
     work: Work = _with_substitutes(count, model, batch)
     autocast_devices = [kind for kind in ("cuda", "cpu") if torch.is_autocast_enabled(kind)]
+    # A second run lists the operators, from which a simulated GPU estimates the time.
     half = torch.get_autocast_dtype(autocast_devices[0]) if autocast_devices else None
     work.operators = profile(model, batch, half).operators
     return work
@@ -163,6 +165,8 @@ def profile(
         """Profile the uncompiled model ``plain``, with ``tensors`` for its weights."""
         operators: list[Operator] = []
         fuses = compile or plain is not model
+        # By parameter name: how many operators precede its gradient, and the peak memory since the
+        # gradient before.
         ready = dict[str, int]()
         peaks = dict[str, int]()
         memory = LiveMemory(fuses=fuses)
@@ -226,6 +230,7 @@ def _with_substitutes(
                 values.assign(new, x)
             return new
 
+        # Meta tensors have no data, so the values of integer inputs are kept beside them.
         values = MetaValues()
         substitutes = {
             key: typed(tensor).requires_grad_(tensor.requires_grad)
@@ -238,8 +243,10 @@ def _with_substitutes(
         try:
             return attempt(lambda x: torch.empty_like(x, device="meta"))
         except (RuntimeError, TypeError):
+            # A model on the meta device has no real weights to fall back on.
             if any(parameter.is_meta for parameter in model.parameters()):
                 raise
+        # The real run may draw random numbers on these GPUs, as for dropout.
         gpus = {parameter.device for parameter in model.parameters() if parameter.is_cuda}
         with torch.random.fork_rng(list(gpus)):
             return attempt(lambda x: x.detach().clone())

@@ -131,8 +131,9 @@ class Record:
         if self._follow_dry_steps():
             self._dry_calls += 1
         elif self._step % self._every == self._dry_calls:
+            # A record is one row of the log, for ``every`` steps. If all its calls so far were dry,
+            # the sums start here.
             self._latest |= numbers
-            # This is the first real step of the record.
             self._sums = numbers
         else:
             self._latest |= numbers
@@ -141,6 +142,7 @@ class Record:
         self._step += 1
         if self._step % self._every == 0:
             means = self._pending()
+            # A rank that still replays its loop adds no row.
             if not self._is_dry:
                 # The first two costs are time [s] and bytes sent.
                 self._stamps.append(spent := self._costs.spent()[:2])
@@ -311,6 +313,8 @@ class Record:
         shape (ranks, records); masks of the values that were logged; and this rank's time and bytes
         at each record. A rank is *late* if it has restarted, so that its log lacks the beginning.
         """
+        # A record is one row of the log. ``members`` connects the live ranks, whose numbers in the
+        # whole run are ``ranks``.
         # Whether there are metrics from before the first record, and from after the last. Those of
         # the open record count only if they have no running sum, like those from add().
         ends = bool(self._initial), bool(self._latest.keys() - self._sums.keys())
@@ -336,6 +340,7 @@ class Record:
         columns = [*_COSTS, *names]
         local_table = np.full((2, length, len(columns)), np.nan)  # values, and 1 where there is one
         column_indices = [columns.index(name) for name in (*_COSTS, *self._names)]
+        # A row ends early if further metrics first appeared after it was logged.
         for k, row in enumerate(rows, length - len(rows)):
             for column_index, value in zip(column_indices, row, strict=False):
                 if value is not None:

@@ -84,6 +84,7 @@ def commit(
     # The lowest rank's file keeps the other equal tensors, for all ranks.
     left_out = frozen_digests.keys() | (equal_digests if group.comm.rank else ())
     own_tensors = {name: tensor for name, tensor in flat.tensors.items() if name not in left_out}
+    # All ranks use the lowest rank's proposal as the name of the staging directory.
     files = _CommitFiles(directory, proposals[0], group.rank)
     try:
         checksums = group.run(
@@ -106,6 +107,7 @@ def commit(
         frozen=frozen_file(frozen_digests) if frozen_digests else None,
         shared=list(equal_digests),
     )
+    # This is the commit point: once the manifest is replaced, loads see the new files.
     group.run(lambda: files.switch(manifest))
     try:
         group.run(lambda: files.clean_up(manifest))
@@ -222,6 +224,7 @@ def sync_directory(directory: Path) -> None:
         finally:
             os.close(descriptor)
     except OSError as error:
+        # These codes mean that the directory cannot be flushed here, not that data was lost.
         if error.errno not in (
             errno.EINVAL,
             errno.ENOTSUP,

@@ -29,6 +29,7 @@ def migrate(
             f"the checkpoint was saved with {manifest.strategy}, but the optimizer has "
             f"{strategy!r}; use the same strategy"
         )
+    # The strategy's state, in the form in which an optimizer's state_dict now holds it.
     entry = {
         "format": 1,
         "strategy": _serialization.identity(strategy),

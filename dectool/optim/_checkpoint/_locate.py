@@ -54,6 +54,7 @@ def find_checkpoint(group: LiveRanks, directory: Path) -> tuple[Path, Manifest]:
             f"{directory} has no complete checkpoint: {MANIFEST} is missing or corrupt; pass a "
             "directory that optim.save has written"
         )
+    # Only the rank with the newest manifest sends it, so this gather is a broadcast.
     content = dataclasses.asdict(own) if own and group.rank == holder else None
     return directory, Manifest(**group.gather(content)[holder])
 
@@ -99,6 +100,7 @@ def locate(
     group = LiveRanks(group.comm._dup("files"), group.ranks)  # apart from the program's messages
     with tempfile.TemporaryDirectory(prefix="dectool-") as scratch:
         for name in requested:
+            # Ranks within ``group.comm`` that have the file; the first sends it to all that ask.
             holders = [
                 i for i, missing_names in enumerate(absent.values()) if name not in missing_names
             ]
@@ -108,6 +110,7 @@ def locate(
                     f"another save than {MANIFEST} (step {manifest.step}); restore that file, or "
                     "load another checkpoint"
                 )
+                # So that the caller can try again without this file.
                 error.name = name
                 raise error
             if name in requests[group.rank]:

@@ -116,6 +116,7 @@ def read_manifest(directory: Path) -> Manifest | None:
             manifest = Manifest(**content)
             # A name from the file must not lead out of the directory.
             safe = manifest.frozen is None or DATA_FILE.fullmatch(manifest.frozen)
+            # The manifest must list at least one file, and only those of ranks that exist.
             names = {*map(rank_file, range(manifest.ranks))}
             is_valid = safe and manifest.files and manifest.files.keys() <= names
             return manifest if is_valid else None

@@ -221,6 +221,8 @@ def prune(directory: RunDirectory, ranks: Collection[int]) -> None:
     newest with a manifest, or from the newest usable one, onward. Other ranks may be writing those.
     """
 
+    # A site is a group of ranks that were started together and share this directory. A base is
+    # another rank's file, which holds the tensors that a file omits.
     def is_complete(saved: SavedStep) -> bool:
         """Return whether the manifest has the files of the site's members, and their bases."""
         if (manifest := read_manifest(saved.path)) is None or not manifest.run:
@@ -234,6 +236,7 @@ def prune(directory: RunDirectory, ranks: Collection[int]) -> None:
     complete = [saved for saved in steps if is_complete(saved)]
     begun = [saved for saved in steps if saved.manifest is not None][:_KEPT]
     usable = directory.find_newest() or next(iter(complete), None)
+    # Delete nothing until there is a checkpoint to fall back on.
     if usable is None or len(begun) < _KEPT:
         return
     for saved in steps:

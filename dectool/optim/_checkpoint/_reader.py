@@ -85,6 +85,7 @@ class CheckpointReader:
             """Fill ``tree``; return the ``step=`` that the user has saved, if it is an integer."""
             tree.update(self._tree(source, mean if is_new else {}))
             if is_new:
+                # sources[0] is the lowest saved rank, whose strategy state a newcomer takes.
                 _adopt(tree, tree if source == sources[0] else self._tree(sources[0], {}))
             step = tree["others"].get("step")
             return step if isinstance(step, int) else None

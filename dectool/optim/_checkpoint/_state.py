@@ -108,6 +108,7 @@ def check(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, Any
                 f"the checkpoint was {difference}; use the same strategy, or read only the "
                 "weights, which the safetensors files store as 'model.<name>'"
             )
+        # The number of tensors in each parameter group: first as saved, then in the optimizer.
         sizes = [
             [len(group["params"]) for group in groups]
             for groups in (part["optimizer"]["param_groups"], target.param_groups)
@@ -148,6 +149,7 @@ def restore(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, A
                 {n: current_weights[n] for n in part.get("omitted", ()) if n in current_weights}
             )
             _load_module(model, part["model"])
+        # Copy the optimizer's parameters too, since it may have no model, or some outside it.
         with torch.no_grad():
             for _, tensor, value in _tensors(target, part):
                 tensor.copy_(value)
@@ -157,6 +159,7 @@ def restore(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, A
             state = part["optimizer"]["state"].get(index, {}) if is_sharded(parameter) else {}
             state.update({name: shard_like(x, parameter) for name, x in state.items()})
         target.load_state_dict(part["optimizer"])
+    # Load the other objects, such as schedulers; what remains goes to the caller.
     for name in list(rest):
         if hasattr(others.get(name), "load_state_dict"):
             others[name].load_state_dict(rest.pop(name))

@@ -67,6 +67,7 @@ def unflatten(node: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
             return unflatten(content, tensors).numpy()
         case "array":  # format 1
             return tensors[content].numpy()
+        # A placeholder for a value that could not be stored; the content is its path.
         case "opaque":
             return Opaque(content)
         case "dtype":
@@ -75,6 +76,7 @@ def unflatten(node: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
             return torch.view_as_complex(tensors[content])
         case "sparse":
             return torch.sparse_coo_tensor(*unflatten(content, tensors), check_invariants=True)
+        # Flat buffers of a strategy's state, in the plain form that a state_dict has.
         case "buckets":
             return {"__buckets__": unflatten(content, tensors)}
         case "state_dict":
@@ -130,6 +132,7 @@ def write(path: Path, flat: Flat, *, copy: bool = True, watched: bool = True) ->
             f"safetensors allows {_LARGEST_HEADER:,}; store large values as tensors"
         )
     try:
+        # dectool may have patched save_file to follow the script's saves; unwrap() omits that.
         (save_file if watched else inspect.unwrap(save_file))(
             copies, path, metadata={_METADATA_KEY: structure}
         )
@@ -196,8 +199,10 @@ class _Encoder:
         if isinstance(value, torch.Tensor):
             return self._tensor(value.detach(), path)
         if fits_tensor(value):
+            # A NumPy value is stored as a tensor, which needs the machine's byte order.
             native = value.astype(value.dtype.newbyteorder("="), order="C")
             return {"numpy": self._tensor(torch.from_numpy(native), path)}
+        # The placeholder of a value that an earlier save could not store.
         if isinstance(value, Opaque):
             return {"opaque": value.path}
         if isinstance(value, torch.dtype):

@@ -72,6 +72,7 @@ class LiveRanks(NamedTuple):
             result = action()
         except Exception as error:
             kind = "OSError" if isinstance(error, OSError) else type(error).__name__
+            # The other ranks wait in the gather below, so report the failure before raising.
             self.gather(
                 _ActionReport(failure=_ActionError(kind, getattr(error, "errno", None), str(error)))
             )

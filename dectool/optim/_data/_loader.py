@@ -107,6 +107,7 @@ def loader(
             "rank; use backend='sim' or 'mpi'"
         )
     is_stream = isinstance(dataset, IterableDataset)
+    # Only a stream can have short batches; for other datasets the option is refused below.
     drop_last = is_stream and options.pop("drop_last", False)
     for name in _RESERVED:
         if name in options:
@@ -132,10 +133,12 @@ def loader(
             # Persistent workers outlive an epoch, and must see the seeds of the next.
             samples.seeds.share_memory_()
         order = _EpochOrder(comm, epoch)
+        # The stream forms the batches itself, so PyTorch only collates them.
         options |= {"batch_size": None, "collate_fn": options.get("collate_fn") or default_collate}
     else:
         samples, fetches_whole_batches = opened(dataset)
         count = len(samples)
+        # Finding labels may load all samples, so a partition that ignores them gets zeros.
         sample_labels = (
             labels_of(samples, labels, count) if by_label(partition) else np.zeros(count)
         )
@@ -149,6 +152,7 @@ def loader(
         sampler = _BatchSampler(
             indices,
             order,
+            # Enough batches for the largest shard, rounded up.
             batches=-(-max(part.size for part in parts) // batch_size),
             batch_size=batch_size,
         )
@@ -250,6 +254,7 @@ class Loader(DataLoader[Any]):
         """Start the next epoch, or resume the one that was loaded."""
         order = self._order
         user_init = self.worker_init_fn
+        # It is set when a load or a recovery moves the position during an iteration.
         self._moved = False
         # PyTorch may call the sampler's __iter__ twice below; both calls read this fixed start.
         order.starting = order.advance()
@@ -261,6 +266,8 @@ class Loader(DataLoader[Any]):
         self.generator.manual_seed(seed)
         stream = self.dataset if isinstance(self.dataset, ShardedStream) else None
         if stream is not None:
+            # The first seed is equal on all ranks, which read the same stream; the second is this
+            # rank's own.
             stream.seeds[0] = order.common_seed(epoch)
             stream.seeds[1] = seed
         # The user's worker_init_fn is wrapped only while PyTorch starts the workers.

@@ -80,6 +80,7 @@ class BackwardSteps:
         self._hidden = hidden
         # The frame tells the end of this call from that of a nested super().step().
         self._call = next(_torch_compat.optimizer_step_frames(), None), options
+        # The postponed step uses the options of the optimizer's first call in this pass.
         self._options.setdefault(optimizer, options)
         for parameter, gradient in hidden.items():
             self._gradients.setdefault(parameter, gradient)

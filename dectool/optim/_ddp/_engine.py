@@ -87,10 +87,12 @@ class DDPEngine:
         model = ModelTensors(
             optimizer, comm, strategy, module, broadcast=False, buffers=buffers, ignored=ignored
         )
+        # The stepper runs the strategy. As in DDP, gradients are averaged in the backward pass.
         self.stepper = StrategyStepper(model, sync="backward", follows_module=True)
         self._passes = self.stepper.r.passes
         # Backward passes are local until a forward pass of the wrapper arms the engine.
         self._passes.in_no_sync = True
+        # Have this engine called for each gradient, and at the end of each backward pass.
         self._passes.report_to(self, end=True)
         self._armed = False  # whether the strategy handles the next backward pass
         self.bypassed = False  # whether a pass has stayed local since the last forward pass
@@ -164,6 +166,7 @@ class DDPEngine:
         The engine is then disarmed: passes stay local until the wrapper's next forward pass. A pass
         that was not armed sets :attr:`bypassed`.
         """
+        # Put back the gradients of optimizers that were stepped from hooks inside this pass.
         self._backward_steps.restore_gradients()
         if not self._armed:
             self.bypassed = True
@@ -241,6 +244,7 @@ class DDPEngine:
         # When the strategy asks for the local step, control returns here, and so to the optimizer.
         self.local.take_step = lambda: suspended.parent.switch()
         self._resume_strategy()
+        # The greenlet is gone if the strategy has finished without asking for a local step.
         if self._step_greenlet is None:
             # The strategy has applied the update itself. Optimizers skip what has no gradient.
             self._hidden_gradients = [(p, p.grad) for p in self.local.parameters]

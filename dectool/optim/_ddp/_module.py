@@ -147,6 +147,7 @@ class WrappedModule:
         finish_averages(module)
         own_parameters = set(module.parameters())
         for earlier in find_modules(own_parameters):
+            # A wrapper is replaced only if this module has all of its parameters.
             if earlier.members <= own_parameters:
                 earlier._retire_engines(earlier.engines)
                 # The replaced wrapper must neither claim the next step nor warn about it.
@@ -154,6 +155,7 @@ class WrappedModule:
                 earlier._warned = True
         # A rank that rejoins waits for a peer here, before the loop whose steps it may skip.
         get_recovery(comm, strategy, workers)
+        # DDP's initial broadcast, of parameters and buffers.
         self._adopt_new_tensors(buffers=True)
         # Let the global optimizer hooks find this module; the key only keeps the order.
         WrappedModule._count += 1
@@ -188,12 +190,14 @@ class WrappedModule:
         if buffers:
             new |= {n: b for n, b in self.module.named_buffers() if n not in self._ignored}
 
+        # Of a sharded tensor, only this rank's shard is sent.
         new = {name: local(x) for name, x in new.items()}
 
         def exchange(group: Communicator) -> None:
             check_agreement(group, [describe_tensor(*item) for item in new.items()])
             broadcast_model(group, list(new.values()))
 
+        # The constructor checks even without tensors, since another rank may have some.
         if self._broadcast and (new or buffers):
             with torch.no_grad():
                 run_among_survivors(self.comm, exchange)
@@ -224,6 +228,7 @@ class WrappedModule:
                 shares_buffers=self._shares_buffers,
                 forwards=self.forward_passes,
                 backward_steps=self.backward_steps,
+                # Weakly, so that the engine does not keep this object alive.
                 after_pass=bind_weakly(self._after_pass),
                 workers=self.workers,
             )
@@ -275,8 +280,10 @@ class WrappedModule:
                 self.engines[0].skip_local_step(overflow=self.updates.has_overflowed)
             self.engines[0].stepper.forget_step()
         self.prepare()
+        # Listeners are told of the first forward pass only.
         for notify in () if self._forward_count else on_first_forward:
             notify(self)
+        # An evaluation may have no backward pass, so nothing is sent ahead for it.
         if self.module.training:
             # Two forward passes in a row; PyTorch's DDP broadcasts buffers before each.
             if self._awaits_backward and self.engines:
@@ -448,8 +455,11 @@ class WrappedModule:
         Return the optimizer's handle, or ``None`` if it trains nothing of the module. ``taken`` are
         the parameters that another wrapper communicates in this step.
         """
+        # An engine is an instance of the strategy, and a handle links an optimizer to it. The
+        # ``members`` of a module or handle are the parameters that it communicates.
         all_parameters = parameters_of(optimizer)
         wanted = self.members.intersection(all_parameters)
+        # Two wrappers must not both apply a strategy's update to one parameter.
         if not self.strategy.only_averages_gradients:
             wanted.difference_update(taken)
         if not _any_trains(wanted):
@@ -474,6 +484,7 @@ class WrappedModule:
         engine.local.bind(optimizer)
         if not engine.stepper.lifecycle.started:
             with torch.no_grad():
+                # It resumes if the optimizer has loaded a strategy's state that is still pending.
                 engine.stepper.start(resumes=optimizer in plain.loaded)
         return handle
 
@@ -485,6 +496,8 @@ class WrappedModule:
             exactly: Whether it gets no others, as for a new optimizer. Else it gets all those of
                 the engines that it replaces, as for optimizers that take turns on a parameter.
         """
+        # An engine is an instance of the strategy. Of those that have a wanted parameter, the first
+        # is kept and resized, and the others are retired.
         touched = [
             engine for engine in self.engines if not wanted.isdisjoint(engine.local.parameters)
         ]

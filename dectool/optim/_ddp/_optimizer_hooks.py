@@ -120,6 +120,7 @@ def _find_engines(
         # Under FSDP, answer workers that dropped their gradients and ask if training has begun.
         module.agree_on_first_step(steps=True)
         handle = (
+            # The handle links the optimizer to its engine; ``members`` are its parameters there.
             register_optimizer(module, optimizer, taken)
             if module.is_wrapper_step(optimizer)
             else None
@@ -164,6 +165,7 @@ class StepCall:
             # For a fused optimizer, GradScaler always calls step(), and passes found_inf and
             # grad_scale as attributes.
             overflow = bool(engines) and bool(vars(optimizer).get("found_inf", False))
+            # Other strategies may use the gradients before the optimizer can unscale them.
             if not all(engine.stepper.strategy.only_averages_gradients for engine in engines):
                 _unscale_for_step(optimizer)
             for engine in engines:
@@ -175,6 +177,7 @@ class StepCall:
         """Run the rest of the strategies' steps, after the optimizer has taken the local step."""
         self.begin()  # if the optimizer has ignored its closure
         with torch.no_grad():
+            # An engine is an instance of a strategy. Their steps nest, so the last ends first.
             for engine in reversed(self._engines or ()):
                 engine.end_step()
                 # An outer optimizer may edit the weights next, so their average cannot wait for the
@@ -185,6 +188,8 @@ class StepCall:
             module.active_step = None
             module.note_step(self.optimizer)
         for engine in self._engines or ():
+            # Last, since it may save a checkpoint or stop the program, for which the step must be
+            # complete.
             engine.stepper.end_step()
         if self._is_first and self._engines:
             _warn_of_weight_copies(self.optimizer, self._engines[0])
@@ -242,6 +247,7 @@ def _create_step(
             )
     modules = find_modules(parameters)
     for module in modules:
+        # A step that has raised never reached its closing hook, and still counts as active.
         abandon_failed_step(module)
     # Of a subclass that calls super().step(), only the outer call counts.
     if not modules or any(module.active_step is not None for module in modules):
@@ -272,6 +278,7 @@ def _call_after_closure(arguments: StepArguments, call: Callable[[], None]) -> S
         call()
         return loss
 
+    # Keep torch.compile out of this wrapper's frame, but not out of the user's closure.
     wrapped = torch.compiler.disable(evaluate, recursive=False)  # type: ignore[no-untyped-call]
     if is_positional:
         return (args[0], wrapped, *args[2:]), kwargs

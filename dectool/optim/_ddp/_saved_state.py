@@ -63,11 +63,13 @@ def _known_handles(optimizer: torch.optim.Optimizer) -> list[tuple[WrappedModule
 
 def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
     """Add the strategies' state to an optimizer's ``state_dict``, as a hook of that method."""
+    # The caller wants only the plain optimizer's own state.
     if plain.omits_strategies.get():
         return
     indices: dict[torch.Tensor, int] = {p: i for i, p in enumerate(parameters_of(optimizer))}
     entries = plain.split_entries(state.pop(KEY, None))  # loaded, and not handed over yet
     stateful = bool(entries)
+    # Each wrapped module that it trains, with the link to the strategy's instance there.
     known = _known_handles(optimizer)
     for module, handle in known:
         stepper = handle.engine.stepper
@@ -96,6 +98,7 @@ def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
     if (options := distributed_checkpoint_options()) is None:
         state[KEY] = plain.join_entries(entries)
     elif stateful and (workers := next((module.workers for module, _ in known), None)) is not None:
+        # Under FSDP each rank has state of its own, which needs a key of its own.
         _worker_state.add_record(optimizer, state, plain.join_entries(entries), workers, options)
     elif stateful:
         _dcp.add_entry(state, plain.join_entries(entries), options)
@@ -115,6 +118,7 @@ def _load_pending_entries(
     There is one entry per wrapped module of the optimizer. Entries for other modules stay pending.
     One that fits no module is dropped, with a warning if it has any state.
     """
+    # An entry names a parameter by its index in the optimizer, or else by its name.
     parameter_by_key: dict[Any, Any] = dict(module.module.named_parameters())
     parameter_by_key.update({name: p for p, name in module.names.items()} if module.workers else {})
     parameter_by_key.update(enumerate(parameters_of(optimizer)))
@@ -130,6 +134,8 @@ def _load_pending_entries(
         trained = [parameter_by_key.get(key) for key in sizes]
         # The entry's first parameter that the optimizer has shows to which module it belongs.
         first = next((parameter_by_key.get(key) for key in sizes if isinstance(key, int)), None)
+        # ``members`` are the parameters that the module communicates, or those of them that the
+        # optimizer has.
         if module.members.issuperset(trained) and not handle.members.isdisjoint(trained):
             _load_entry(module, handle, entry, dict(zip(trained, sizes.values(), strict=True)))
         elif first not in module.members and any(first in other.members for other in other_modules):

@@ -64,6 +64,7 @@ def _watch_zero_grad() -> None:
         if not has_gradients or _torch_compat.is_initializing_state():
             return
         # Before any worker's first step, dropped gradients are those of a trial pass.
+        # A list, not a generator: each call may be collective, so any() must skip none.
         votes = [module.agree_on_first_step(steps=False) for module in modules]
         if any(votes):
             _optimizer_hooks.skip_step(optimizer)
@@ -147,10 +148,13 @@ class ShardedTraining:
         self._shared = weakref.WeakSet[torch.nn.Module]()  # those that have got worker 0's weights
         self._has_stepped = False  # whether any optimizer has taken a real step
         _optimizer_hooks.install()
+        # Hooks for all optimizers, checkpoints and backward passes, since the script has no wrapper
+        # object through which they would go.
         subscribe_to_steps(before=_optimizer_hooks.await_first_forward, after=self._note_step)
         _dcp.load_saved_entries()
         _worker_state.install(workers, may_differ=not strategy.only_averages_gradients)
         subscribe_to_backward(self._follow_pass)
+        # Such a strategy communicates in step(), which a worker may skip while others wait.
         if not strategy.only_averages_gradients:
             _watch_zero_grad()
         # Warnings about an object that a restarted rank did not get end with this advice.
@@ -280,6 +284,7 @@ class _Root:
         module._ddp_params_and_buffers_to_ignore = [
             name for name, p in module.named_parameters() if p not in sharded
         ]
+        # Apply what this rank has loaded from a checkpoint besides worker 0's shards.
         _worker_state.restore_records(sharded, self._workers)
         # Workers that have loaded their own weights must not be overwritten by worker 0's.
         is_resumed = _is_resumed(sharded)

@@ -114,6 +114,7 @@ class UpdateWatch:
         self._watched = []
         changed = bool(watched) and (self._is_certain or self._fingerprint != fingerprint(watched))
         self._changes += changed
+        # Gradient averaging needs no optimizer, so the caller can make up for the step.
         if not changed or self._strategy.only_averages_gradients:
             return changed and self._is_certain
         if self._is_certain:

@@ -93,10 +93,13 @@ def add_record(
     matching = _find_optimizers(shapes)
     record = {
         "shapes": shapes,
+        # Tells apart optimizers whose parameters have the same shapes.
         "index": matching.index(optimizer) if optimizer in matching else 0,
+        # A hash, by which a load notices that the script has replaced the weights.
         "fingerprint": fingerprint(parameters),
         "entry": entry,
     }
+    # This rank's worker, a group of ranks that holds one replica, is not worker 0.
     if workers.peers.rank:
         record["weights"] = [local(p).detach() if p.requires_grad else None for p in parameters]
         record["state"] = [localize(optimizer.state.get(p, {})) for p in parameters]
@@ -144,6 +147,7 @@ def restore_records(members: Collection[torch.Tensor], workers: WorkerGroups) ->
             entry["weights_replaced"] |= replaced
         # The engine takes the strategy's state from there when the optimizer is registered.
         plain.loaded[optimizer] = plain.join_entries(entries)
+        # Worker 0's weights and optimizer state come from the checkpoint's ordinary keys.
         if "weights" not in record:
             continue
         with torch.no_grad():
@@ -183,10 +187,13 @@ def _select_records(planner: Any, workers: WorkerGroups) -> list[str]:
     With another number of workers, every worker reads worker 0's record. With another number of
     shards per worker no record fits, and rank 0 warns.
     """
+    # A record is one rank's state besides worker 0's shards. Its key has the path of a parameter
+    # group, the number of workers (W), and the shards per worker (S).
     matches = (_KEY_PATTERN.fullmatch(key) for key in planner.metadata.state_dict_metadata)
     saved = {match["group"]: (int(match["W"]), int(match["S"])) for match in matches if match}
     keys = []
     for group, (saved_workers, saved_shards) in saved.items():
+        # The script does not load this optimizer.
         if not any(str(key).startswith(f"{group}.") for key in planner.state_dict):
             continue
         if saved_shards == workers.own.size:
@@ -212,6 +219,8 @@ def install(workers: WorkerGroups, *, may_differ: bool) -> None:
     """
 
     def patch(planners: ModuleType) -> None:
+        # A record is one rank's state that DCP would not store: the strategy's, and the weights and
+        # optimizer state of a worker other than 0. The patches below call these original methods.
         saving = planners.DefaultSavePlanner
         loading = planners.DefaultLoadPlanner
         set_up = saving.set_up_planner
@@ -238,6 +247,8 @@ def install(workers: WorkerGroups, *, may_differ: bool) -> None:
             # Converters such as dcp_to_torch_save read every key, and restore no training.
             if is_planner_of_everything(planner):
                 return plan(planner)
+            # The state to load into has records of the current state, under keys that no checkpoint
+            # has. Discard them, or DCP would report missing keys.
             _pop_records(planner)
             keys = _select_records(planner, workers)
             saved = planner.metadata.state_dict_metadata

@@ -132,16 +132,19 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
             raise ArgumentTypeError(f"module is a {type(module).__name__}; pass a torch.nn.Module")
         self.module = module
         self.device_ids = device_ids
+        # PyTorch's DDP has these two attributes, which frameworks read and set.
         self.require_backward_grad_sync = True
         self.require_forward_param_sync = True
         self._strategy = as_strategy(strategy)
         self.process_group = select_group(options)
         self._comm: Communicator | None = select_communicator(comm, self.process_group)
         self.broadcast_buffers = broadcast_buffers is not False
+        # Either of PyTorch's two options can turn off the broadcast of buffers.
         self._shares_buffers = (
             options.pop("forward_sync_buffers", None) is not False and self.broadcast_buffers
         )
         init_sync = options.pop("init_sync", True)
+        # Accept DDP's other options only if they are unset, or make no difference here.
         for name, value in options.items():
             if name not in _WITHOUT_EFFECT and value is not None:
                 raise UnsupportedOperation(f"DistributedDataParallel: {name}= is not supported")
@@ -149,6 +152,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         self._wrapped: WrappedModule | None = None
         self._origin: _Origin | None = None
         self._start(self._comm, broadcast=init_sync)
+        # Start the strategy for these now, instead of at their first step.
         for optimizer in optimizers:
             if not (hasattr(optimizer, "param_groups") and self._register_optimizer(optimizer)):
                 raise ArgumentError(
@@ -298,6 +302,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         # A rank without batches never steps, so its optimizers must be known beforehand.
         self._register_newest_optimizers()
         with ExitStack() as stack:
+            # One stepper per instance of the strategy. At the block's end, each takes idle steps
+            # until all ranks are done.
             for stepper in self._steppers:
                 stack.enter_context(stepper.join.block())
             yield
@@ -360,10 +366,12 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         seen = set[torch.Tensor]()
         newest = []
         for optimizer in reversed(list(_plain_optimizers.created)):
+            # ``members`` are the parameters that the wrapper communicates.
             trained = wrapped.members.intersection(parameters_of(optimizer))
             if trained and seen.isdisjoint(trained):
                 newest.append(optimizer)
                 seen |= trained
+        # In the order of their creation.
         for optimizer in reversed(newest):
             self._register_optimizer(optimizer)
 

@@ -94,8 +94,10 @@ class ChangeGuard:
         if current and all(isinstance(mark, torch.Tensor) for mark in (*sums, *current)):
             # The checksums are on a GPU: compare them there, and fetch the result without waiting.
             device = device_arrays()
+            # While a CUDA graph is being captured, no result can be fetched.
             if device.is_capturing("torch"):
                 return
+            # One flag per array, as a flat device buffer with 0 leading axes.
             differ = device.opened(torch.stack([*sums]) != torch.stack(current), 0)
             self._pending.append(_PendingCheck(device.start_fetch(differ), why))
         else:

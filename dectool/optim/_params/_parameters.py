@@ -143,9 +143,11 @@ class Parameters:
         self.x = Buckets(specs, bucket_bytes=None, align=self._align)._in(self._room)
         self._views = []
         for parameter, array in zip(self.trained, self.x.views, strict=True):
+            # The view has the parameter's shape and strides, in the memory of the new buffer.
             view = view_like(_with_own_storage(array), parameter)
             view.copy_(parameter.data)
             parameter.data = view
+            # The address later shows whether the program has replaced ``parameter.data``.
             self._views.append(_ParameterView(parameter, view, view.data_ptr()))
 
     def _refuse_shared_memory(self) -> None:

@@ -217,6 +217,8 @@ class BackwardPasses:
 
         Frozen parameters get one too, so that their passes are counted once they are unfrozen.
         """
+        # Several optimizers may watch a parameter, but only its owner, in ``_owners``, is told of
+        # its gradient.
         for key in self._watched.keys() - map(id, parameters):
             self._handles.pop(key).remove()
             self._owned_elsewhere.discard(key)
@@ -292,6 +294,7 @@ class BackwardPasses:
         """
         backward = _tracker.current(self._program_thread)
         events = self._events()
+        # An ordered set of the passes whose simulated time is still to be charged.
         self._reached[backward] = None
         if backward is not self._latest:
             self._carry_over_time(backward)
@@ -361,6 +364,7 @@ class BackwardPasses:
     def _advance(self, backward: _Pass, until: float) -> None:
         """Advance the clock until the fraction ``until`` of a pass's modeled time has elapsed."""
         clock = self._comm._clock
+        # ``share`` is the fraction charged so far; ``seconds`` is None until a part was.
         if backward.share >= until:
             return
         if until == 1.0 and backward.seconds is None:

@@ -99,6 +99,7 @@ class Checkpointer:
             """Agree on the run among the live ranks; return its session and where it starts."""
             in_world = self._world._list_world_ranks()
             group = LiveRanks(members, [in_world[rank] for rank in ranks])
+            # A session is one launch of a run; it is None if the run can keep no checkpoints.
             founding = self._identity.found(group, loaded_step)
             shard = None if self._workers is None else self._workers.shard
             finder = StartFinder(group, self._site, self._site.size, shard, averages=self._averages)
@@ -108,6 +109,7 @@ class Checkpointer:
         # In a group of its own, since ranks may have begun different numbers of gradient buckets.
         self.session, start = self._world.subgroup("resume")._among_survivors("training", find)
         if self.session is not None:
+            # Checkpoints beyond the start would otherwise win at the next resume.
             self._identity.retire_later_steps(self.session)
         self.resumes_from = start.source
         self._handled_position = start.step
@@ -196,6 +198,8 @@ class Checkpointer:
         Raises:
             StopRequested: It has saved after a signal, and the others do not stop with it.
         """
+        # The site, the ranks that were started together, negotiates the steps to stop and to save
+        # at with the other sites. A position is a count of optimizer steps.
         site = self._site
         position = self._progress.total
         # Between the steps of two optimizers, the rank can neither stop nor save.
@@ -209,6 +213,7 @@ class Checkpointer:
         if self._place is None:
             return
         is_busy = self._writing is not None and not self._writing.is_set()
+        # The agreed step has been reached, and not yet been dealt with.
         is_agreed = self._handled_position < site.save_at <= position
         is_due = time.monotonic() >= self._due_at and not is_busy
         if is_agreed or (is_paused and is_due and self._handled_position < position):
@@ -246,6 +251,8 @@ class Checkpointer:
         it. Otherwise the program finishes its iteration, and a hook raises at the next training
         forward pass.
         """
+        # ``_place`` is the program's position after the last step, or None if a resumed run could
+        # not get back there.
         if self._place is None and self.session is not None:
             logger.warning("rank %d cannot save a step inside join()", self._progress.rank)
         flush_files()  # the deadline may come during the save
@@ -288,6 +295,8 @@ class Checkpointer:
             can_save: Whether the program has ended between two real steps.
             is_cut_short: Whether it has left ``comm.steps`` early, as at a time limit of its own.
         """
+        # A site is the ranks that were started together and share a directory. The record is the
+        # file that identifies the run there. Without one, the run keeps no checkpoints.
         site = self._site
         record = self._identity.record
         self._wait()
@@ -303,6 +312,7 @@ class Checkpointer:
         is_kept = needs_last_step or site.options.name or self.session.first_step or site.save_at
         if is_kept and can_save and (write := self._prepare_save("exit", warns=needs_last_step)):
             write()  # in this thread, since an exit handler may start no other
+        # Nothing more is saved, so drop the references to the program's state.
         self._place = None
         for stepper in [*self._progress.steppers.values()]:
             stepper.release()
@@ -321,6 +331,7 @@ class Checkpointer:
         Return ``None`` if there is nothing to save or the copy fails. A failure must not end
         training, so it is only logged, if ``warns``.
         """
+        # The program's position at the end of the last step, with each optimizer's step count.
         place = self._place
         if place is None or self.session is None or not self._progress.steppers:
             return None
@@ -359,6 +370,7 @@ class Checkpointer:
         ``place`` is the program's position at the end of the step. ``is_late`` means that the
         program has run on since, as at exit; a stepper then raises if its weights have changed.
         """
+        # A stepper drives one instance of a strategy; its number is the same on all ranks.
         steppers = dict(sorted(self._progress.steppers.items()))
         saved = {number: stepper.save(is_late=is_late) for number, stepper in steppers.items()}
         entries = {number: stepper.state for number, stepper in saved.items()}
@@ -386,6 +398,8 @@ class Checkpointer:
         changed. ``token`` identifies the session in the directory's name. Disk errors are logged,
         not raised.
         """
+        # A site is the ranks that were started together and share a directory. The record is the
+        # file that identifies the run there.
         site = self._site
         directory = site.directory
         record = self._identity.record

@@ -94,6 +94,8 @@ class StartFinder:
         Raises:
             ResumeError: The run has had checkpoints, and all are damaged or out of reach.
         """
+        # ``founding`` is what the ranks have agreed on about the run. If their programs have loaded
+        # different steps, the newest state must be sent to all (``must_share``).
         loaded_step = max(founding.loaded_steps)
         saved = None
         highest_saved_step = 0
@@ -147,6 +149,8 @@ class StartFinder:
         Sites announce their checkpoints in the store; ``held`` is the latest step available here.
         It is an error only if the run would start from step 0 without the user having forced that.
         """
+        # A site is the ranks that were started together and share a directory. The mode is "auto"
+        # by default, "force" for a forced resume, and "never" for a restart.
         group = self._group
         session = founding.session
         mode = founding.mode
@@ -180,11 +184,13 @@ class StartFinder:
                 tree = reader.read(averages=self._averages)
             except LostFileError as error:
                 self._warn("%s of %s is missing or corrupt, and is not used", error.name, name)
+                # Choose again: the step may still be usable without this file.
                 steps[name] = manifest.without(error.name)
                 continue
             if manifest.ranks != self._size:
                 text = "the run had %d workers, so its %d do not continue bitwise"
                 self._warn(text, manifest.ranks, self._size)
+            # Newcomers are ranks without a file of their own in this checkpoint.
             elif reader.newcomers:
                 self._warn(
                     "step %s has no state of its own for rank %s, so the run continues as with "
@@ -213,6 +219,7 @@ class StartFinder:
         # counters, and move each loader to the same fraction of its epoch.
         if manifest.ranks != self._size:
             state["progress"] = None
+            # The "mark" describes the start of the saved iteration, if it was in comm.steps.
             for position in IterationStart(*state["mark"]).loaders if state["mark"] else ():
                 if position is not None:
                     position["batch"] = position["batch"] * manifest.ranks // self._size

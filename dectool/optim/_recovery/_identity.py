@@ -124,6 +124,7 @@ class RunIdentity:
         Raises:
             ResumeError: The user must say whether to continue, or the run is live already.
         """
+        # A site is the ranks that were started together and share a directory.
         # One rank per site logs: the lowest that is present.
         self._logs = self._rank == min({*self._site.ranks, self._rank} & {*group.ranks})
         answers = group.run(lambda: self._survey(loaded_step, is_first=not group.comm.rank))
@@ -143,6 +144,7 @@ class RunIdentity:
                 self._mention_others()
             self._write_record(session)
         loaded_steps = [survey.loaded_step for survey in surveys]
+        # Only the first rank has asked the store for the latest announced checkpoint.
         return Founding(session, self.mode, has_files, loaded_steps, surveys[0].announced)
 
     def _take_directory(self, group: LiveRanks, session: RunSession) -> None:
@@ -172,6 +174,7 @@ class RunIdentity:
                 self._import_format1()
         except OSError as error:
             self._warn("this site cannot keep checkpoints: %s; pass another checkpoint_dir", error)
+        # The record identifies the directory's run; an empty id means that there is none.
         record = self._directory.read_record() or RunRecord("", (), 0, {}, {})
         return _Survey(
             run=record.id,
@@ -180,6 +183,7 @@ class RunIdentity:
             step=self._find_step(),
             resume=self._site.options.resume,
             is_locked_out=is_locked_out,
+            # Random digits from which a new run and its session get their names.
             proposal=secrets.token_hex(8),
             has_files=bool(self._list_checkpoints()),
             loaded_step=loaded_step,
@@ -235,6 +239,7 @@ class RunIdentity:
         """
         known = [survey for survey in surveys if survey.run]
         obsolete = [run for survey in known for run in survey.replaces]
+        # The mode is "auto" by default, "force" for a forced resume, and "never" for a restart.
         if self.mode != "force":
             obsolete += [s.run for s in known if s.has_finished or self.mode == "never"]
         candidates = sorted((s.step, s.run) for s in known if s.run not in obsolete)
@@ -247,6 +252,7 @@ class RunIdentity:
         # The first rank's 16 random hex digits: half name a new run, and half this session.
         proposal = surveys[0].proposal
         run = candidates[-1][1] if candidates else proposal[:8]
+        # Remember the runs that lost, so that an absent site cannot bring one back later.
         replaces = dict.fromkeys([*obsolete, *(other for _, other in candidates if other != run)])
         return RunSession(run, [*replaces][-_MOST_REPLACED:], proposal[8:])
 
@@ -313,6 +319,7 @@ class RunIdentity:
         checkpoints are set aside too, and those without a manifest are deleted.
         """
         for saved in self._directory.list_steps():
+            # A session is one launch of the run. Faster ranks may have saved in this one already.
             if saved.session == session.token:
                 continue
             if saved.is_damaged:
@@ -339,10 +346,14 @@ class RunIdentity:
         Raises:
             ResumeError: The code was edited, or the members have begun anew without this site.
         """
+        # The members are the ranks that train already. This rank joins alone, so it logs its own
+        # warnings.
         self._logs = True
         directory = self._directory
         with suppress(OSError):
             directory.lock(self._rank)  # the store has shown that no other member has this rank
+        # The record identifies the directory's run. The mode is "auto" by default, "force" for a
+        # forced resume, and "never" for a restart.
         record = directory.read_record()
         if record is not None and record.id == session.run:
             edits = record.list_edits(self._site.command)

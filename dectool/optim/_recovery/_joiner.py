@@ -116,6 +116,7 @@ class Joiner:
             ops.resume()
             return
         state = decode(message, copy=ops.shares_memory)
+        # With the first answer, make the checkpoint directory hold the run that is joined.
         if self._checkpointer is not None and not joins:
             self._checkpointer.join(state.get("session"))
         # Only a whole state has the registered objects. A peer may send one without being asked.
@@ -191,6 +192,8 @@ class Joiner:
         has that stepper's number and step count.
         """
         progress = self._progress
+        # The phases: SHARING if the ranks have loaded different steps, RESTORING while all replay
+        # up to a saved state, CATCHING_UP while this rank replays and the others train.
         if self.phase is Phase.SHARING:
             self._share_loaded_state(number)
         received = cast(RunState, self._received)
@@ -245,6 +248,7 @@ class Joiner:
         ) is None:
             return
         name, mine, theirs = mismatch
+        # The state is from a checkpoint, or else from a peer; the advice differs.
         if self._checkpointer is not None and self._checkpointer.resumes_from is not None:
             raise ContractError(
                 f"the program has {name} {mine}, but {self._checkpointer.resumes_from} has {name} "
@@ -277,6 +281,7 @@ class Joiner:
         if not self._progress.has_taken_every_step:
             return
         theirs = received.get("outer_loop", {})  # checkpoints of version 0.4 have none
+        # The variables of the program's loop around the steps, such as its epoch.
         for name, value in read_outer_loop().items():
             if value <= theirs.get(name, value):
                 continue
@@ -298,6 +303,7 @@ class Joiner:
         self._check_setups(received)
         self._check_options(received)
         self._check_outer_loop(received)
+        # A stepper drives one instance of a strategy. In a dry step it has no effect.
         saved = received["steppers"]
         steppers = {n: stepper for n, stepper in sorted(progress.steppers.items()) if n in saved}
         with torch.no_grad():
@@ -320,6 +326,7 @@ class Joiner:
         # For the rest of this iteration, the program's variables, such as the loss, are those of a
         # dry step. That matters only if other ranks have real ones, so not when all resume.
         self._training.holds_dry_values = not was_restoring
+        # Only a run that tolerates failures has survivors, which track the live ranks.
         if self._ops.survivors is not None:
             # Neighbor operations are numbered by step, and dry steps have not counted. When all
             # resume, all add the same; a rank that rejoins has got its numbers on admission.
@@ -330,6 +337,7 @@ class Joiner:
         # now that the rank communicates again.
         for number, stepper in steppers.items() if received.get("is_exact") else ():
             stepper.resume(saved[number])
+        # "after" begins with the number of the stepper after whose step the state was taken.
         self._restore_rng(received["after"][0], received.get("rng"))
         if self._checkpointer is not None:
             self._checkpointer.continue_from(progress.total, received.get("rng"))
@@ -356,6 +364,8 @@ class Joiner:
         positions = self._progress.positions
         if (received := self._received) is None or received["progress"] is None:
             return None
+        # The state was taken after step ``position`` of the stepper (the driver of one strategy
+        # instance) ``number``. A dry step replays the loop without effect.
         number, position = received["after"]
         peer_loop, counters = received["progress"]
         ahead = {
@@ -381,6 +391,7 @@ class Joiner:
         if received is None or received["mark"] is None:
             return step
         mark = IterationStart(*received["mark"])
+        # The peer is in another ``comm.steps`` loop, or at a step that this rank has passed.
         if mark.loop != progress.iterations.loop or (mark.step < step and not may_return):
             return step
         # Skip only once.

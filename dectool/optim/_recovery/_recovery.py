@@ -173,9 +173,12 @@ class Recovery:
         progress = self.progress
         checkpointer = self._checkpointer
         self._end_update()
+        # The program's variables, such as the loss, no longer stem from the last dry step, one that
+        # only replays the loop after a restart.
         self._training.holds_dry_values = False
         _ambient.begin_pass(trains=False)  # the step may have made the rank dry
         progress.count_step(number)
+        # The donor hands this rank's state to restarted ranks; it exists if ranks can fail.
         if self._donor is not None:
             self._ops.advance(1)  # neighbor operations are numbered by step
         # A rank that still replays its loop has no state to save or to hand over.
@@ -254,10 +257,12 @@ class Recovery:
         try:
             self.resume_from_newest_state()
             iterations.begin_loop()
+            # Only here, before the first iteration, may the loop jump to an earlier step.
             step = self._joiner.skip_to_peer(start, may_return=True)
             while step < stop:
                 if self._checkpointer is not None:
                     self._checkpointer.unwind_if_stopped()
+                # Note where this iteration starts, so that a restarted rank can skip to it.
                 iterations.mark(step, self.progress.positions)
                 yield step
                 step = self._joiner.skip_to_peer(step + 1, may_return=False)

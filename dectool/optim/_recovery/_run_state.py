@@ -183,6 +183,7 @@ def decode(message: Message, *, copy: bool) -> RunState:
 
     Without ``copy``, the tensors use the message's memory where possible.
     """
+    # The first buffer is a JSON header; each further one has the bytes of one tensor.
     structure, described = json.loads(np.asarray(message.buffers[0]).tobytes())
     tensors = {}
     for (name, (dtype_name, shape, order)), data in zip(
