@@ -71,6 +71,7 @@ def check_parameters(
     # The first trained parameter on a GPU (key True) and off it (False); both is an error.
     devices: dict[bool, str] = {}
     for index, parameter in enumerate(parameters_of(optimizer)):
+        # Without a model there are no names, so messages use the parameter's index.
         name = names.get(parameter, str(index))
         if not (parameter.is_floating_point() or parameter.is_complex()):
             raise ArgumentTypeError(
@@ -116,6 +117,7 @@ def check_tolerance(strategy: Strategy, ops: Fallible) -> None:
             "fault-tolerant strategy, such as AllReduce(), DiLoCo() or AWC(), or pass "
             "missing='error' to end the run when a rank is lost"
         )
+    # A `biased` strategy survives a fault, but never corrects the error that it causes.
     if ops.rank == 0 and tolerance.biased and hazards:
         warnings.warn(
             f"{strategy.name} continues after a fault, but keeps a permanent error in its "

@@ -162,6 +162,8 @@ def load_saved_entries() -> None:
             paths = data.values() if isinstance(data, Mapping) else ()
             saved = {tuple(map(str, path)) for path in paths if isinstance(path, (tuple, list))}
             for path, group in _find_groups(state_dict, ()):
+                # Bytes under KEY are the strategy's state; RECORD is one rank's part of a sharded
+                # model.
                 if isinstance(group.get(KEY), bytes):
                     del group[KEY]
                 group.pop(RECORD, None)

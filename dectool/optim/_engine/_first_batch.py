@@ -100,6 +100,7 @@ class FirstBatch:
         self.pending = False
         for handle in self._handles:
             handle.remove()
+        # `_ambient.script` is set while `dectool run` runs a script.
         if _ambient.script is not None:
             # A simulation compares them in its report, where that takes no virtual time.
             should_compare = not comm._clock.virtual

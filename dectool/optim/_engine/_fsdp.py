@@ -59,6 +59,7 @@ def check_strategy(strategy: Strategy, *, flat: bool = False) -> None:
             f"{refusal}1: it compresses matrices, which FullyShardedDataParallel flattens; use "
             "fully_shard (FSDP2), or a compressor of vectors, as in DiLoCo(compressor='minmax8')"
         )
+    # A strategy that `defers` completes its average during the next forward pass.
     if strategy.defers:
         raise UnsupportedOperation(
             f"{strategy!r} changes the weights in the forward pass, in which FSDP gathers them; "
@@ -75,6 +76,7 @@ def warn_of_small_tiles(strategy: Strategy, parameters: Sequence[torch.Tensor]) 
     of a large one.
     """
     side = strategy.traits.tile
+    # Without tiles, or with tiles of one element, the shape of a shard does not matter.
     if side is None or side == 1:
         return
     matrices = [p for p in parameters if p.dim() > 1 and local(p).numel()]
@@ -282,6 +284,7 @@ class ShardOptimizer(torch.optim.Optimizer):
         """
         # FSDP1, which has no hooks here, gathers its parameters before a state_dict could catch up.
         skips_copies = local_step and self._after_step and bool(self._hooks)
+        # Blocks can be nested. The flag makes read_shards() and write_shards() copy no values.
         previous_skips_copies = self._skips_copies
         self._skips_copies = skips_copies
         try:

@@ -106,6 +106,7 @@ class Iterations:
         """
         comm = self._comm
         for reference, position in zip(self._loaders, mark.loaders, strict=False):
+            # Loaders are held by weak references, so one may have been collected.
             if position is not None and (loader := reference()) is not None:
                 loader._move_to(position)
         # Create the communicator's generators that the peer first used within the loop.

@@ -105,6 +105,7 @@ class Join:
         # Several optimizers may be inside join() at once; an announcement names one by its index.
         blocks = _open_blocks.setdefault(r.comm, [])
         blocks.append(self)
+        # While this is set, nothing is sent early on a GPU, since idle ranks run no passes.
         r.passes.joining = True
         self._first_options = self._get_options()
         try:
@@ -171,6 +172,8 @@ class Join:
             if stepper.replicas is None:
                 self._set_options(own_options)
         else:
+            # The remaining events are votes on skipping a step after an overflow. An idle rank has
+            # no gradients, and votes None.
             voters = r.comm if event is JoinEvent.VOTE_OF_ALL else stepper.replicas
             assert voters is not None
             stepper.loss_scale.vote(voters, None, averaged=done)
@@ -198,6 +201,8 @@ class Join:
         """
         r = self._r
         replicas = self._stepper.replicas
+        # `_uneven`: some rank is idle now. `lagging`: a scheduler is behind from earlier idle
+        # steps, of which this rank had `missed`.
         if self._uneven or self.lagging:
             ranks = r.comm if self._uneven or replicas is None else replicas
             # The rank whose scheduler has taken the most steps sends; priority -1 never does.

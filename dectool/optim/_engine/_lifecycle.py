@@ -107,6 +107,7 @@ class Lifecycle:
         r = self._r
         changed = self._loaded is not None
         self.resume()
+        # Whether the set of trained parameters differs from that in the flat buffers.
         outdated = r.parameters.outdated()
         load = WeightLoad.NONE if self._loads is None else self._loads.poll()
         # Rank 0 may load its own weights, which are new only to the others.
@@ -122,6 +123,7 @@ class Lifecycle:
             r.refresh()
             self.state = self._strategy.resized(r, self.state)
             changed = True
+        # The next load must be detected relative to the new weights and state.
         if changed:
             self._reset_tracking()
         return changed
@@ -134,6 +136,7 @@ class Lifecycle:
         try:
             self.state = self._strategy.step(r, self.state)
         except MessageLostError as error:
+            # The user has asked to tolerate lost messages, so explain why this one is fatal.
             if r.comm.missing != "error":
                 error.add_note(
                     f"{self._strategy!r} cannot continue without this message, whatever missing= "
@@ -236,6 +239,7 @@ class Lifecycle:
         r.show_windows()
         # Inside averaged(), the weights are replaced only temporarily, which is no load.
         detects_loads = self._loads is not None and not self.overlap.paused
+        # Only look: the next step must still see the load, and reset the state for it.
         load = self._loads.poll(consume=False) if self._loads and detects_loads else WeightLoad.NONE
         windows = {name: window.state_dict() for name, window in r.windows.items()}
         encoded = {
@@ -379,6 +383,7 @@ class Lifecycle:
             run_among_survivors(r.comm, lambda group: group.barrier())
             r.select_graph(r.k)
             self.state = strategy.restored(r, state)
+            # Results of exchanges in flight, which a rejoined rank has saved; see state_dict().
             if has_results:
                 self._restore_results(saved.get("results"))
         if weights_replaced:

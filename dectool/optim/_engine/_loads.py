@@ -64,6 +64,7 @@ class LoadDetector:
         rng = np.random.default_rng(0)
         self._indices = []
         for bucket in self._r.x:
+            # A flat buffer has one dtype, and so one group, which locates its parameters.
             group = bucket.layout.groups[0]
             # One row of SAMPLES indices per parameter; a smaller parameter repeats its elements.
             rows = [
@@ -74,6 +75,7 @@ class LoadDetector:
             if rows and not bucket.flat.is_meta:
                 indices = torch.from_numpy(np.concatenate(rows)).to(bucket.flat.device)
                 self._indices.append((bucket.flat, indices))
+        # The trained parameters may have changed, so hook the modules that own them now.
         for handle in self._handles:
             handle.remove()
         trained = set(self._r.trained)
@@ -179,10 +181,13 @@ class LoadDetector:
         jump = (new - old).norm(dim=1)
         # A load moves a parameter by over 10% of its norm, or of the mean norm if that is larger.
         replaced = jump > 0.1 * size.clamp(min=float(size.mean()))
+        # The filters below excuse edits that a training loop makes between its steps. With no step
+        # recorded yet, any large jump counts as a load.
         if self._last_step is None:
             return bool(replaced.any())
         # Weight decay, clamping and pruning only move values toward zero.
         shrunk = ((new * old >= 0) & (new.abs() <= old.abs())).all(1) & (new != 0).any(1)
+        # A load also changes most of the sampled elements, unlike a sparse edit.
         replaced &= ~shrunk & ((new != old).sum(1) > SAMPLES // 2)
         # A projection moves no farther than the step before it; a load is not repeated every step.
         for pair, factor in ((self._last_step, 1.5), (self._last_edit, 3.0)):

@@ -86,6 +86,7 @@ class ModelTensors:
             Whether ``vote`` is true on all ranks.
         """
         optimizer = self.optimizer
+        # The tensors that an earlier call has handled, which are not broadcast again.
         known = {*self._optimized, *self.names}
         # Buffers are checked and broadcast only in the first call.
         buffers = {} if known else self._named_buffers()
@@ -97,6 +98,7 @@ class ModelTensors:
             self.strategy.check(real)
         tensors = collect_tensors(optimizer, buffers, self.names)
 
+        # A function, so that it can be repeated among the survivors if a rank fails meanwhile.
         def exchange(group: Communicator) -> bool:
             described_all = [*lines, *(describe_tensor(*item) for item in tensors.items())]
             unanimous = check_agreement(group, described_all, vote=vote)
@@ -135,6 +137,7 @@ class ModelTensors:
             integers: Whether the other buffers are broadcast too.
         """
         policy = policy or self._buffers
+        # With "own", each rank keeps its buffers.
         if policy == "own" or self.module is None or not list_tensors(self.module, "buffers"):
             return
         chosen = [b for b in self.buffers() if integers or b.is_floating_point() or b.is_complex()]

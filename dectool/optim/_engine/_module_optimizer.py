@@ -96,6 +96,7 @@ class ModuleOptimizer(torch.optim.Optimizer):
 
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Step the script's optimizers, or call ``take_step`` once in their place if it is set."""
+        # Clear it before the call, so that it applies to one step only.
         take_step = self.take_step
         self.take_step = None
         if take_step is not None:

@@ -112,6 +112,8 @@ class Overlap:
             # `launches` keeps the NCCL calls of a backward pass in the same order on all ranks.
             launches = r.passes.launches
             waits = launches is not None and not launches.may_launch()
+            # None (undecided) sends nothing; neither does a GPU if the order of NCCL calls is at
+            # risk.
             if self._may_send_early and not (r.on_device and self._may_reorder_nccl(waits=waits)):
                 self._request = self._send() if launches is None else launches.launch(self._send)
                 if self._request is None:  # the strategy has nothing to send early on this rank

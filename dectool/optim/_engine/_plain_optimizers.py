@@ -179,6 +179,7 @@ def _patch_at_import() -> None:
     def load_state_dict(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
         # `restored` and `_has_keep_hooks` are weak dictionaries that serve as sets.
         restored[optimizer] = None
+        # `entry` is the strategy's state, or None for a plain PyTorch checkpoint.
         state_dict, entry = _dcp.pop_entry(state_dict)
         if entry is None:
             load(optimizer, state_dict)

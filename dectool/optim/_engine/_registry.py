@@ -167,6 +167,7 @@ class ObjectRegistry:
                 continue
             if name in states:
                 _load_or_warn(name, value, states[name])
+            # Only a registered object warns; a model copy was found without being asked for.
             elif name in self._objects:
                 _warn(f"the checkpoint has no registered {name!r}, which keeps its value")
         for name in self.generators.keys() & generators.keys():
@@ -210,7 +211,9 @@ class ObjectRegistry:
             # two counters is empty if no shape is lacking.
             if all(needed - present for needed in shapes_per_model):
                 continue
+            # Other variables that refer to the same tensors are not further copies.
             known_addresses.update(map(address, tensors))
+            # Copies are held weakly, so that the program can still free them.
             if _has_state(value) and hasattr(type(value), "__weakref__"):
                 self._model_copies[name] = value
             elif re.search(
@@ -330,6 +333,7 @@ def _restore(target: Any, state: Any) -> None:
     elif isinstance(target, np.ndarray):
         target[...] = state
     else:
+        # A container or dataclass. Keys that the saved state lacks are dropped.
         _fill(target, merge(target, state, keeps_keys=False))
 
 

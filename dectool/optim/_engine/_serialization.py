@@ -156,6 +156,8 @@ def decode(value: Any, r: Replica, *, to_host: bool = False) -> Any:
         return type(value)(map(inner, value))
     if not isinstance(value, Mapping):
         return value
+    # The tags of encode(): another class taken apart, a dict with such keys, a NumPy array, a
+    # tensor that was on a GPU, and Buckets.
     if "__typed__" in value:
         return rebuild(*inner(value["__typed__"]))
     if "__pairs__" in value:

@@ -39,6 +39,7 @@ def save(stepper: StrategyStepper, path: Path) -> None:
     if not isinstance(unwrap(local_optimizer), ModuleOptimizer):
         states[0][_serialization.KEY] = stepper.state_dict()
     checkpoint = {
+        # Without a module, or under FSDP, save this rank's own tensors by name.
         "model": module.state_dict()
         if module is not None and not stepper.model.shards
         else list_tensors(stepper),
@@ -89,6 +90,7 @@ def capture(stepper: StrategyStepper) -> dict[str, Any]:
     scaler = stepper.loss_scale.scaler
     return {
         "step": r.k,
+        # The number of timed steps, and the communication time that computation did not hide.
         "timing": (r.timing.steps, float(r.timing.exposed)),
         "tensors": tensors,
         "frozen": [name for name, tensor in tensors.items() if not tensor.requires_grad],

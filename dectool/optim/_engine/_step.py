@@ -93,11 +93,13 @@ class StrategyStepper:
         identity = _serialization.describe(_serialization.identity(strategy))
         # Descriptions that all ranks must have in common, or the check below raises.
         settings = [f"strategy {identity}", f"sync={sync!r}"]
+        # A DistributedDataParallel module has no optimizer yet that could be compared.
         if not follows_module:
             inner = model.list_optimizers()[0]
             settings.insert(
                 1, f"{type(inner).__name__} with the state of {len(inner.state)} parameters"
             )
+        # The same exchange tells whether all ranks have loaded a strategy's state.
         all_loaded = model.check_and_broadcast(settings, vote=loaded is not None)
         # A strategy that declares its state fields (`kinds`) gets aligned, padded flat buffers.
         declared = strategy.kinds is not None
@@ -115,6 +117,7 @@ class StrategyStepper:
         # A script may freeze parts in turn, as for a GAN; a new layout each time would cost more.
         r.parameters.keeps_frozen = self._only_in_backward
         if self._recovery is not None:
+            # Register this stepper's state for checkpoints and rejoins; `number` is its index.
             self._trainable = StepperState(self)
             r.number = self._recovery.add(self._trainable)
             # A rank that rejoins or resumes needs its weights before the strategy starts from them.
@@ -125,6 +128,8 @@ class StrategyStepper:
             self.lifecycle.start(equal=model.broadcast)
         # The ranks that apply the same update as this one in every step, if any.
         self.replicas = strategy.replica_group(r)
+        # The helpers of a step: mixed precision, the gradient average, ranks that run out of
+        # batches, and the warning that all ranks read the same data.
         self.loss_scale = LossScale()
         self.sync = GradientSync(r, strategy, self.lifecycle, self.loss_scale)
         self.join = Join(self)
@@ -170,6 +175,7 @@ class StrategyStepper:
             # Starting may change the weights, since an algorithm may average the models before it
             # asks for its first gradient. Those of a checkpoint are put back.
             loaded = self.r.x.copy() if resumes else None
+            # `equal=False`: the ranks' models are not known to be equal any more.
             self.lifecycle.start(equal=False)
             if loaded is not None:
                 self.r.x = loaded
@@ -262,6 +268,7 @@ class StrategyStepper:
             raise UnsupportedOperation(
                 "a step inside averaged() would be undone when it ends; train after the block"
             )
+        # The program may be recording this step into a CUDA graph.
         if r.on_device and device_arrays().is_capturing("torch"):
             self._check_capture()
         self.adopt_parameters()
@@ -321,6 +328,7 @@ class StrategyStepper:
         """
         r = self.r
         voters = self.replicas
+        # A single rank has nobody to agree with, and meta tensors have no values to check.
         if self.averages or voters is None or voters.size == 1 or r.trained[0].is_meta:
             return
         with torch.no_grad():
@@ -406,6 +414,7 @@ class StrategyStepper:
                 self._step()
         finally:
             self._running_step = 0
+        # Once, warn if all ranks had the same first batch.
         # The comparison is a collective that join() does not announce to idle ranks.
         if self.first_batch.pending and not self.r.passes.joining:
             self.first_batch.compare(self.r.comm)

@@ -76,6 +76,8 @@ class GradientSync:
         The strategy's new state stays in ``pending`` until a step commits it.
         """
         r = self._r
+        # Warn if the program has edited the gradients, and then forget their fingerprints, since
+        # the average itself changes them.
         self.check_edits()
         self._baselines.clear()
         self._versions.clear()
@@ -213,6 +215,7 @@ class GradientSync:
         for parameter, fingerprint in self._baselines.items():
             gradient = parameter.grad
             if gradient is not None and self._was_edited(gradient, fingerprint) and gradient.any():
+                # Stop watching for good, so that the warning is not repeated.
                 self._watches_edits = False
                 self._baselines = {}
                 warnings.warn(

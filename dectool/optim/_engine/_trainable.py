@@ -101,6 +101,7 @@ class StepperState:
         """
         stepper = self._stepper
         r = stepper.r
+        # A single rank has nobody to protect, and behaves like plain PyTorch.
         if r.comm.size == 1:
             return False
         # There is no mean gradient to look at, so check what this step would send.
@@ -183,6 +184,7 @@ class StepperState:
         raised.
         """
         stepper = self._stepper
+        # A sample of the weights, and the schedulers' state, from the end of the last step.
         step_end = self._step_end
         if is_late and step_end is not None:
             now = self._sample()
@@ -190,6 +192,7 @@ class StepperState:
                 raise BackendError("the program has changed the weights after that step")
         # Schedulers may have stepped since, so use their state from the end of the step.
         state = _snapshot.capture(stepper) | ({} if step_end is None else step_end.schedules)
+        # Never save diverged weights.
         self.check_finite()
         strategy_entry = stepper.state_dict(copy=False)
         # Ranks save without a fence, so messages to windows may be in flight. No rank is -1, so a
@@ -260,6 +263,7 @@ class StepperState:
                 self._restore_bucket_order(saved)
         # Options that the script has changed since the checkpoint override the restored ones.
         schedulers = _snapshot.find_schedulers(stepper.r)
+        # A peer's state has none, and the loop is then empty.
         initial = saved.get("initial_options", ())
         for optimizer, options in zip(stepper.model.list_optimizers(), initial, strict=False):
             _initial_options.apply_changes(optimizer, options, schedulers)

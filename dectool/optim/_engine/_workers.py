@@ -49,6 +49,7 @@ def divide(
         UnsupportedOperation: The peers are not a dimension of a mesh of all ranks.
     """
     num_workers = len(peers)
+    # The distance between peers. Ranks cycle through the workers in runs of that length.
     stride = peers[1] - peers[0] if len(peers) > 1 else 1
     worker_index = world.rank // max(1, stride) % num_workers
     first_peer = world.rank - worker_index * stride
@@ -89,6 +90,7 @@ def find_workers(
             f"comm has {world.size} ranks, but FSDP's world has "
             f"{torch.distributed.get_world_size()}; pass the communicator of all ranks"
         )
+    # The ranks of this worker, which together hold one copy of the model.
     members = sorted(mesh.mesh.flatten().tolist())
     # The distance between ranks with the same shard is the length of the worker's first run of
     # consecutive ranks: its size if workers are contiguous, 1 if they are interleaved.

@@ -66,6 +66,7 @@ class MeanMemory:
         flats = {}
         for buffer, (size, dtype) in self._sizes.items():
             numpy_dtype = np.dtype(_DTYPES[dtype])
+            # `_room` is a pool of reusable arrays. The extra elements leave space to align.
             padded = self._room.empty((self._spare + size + _ALIGNMENT,), numpy_dtype)
             # The number of elements to skip for that alignment.
             first = (

@@ -180,6 +180,7 @@ class CompressedAverage(ModelExchange):
         """
         span = self.spans[k]
         x = span.read(self._x)
+        # Pieces bound the temporary memory; a GPU may take the bucket as one piece.
         C, piece_size = _at_a_time(x, self._compressor)
         pieces: Any = torch.split(x, piece_size)
         # A dry run has no values, and only sends a message of the right size.
@@ -214,9 +215,11 @@ class CompressedAverage(ModelExchange):
         x = span.read(self._x)
         weights = [W.weight(i, j) for j in W.in_neighbors(i)]
         self._comm._clock.spend_on(self._compressor, "decompress", (len(weights) + 1) * x.nbytes)
+        # Meta tensors have no values; only the simulated time above counts.
         if x.is_meta:
             return
         _, piece_size = _at_a_time(x, self._compressor)
+        # Without a state, the estimates are zero before each exchange and are not kept.
         sent, pull = (span.read(s.sent), span.read(s.pull)) if s else (None, None)
         begin = 0
         for index, payload in enumerate(self._own.pop(k)):

@@ -146,6 +146,7 @@ class GradientMean(Mean):
         It is left in ``_memory`` if there is one, whose storage the gradients then take over.
         """
         parts = self._parts(k, writing=True)
+        # The backend may have written the mean to its target already.
         if self._memory is not None:
             target = self._memory.select(self._means, k)
             if target.data_ptr() != mean.data_ptr():
@@ -214,6 +215,7 @@ class GradientMean(Mean):
             for parameter in trained:
                 if parameter.grad is not None:
                     parameter.grad.add_(0.0 * flags[0])
+        # These parameters had no gradient here, and got zeros to receive the mean.
         if self._missing:  # reading the flags waits for a GPU
             used = flags.tolist()
             for i in self._missing:

@@ -184,6 +184,7 @@ class GradientBuckets:
         # Reentrant activation checkpointing may add to a gradient that was already sent.
         if i in self._arrived or i in self._unused:
             self._repeated = True
+        # The mark is a record of the gradient, by which later edits are detected.
         self._arrived[i] = self._mark(parameter)
         mean = self._mean
         # The buckets start after this pass, not from its hooks.
@@ -221,7 +222,9 @@ class GradientBuckets:
                 if not (is_due and passes.is_unused(trained[i], ready)):
                     self._awaited = i
                     return
+                # No gradient will come in this pass, so the bucket is sent without waiting for it.
                 self._unused[i] = self._mark(trained[i])
+            # `launches` exists only with NCCL, whose calls it keeps in one order on all ranks.
             if passes.launches is None:
                 mean.post()
             else:
@@ -267,6 +270,7 @@ class GradientBuckets:
         if self._repeated:
             self.discard()
         mean = self._start_mean(s or State(), early=False)
+        # Reset the tracking for the next average, and send the buckets that no hook has started.
         self._begin()
         while mean.waiting:
             parts = self.spans[mean.waiting[0]].parts
@@ -274,9 +278,11 @@ class GradientBuckets:
             # Advance a simulated clock to the time at which the bucket's last gradient was ready.
             r.compute(max(r.passes.ready_at[p.parameter] for p in parts) if overlap else 1.0)
             mean.post()
+        # Let the rest of the simulated backward pass elapse.
         r.compute()
         # Until the order of the buckets is final, the flags also carry the order of arrival.
         flags = mean.finish(() if self.ordered else arrived)
+        # Complete the requests of discarded averages, and ignore their results.
         while self._abandoned:  # they were started earlier, so this does not block for long
             for _, request in self._abandoned.pop().in_flight:
                 request.wait()

@@ -223,6 +223,7 @@ def start_average(
     spans = split_by_tensors(x, None) if is_unbucketed else r.spans
     s = State() if s is None else s
     how = MeanOptions(compressor=compressor)
+    # Error feedback applies only if the state has an "error" field.
     error = None if compressor is None else s.get("error")
     # If the caller waits at once, one bucket at a time needs the least memory. Buckets are then in
     # flight together only where that is faster (`concurrent`).

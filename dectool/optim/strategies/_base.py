@@ -160,6 +160,7 @@ class FrozenAdam(Strategy[AdamState]):
         A tensor in its warm-up gets m and v from the exact mean gradient. After it, v is frozen and
         m is averaged with compression. Both cases end with AdamW's update of x.
         """
+        # Advance a simulated clock by the time of the forward and backward pass.
         r.compute()
         has_gradient = r.comm.allreduce(
             np.array([p.grad is not None for p in r.trained], np.uint8), "max"
@@ -188,6 +189,7 @@ class FrozenAdam(Strategy[AdamState]):
                 if decay:
                     x.mul_(1 - lr * decay)
                 x.addcdiv_(m, v.sqrt().add_(eps), value=-lr * c2**0.5 / c1)
+        # x was written through flat views, which autograd does not notice by itself.
         r.changed()
         return s.replace(
             steps=[k + int(flag) for k, flag in zip(s.steps, has_gradient, strict=True)]

@@ -102,6 +102,7 @@ class Coordinatewise(OfAlgorithm):
                 return [value] * len(_spans(r))
             if isinstance(value, Buckets):
                 return value.copy()
+            # A flat vector: split it into the model's buffers, padded and in at least float32.
             return _flat.widen(_flat.pad(torch.tensor(value).split_with_sizes(sizes), r.x))
 
         return State(**{name: converted(name, value) for name, value in saved["state"].items()})

@@ -456,6 +456,7 @@ class AlgorithmCoroutine:
             else:
                 self._replica.vector = x
             self.asked = x
+            # Switch to the training loop; answer() switches back with the gradient.
             gradient = self._greenlet.parent.switch()
         self._answers.append(gradient)
         # The loop may have selected the graph of another step meanwhile.

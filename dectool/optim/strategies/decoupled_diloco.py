@@ -124,6 +124,7 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
                 f"{self.name}: quorum={self.quorum} must be below the {n} ranks; omit it to "
                 "wait for all ranks"
             )
+        # Only rank 0's copy of each window is used, and a star connects all ranks to it.
         # Rank 0 holds the global model, its momentum, the sum of the reported pseudo-gradients, and
         # a tally of three numbers; see _report.
         star = topology.star(n)
@@ -141,6 +142,7 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         """
         r.descend()
         s = s.replace(steps=s.steps + 1)
+        # Each option is one number for all ranks, or one per rank; take this rank's.
         every, batch = (
             float(np.broadcast_to(np.asarray(option), r.comm.size)[r.comm.rank])
             for option in (self.every, self.batch)

@@ -98,6 +98,7 @@ class DeMo(Strategy[_DeMoState]):
 
     def step(self, r: Replica, s: _DeMoState) -> _DeMoState:
         """Exchange the top-k components of the momentum, and take a sign descent step."""
+        # Advance a simulated clock by the time of the forward and backward pass.
         r.compute()
         groups = r.groups
         x_views = r.x.views
@@ -134,6 +135,7 @@ class DeMo(Strategy[_DeMoState]):
                 if decay := groups[i]["weight_decay"]:
                     direction.add_(x, alpha=decay)
                 x.sub_(direction, alpha=float(groups[i]["lr"]))
+        # x was written through flat views, which autograd does not notice by itself.
         r.changed()
         return s
 

@@ -104,6 +104,7 @@ class DiLoCo(OuterSteps[OuterState]):
     def outer(self, r: Replica, s: OuterState) -> OuterState:
         """End a round: compute the averaged pseudo-gradient d, and take the Nesterov step."""
         x = r.position(s.start)
+        # None means the mean over all ranks; a graph means an average with the neighbors.
         W = self.topology
         C = resolved(self.compressor)
         # Either branch leaves d in the memory of x. This one compresses x⁰ - x with error feedback;
@@ -114,6 +115,8 @@ class DiLoCo(OuterSteps[OuterState]):
             if W is None:
                 average(r, x)
             else:
+                # A schedule advances once per round. The empty State() keeps no estimates of the
+                # neighbors, so whole models are compressed.
                 W = W.at(r.k // self.every) if isinstance(W, Schedule) else W
                 (
                     NeighborAverage(r, W, x)

@@ -61,6 +61,7 @@ class EagerDiLoCo(OuterSteps[_EagerState]):
         d = change(s.start, r.position(s.start))
         # e is that mean and `last` this rank's term in it; both are zero in the first round.
         e, last = (r.zeros(), r.zeros()) if s.flight is None else (s.flight.wait(), s.flight.value)
+        # The number of ranks in that mean, which is lower after a failure.
         n = r.comm.size if s.flight is None else s.flight.count
 
         def exchange(e: torch.Tensor, last: torch.Tensor, d: torch.Tensor) -> None:

@@ -88,6 +88,7 @@ class PowerSGD(Strategy[_PowerState]):
         separate memory, since ``s`` must stay valid if the step is skipped.
         """
         r.compute()
+        # During the warm-up, which began at step `since`, the mean is exact.
         if self.warmup and r.k < s.since + self.warmup:
             r.average_gradients()
             return s
@@ -100,6 +101,7 @@ class PowerSGD(Strategy[_PowerState]):
         Q = iter(s.right)
         # M = gradient + error is built in the new error's memory; P Qᵀ is subtracted there below.
         for i, (p, old, new) in enumerate(zip(trained, s.error.views, error.views, strict=True)):
+            # Only matrices that are worth compressing have factors P and Q.
             if self._fits(p):
                 M.append(
                     view_like(torch.add(old, r.flat_gradient(i), out=new), p).reshape(len(p), -1)

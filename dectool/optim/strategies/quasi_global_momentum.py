@@ -75,6 +75,7 @@ class QuasiGlobalMomentum(Strategy[_MomentumState]):
                 g.add_(x, alpha=group["weight_decay"])
                 # x ← x - η (g + μ (μ m + g)), expanded.
                 x.sub_(g.mul_(1 + mu).add_(m, alpha=mu * mu), alpha=float(group["lr"]))
+        # Average x with the neighbors.
         r.mix()
         for old, x, m, group in zip(before.views, r.x.views, s.m.views, groups, strict=True):
             # m follows the model's whole change divided by η, and is kept while η is 0.

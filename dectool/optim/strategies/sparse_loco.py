@@ -244,6 +244,7 @@ class SparseLoCo(Periodic[_SparseState]):
         With ``keeps_progress``, the model has trained on from x⁰ - α qᵢ since this rank sent qᵢ. It
         is then set to the new x⁰ plus that progress. Otherwise the model is left to the caller.
         """
+        # `place` is the index of this rank's message (`inserted`) among those of the others.
         others, place = gather.wait()
         # Charge a simulated clock with decoding one model per other rank. Each array in `others`
         # has a row for each of those ranks.

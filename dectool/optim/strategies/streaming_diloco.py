@@ -124,6 +124,7 @@ class StreamingDiLoCo(OuterSteps[_StreamingState]):
         """
         if s.flight is None:  # the state was reset, resized or resharded during this turn
             return s
+        # The index of the fragment; a round has one turn of `_turn` steps for each.
         p = r.k % self.every // self._turn
         x, G, m = (self._fragment(array, p) for array in (r.x, s.common, s.m))
         nesterov(G, s.flight.wait(), m, self.lr, self.momentum)

@@ -49,6 +49,7 @@ class WindowAverage(Strategy):
         """Descend, send x, and average with the models received so far."""
         r.descend()
         window = r.comm.windows[self.name]
+        # One-sided: write x to the neighbors' windows, without waiting for them.
         window.iput(r.x.flats)
         weights = dict(zip(*window.topology.row(r.comm.rank), strict=True))
         if gone := sorted(weights.keys() & r.comm.gone):
