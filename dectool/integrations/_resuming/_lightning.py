@@ -123,10 +123,12 @@ class LightningLoop(FrameworkLoop):
         fit = self._trainer.fit_loop
         # Create the loaders and the fetcher early, since _is_skippable inspects them.
         fit.setup_data()
+        # Whether a restarted rank may jump to a peer's step, instead of replaying all steps.
         self._can_skip = self._is_skippable()
         if (target := self._follow()) is not None:
             self._target = target
             epoch_loop = fit.epoch_loop
+            # Until it has caught up, this rank must use its own values in place of broadcast ones.
             self._wrap(self._trainer.strategy, "broadcast", self._broadcast)
             if hasattr(epoch_loop, "_broadcast_sigterm_tensor"):
                 self._wrap(epoch_loop, "_broadcast_sigterm_tensor", self._broadcast)

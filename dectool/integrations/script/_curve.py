@@ -93,6 +93,8 @@ class CurveRecorder:
         ``optimizer`` is ``None`` for ``GradScaler.update``, which ends a step only if the optimizer
         was skipped and so has left a loss pending. Optimizers that step in turn share one entry.
         """
+        # _marks has the cumulative costs before the first step and after each, so it is empty until
+        # training begins. _stepped has the optimizers that have stepped in this iteration.
         if not self._marks or (optimizer is None and self._loss is None):
             return
         with _clock.pause_timing():
@@ -103,6 +105,7 @@ class CurveRecorder:
                 if not self._losses:  # that step was a replay to catch up, and was discarded
                     self._stepped.add(id(optimizer))
                     return
+                # Replace that step's entry: add the losses (None is no loss), and renew its costs.
                 last = self._losses.pop()
                 loss = loss if last is None else last if loss is None else last + loss
                 self._marks.pop()

@@ -65,6 +65,7 @@ def protect_files(rank: _state.RankContext) -> Iterator[None]:
         yield
         return
     assert _ambient.script is not None
+    # At each forward or backward pass, the file routing checks whether the dry steps have ended.
     _ambient.script.begin_pass = _file_routes.begin_pass
     # Both directories are removed even if this process is killed.
     directory = rank.directory or rank.elastic_worker.directory

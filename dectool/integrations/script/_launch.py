@@ -169,6 +169,7 @@ def _launch_here(
         raise ArgumentError(f"ranks_per_worker={shards} must divide the {size} ranks")
     ranks_per_node = settings.get("ranks_per_node")
     network = settings.get("network")
+    # By default, an elastic launcher's node has one rank for each of its slots.
     slots = backend._options.slots if isinstance(backend, Elastic) else None
     nodes = Nodes.requested(
         size, ranks_per_node or (len(slots) if slots else None), network, settings.get("hosts")
@@ -178,6 +179,7 @@ def _launch_here(
     counts_operators = simulated and compute is not None and compute.needs_work
     gpus = list_gpus(compute, size)
     tree = _source.parse(file)
+    # Describe the script to the elastic backend, before the strategy's text is parsed below.
     if backend == "elastic" or isinstance(backend, Elastic):
         command = describe_script(
             file,
@@ -198,6 +200,7 @@ def _launch_here(
         simulated=simulated,
         cuda_is_cpu=options.cuda_is_cpu or bool(gpus),
         gpus=gpus,
+        # Only a compute model that times whole steps replaces the measurement of the work.
         measured=compute is None or counts_operators,
         counted=compute if counts_operators else None,
     )
@@ -224,12 +227,14 @@ def _launch_here(
         if backend != "mpi" and _source.imports(tree, "torch"):
             # Elastic workers are forked with the libraries that this process has.
             importlib.import_module("torch")
+    # Simulated ranks share a directory, which must also be removed if the job is terminated.
     shared = tempfile.TemporaryDirectory(prefix="dectool-script-") if simulated else nullcontext()
     with shared as directory, cleanup_on_sigterm(lambda: shared.__exit__(None, None, None)):
         arguments = options, directory
         # A script has global state, so each simulated rank needs its own process.
         backend = "sim-processes" if simulated else backend
         result = run(program, size, backend=backend, args=arguments, **settings)
+    # Each rank's result of run_rank, or None if it has returned none.
     ranks = result.values
     # Ignore the ranks that have left an elastic run early, unless all have.
     if any(observed and not observed.has_left for observed in ranks):
@@ -242,6 +247,7 @@ def _launch_here(
     )
     for text in report.warnings:
         warnings.warn(text, RuntimeWarning, stacklevel=3)
+    # first_batch is a digest. Ranks that train on the same data have nothing to average.
     if simulated and any(rank.first_batch for rank in report.ranks):
         from dectool.optim._engine._first_batch import warn_of_same_batches
 

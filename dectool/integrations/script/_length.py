@@ -72,6 +72,8 @@ def find_length(
         >>> find_length([], [], [(["--max_steps"], -1), (["--epochs"], 3.0)], 60)
         {'option': '--epochs', 'value': 3}
     """
+    # Each option's value and spellings: from the command line, then from argparse, which also knows
+    # the defaults.
     values = {given.option: _parse(given.text) for given in _list_given(args)}
     names = {option: [option] for option in values}
     declared = {spelling for spellings, _ in parsed for spelling in spellings}
@@ -83,6 +85,7 @@ def find_length(
             if option in spellings
             or (option not in declared and any(s.startswith(option) for s in spellings))
         ]
+        # Keep the user's spelling, or take the longest for an option that was left at its default.
         option = used[-1] if used else max(spellings, key=len)
         values[option] = _simplify(value)
         names[option] = spellings
@@ -101,6 +104,7 @@ def find_length(
     # An option with any other placeholder is swept by the study, so it has no single value.
     if not candidates or variables.get(candidates[0]) not in (None, [], ["steps"]):
         return None
+    # Zero, or a value that is no number, cannot be scaled.
     if not (value := values.get(option := candidates[0])):
         return None
     schedules = [

@@ -119,6 +119,7 @@ def _fetch(iterator: object, fetch: Callable[[], object], *, restart: bool) -> o
     clock.settle()
     with stopwatch.paused():
         data = fetch()
+    # The timeline models when the workers finish the batches that were requested from them.
     outstanding = _torch_compat.outstanding_batches(iterator)
     ready = timeline.ready_at(outstanding, measured=stopwatch.times_host)
     # If no batch has taken time so far, none can have made the rank wait.

@@ -177,6 +177,7 @@ class Metrics:
             # Escapes and character classes are no words.
             words = re.findall(r"[A-Za-z]\w*", re.sub(r"\\.|\[.*?\]", " ", text.split("(")[0]))
             name = "_".join(words) or "metric"
+            # The prefix keeps it apart from the columns that dectool records itself.
             groups = {f"printed_{name}" if name in ("loss", *COSTS) else name: 1}
         if not groups or not groups.keys().isdisjoint(["loss", *COSTS, *self.names]):
             raise ArgumentError(
@@ -268,6 +269,7 @@ class Metrics:
         matched: dict[str, _Series] = {}
         printed: dict[str, _Series] = {}
         logged: dict[str, _Series] = {}
+        # The names that the user has asked for count even if they do not look like metrics.
         wanted = tuple(self._keys.values())
 
         def add(table: dict[str, _Series], key: str, step: int, rank: int, pair: Pair) -> _Series:
@@ -314,8 +316,10 @@ class Metrics:
                 chosen[column] = series
         taken = {*map(to_key, self.names)}
         log = outcome["logs"]["0"]
+        # The range of steps that the run has logged; a resumed run starts above zero.
         first = int(log.get("first", 0))
         stop = count_steps(outcome)
+        # The metrics that the user has not named, in order of preference for ranking.
         others = {
             _to_column(key): series
             for key, series in sorted(by_key.items(), key=lambda item: _order(item[1]))

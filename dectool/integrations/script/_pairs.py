@@ -113,11 +113,13 @@ def find_pairs(text: str) -> Iterator[Pair]:
         if stripped := line.strip():
             # The summary of the lines above is commonly marked with one asterisk.
             heading = heading if stripped.startswith("* ") else ""
+            # Whether the line shows the progress of a loop over batches, as a bar of tqdm does.
             is_partial = "%|" in line
             labels = set()
             end = 0
             for token in _TOKEN.finditer(line):
                 start = token.start()
+                # The gap is the text since the previous number, which holds this one's name.
                 gap = _read_gap(line[max(end, start - _LONGEST_GAP) : start])
                 heading = gap.implied or gap.heading or heading
                 # A fraction such as 9/90 shows a loop's progress, unless it counts epochs or is an
@@ -181,6 +183,7 @@ def _read_gap(text: str) -> _Gap:
     if filler := _FILLER.match(name):
         rest += filler[0]
         name = name[filler.end() :]
+    # Of the headings before the name, the nearest one counts.
     headings = [" ".join(filter(None, match.groups())) for match in _HEADING.finditer(rest)]
     heading_in_name = _HEADING.match(name)
     implied = " ".join(filter(None, heading_in_name.groups()[:2])) if heading_in_name else ""

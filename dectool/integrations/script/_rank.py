@@ -227,11 +227,13 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     _source.rebind_ranks(comm.rank)
     sys.argv = [options.target, *options.args]
     sys.path.insert(0, _find_root(options))
+    # The meter of the operators' time, and what a run of --check records; None if unused.
     meter = None
     record = None
     if options.simulated:
         clock = cast("RemoteClock", comm._clock)
         clock.run_ahead(cast(str, directory))
+        # A study may time this run again for another network, unless it acts on the clock.
         if options.isolation is not None:
             _readings.start(clock)
         _clock.start(clock, measured=options.measured)
@@ -247,6 +249,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     else:
         # A simulated rank was patched by prepare_simulated; a real one is patched here.
         prepare(options, own_group=rank.own_group)
+    # Processes that the script starts, such as loader workers, need the patches too.
     _children.install(functools.partial(_describe_child, options, rank.own_group))
     if options.strategy is not None:  # which has imported PyTorch
         from dectool.integrations.script import _rising_loss
@@ -406,11 +409,13 @@ def _observe(rank: RankContext) -> Observed:
     calls: Counter[str] = Counter()
     for (operation, _), count in rank.calls.items():
         calls[operation] += count
+    # A call site is one operation of torch.distributed at one line: key is (operation, line).
     sites = [
         CallSite(
             *key,
             count,
             float(rank.waited.get(key, 0.0)),
+            # The number of steps in which it has involved other workers.
             rank.steps[key][0],
             rank.crossing_bytes[key],
             key[1] in rank.kept_lines,
@@ -431,6 +436,7 @@ def _observe(rank: RankContext) -> Observed:
     from dectool.optim._strategy import averages_gradients
 
     _training.check_strategy(rank, "ended without")
+    # Weights are checksummed at the next backward pass, and none follows the last step.
     _saving.note_replica(rank)
     # Whether the strategy makes all ranks wait in every step anyway; true without one.
     waits = all(averages_gradients(optimizer._strategy) for optimizer in rank.optimizers)
@@ -439,8 +445,10 @@ def _observe(rank: RankContext) -> Observed:
     observed = observed._replace(sync_batch_norm=_training.has_sync_batch_norm(rank))
     # Under FSDP, the rank within the worker tells which shard this one holds.
     observed = observed._replace(shard=rank.workers.own.rank if rank.workers else None)
+    # Likewise, the steps since the last backward pass have yet to be compared.
     _step_counts.counter.compare(rank)
     observed = observed._replace(steps=_step_counts.counter.findings)
+    # PyTorch's DDP or the script's own reduction has stood in for the strategy.
     if rank.plain_ddp is not None:
         from dectool.integrations.script._plain_ddp import measure_consensus
 
@@ -452,6 +460,7 @@ def _observe(rank: RankContext) -> Observed:
         # count for a model that it has since replaced.
         if not comm.restarts:
             observed = observed._replace(step_count=counter.count())
+        # Ranks may have left, so there the final collectives run among the survivors.
         if comm.backend == "elastic":
             return _elastic.conclude(rank, observed)
         # Meet first, or the collectives below could match a round of a rank that still trains.

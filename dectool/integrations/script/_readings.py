@@ -116,12 +116,15 @@ class ClockWatch:
         obstacle = self._obstacle
         doubts = []
         printed: list[str] = []
+        # Each place is an instruction that has read a quantity (`what`). An obstacle rules out
+        # another timing, a doubt may do so, and `printed` has patterns for the times in the output.
         for (code, position), (module, what) in list(self._places.items()):
             line, end = _locate(code, position)
             known = (p for name, p in _HARMLESS.items() if f"{module}.".startswith(f"{name}."))
             if (pattern := next(known, None)) is not None:
                 printed.append(pattern)
                 library = module.partition(".")[0]
+                # The script may get the time back from the library that displays it.
                 if place := _search(_READ_BACK.get(library), sources):
                     doubts.append(f"{place} may act on the time that {library} reads")
             # dectool acts on what it reads, and other quantities are not traced through the source.

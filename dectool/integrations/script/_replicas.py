@@ -276,8 +276,10 @@ def collect(rank: _state.RankContext) -> list[ModelDigests]:
             # compared.
             if model.is_late or not model.starts_equal or rank.comm.restarts:
                 start = {}
+            # A nested module's tensors are covered by the module around it.
             if not model.is_nested:
                 results.append(ModelDigests(model.line, model.peers, start, end, fix))
+        # A handle belongs to one of the modules above; the script has wrapped any other itself.
         for optimizer in rank.optimizers:
             if not isinstance(optimizer, OptimizerHandle):
                 peers = _list_ranks(optimizer._replica.comm)

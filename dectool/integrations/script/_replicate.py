@@ -95,6 +95,7 @@ class _Replicated:
                 "with --strategy, replicate() does not support tensor parallelism; pass the "
                 "data-parallel mesh to fully_shard instead, or omit --strategy"
             )
+        # DDP's wrapper takes the tensors to ignore by name; a tied parameter has several.
         ignored_names = [
             n for n, p in module.named_parameters(remove_duplicate=False) if p in ignored
         ]

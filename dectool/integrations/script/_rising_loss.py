@@ -136,6 +136,7 @@ class _LossWatch:
         """Add a step's loss to its optimizer's trend, and warn once if all have risen."""
         passes = self._passes
         self._passes = []
+        # None stands for GradScaler.update; the losses of a step that it has skipped are dropped.
         if optimizer is None or not passes:
             return
         if optimizer not in self._series:

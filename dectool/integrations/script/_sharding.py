@@ -78,6 +78,7 @@ class _Sharding:
                 f"FSDP's ranks {ranks} would belong to the workers {owners}, which are not "
                 "consecutive and of one size; pass a --ranks-per-worker that divides them evenly"
             )
+        # With one worker the strategy does nothing. Warn once, unless the user has chosen that.
         if count == 1 < rank.comm.size and not ranks_per_worker and rank.comm.rank == 0:
             warnings.warn(
                 f"--strategy acts between workers, but all {len(ranks)} ranks of FSDP are on one "
@@ -231,6 +232,7 @@ class _Sharding:
             else:
                 set_factor(module, factor)
 
+        # These modules have already bound the original by `from ... import`.
         for name, module in [*sys.modules.items()]:
             if name.startswith("torch.distributed") and vars(module).get("fully_shard") is shard:
                 FSDP.set(module, "fully_shard", fully_shard)

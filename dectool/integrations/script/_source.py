@@ -240,6 +240,7 @@ def preload(file: Path, root: str, compat: str | None) -> None:
         torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports the compiler
         torch.manual_seed(torch.initial_seed())  # formats the stack, which caches its source files
     for name in names:
+        # This marks the first statement that sets an environment variable.
         if name is None:
             break
         first, *rest = name.split(".")
@@ -249,6 +250,7 @@ def preload(file: Path, root: str, compat: str | None) -> None:
         # The script's own import raises again, where it may catch the error.
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
             imported = importlib.import_module(first)
+            # Each part is a submodule, or an attribute that is imported on first access.
             for part in rest:
                 inner = getattr(imported, part, None)
                 imported = inner or importlib.import_module(f"{imported.__name__}.{part}")

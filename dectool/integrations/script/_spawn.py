@@ -60,6 +60,7 @@ def _spawn(
     global _workers
     rank = _state.current()
     comm = rank.comm
+    # The ranks that stand in for the spawned processes: the whole job, or this rank's node.
     members = range(comm.size) if nprocs == comm.size else rank.nodes.beside(comm.rank)
     if nprocs != len(members):
         raise ArgumentError(
@@ -79,6 +80,7 @@ def _spawn(
         # If the parent could not pickle its arguments, this rank uses its own.
         _run_worker(index, *(unpickle(received.call, "script store") or (fn, args)))
         store.set(f"{key}/done", "")
+    # Only the parent gets here. dismiss() later releases these workers.
     _workers = members[1:]
     number = next(_numbers)
     for worker in _workers:

@@ -177,6 +177,7 @@ class RankContext:
         if self.is_dry:
             return
         ranks = group._list_world_ranks()
+        # With a strategy, this hook checks the script's own call, given its ranks and arguments.
         if on_call is not None:
             on_call(self, site, ranks, args)
         self.calls[site] += 1

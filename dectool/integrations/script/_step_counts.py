@@ -111,6 +111,8 @@ class _EngineCheck:
         steps = stepper.r.timing.steps - stepper.join.missed
         taken = steps - self._seen
         self._seen = steps
+        # The usual case: one optimizer, whose steps the strategy has all counted. It needs no
+        # check, except for a resumption at the first step. _is_over ends all checks for good.
         is_regular = len(calls) == 1 and calls[0].count == taken and not self._missed
         if self._is_over or not (taken or calls) or (is_regular and self._has_stepped):
             return
@@ -240,6 +242,7 @@ class StepCounter:
         """
         rank = _state.rank
         info = self._optimizers.get(id(optimizer))
+        # `stepping` has the ids of the optimizers that the strategy itself is stepping.
         if rank is None or info is None or not info.is_innermost or id(optimizer) in stepping:
             return
         if info.may_nest and _torch_compat.is_nested_step(optimizer):
@@ -260,6 +263,7 @@ class StepCounter:
                 is_optional="found_inf" in vars(optimizer) or _torch_compat.graph_task_id() != -1,
             )
         self._calls[key].count += 1
+        # The step count of a loaded checkpoint applies only to the first call after it.
         info.resumed_at = 0
 
     def on_backward(self, backward: BackwardPass) -> None:

@@ -130,6 +130,7 @@ class ScriptRunner(Trainable):
                         return _run(options, work, dict(settings))
                     return call_in_new_process(_run, options, work, dict(settings))
             except Exception as error:
+                # Read the output before the directory is removed; the run may not have written any.
                 with suppress(OSError):
                     text = (run / "rank-0.log").read_text(errors="replace")
                     vars(error)["output"] = shorten(text)
@@ -175,6 +176,7 @@ class ScriptRunner(Trainable):
         # The places of the user's code and data, in which reads and writes are recorded.
         roots = [str(self.origin), os.path.dirname(self.options.target)]
         for text in self.options.args:
+            # Split off a leading "--name=", since the value may be a path.
             option, path = re.fullmatch(r"(-[^=]*=)?(.*)", text, re.DOTALL).groups("")  # type: ignore[union-attr]
             if path.startswith("../../"):  # beyond what the mirror has
                 path = os.path.abspath(self.origin / path)
@@ -216,6 +218,7 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
     start = time.time()
     n = settings.pop("n")
     backend = settings.pop("backend")
+    # `log` records the run's communication, so that it can be timed for another network.
     with record_runtime_warnings() as texts, logging_run(has_processes=True) as log:
         everyone = launch(options, n, backend, settings, last=True)._observed
     ranks = [observed for observed in everyone if observed]
@@ -230,11 +233,13 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
         )
     printed = "".join(ranks[0].output.values())  # the warnings of a rank are in its output
     warned += re.findall(r"RuntimeWarning: (.*)", printed)[:_WARNINGS]
+    # The inputs, whose digests tell later whether the stored run is outdated.
     read = {path for observed in ranks for path in observed.read} - {*written}
     # A file that was edited during the run may not be the one that it has read.
     inputs = {path: digest(path) if _is_older(path, start) else "edited" for path in sorted(read)}
     logs = {
         str(rank): {
+            # Flattened rows of cumulative costs, then of (step, loss); "first" is the first step.
             "marks": observed.log.marks.ravel(),
             "loss": np.array([*observed.log.values.get("loss", {}).items()]).ravel(),
             "output": {str(step): text for step, text in observed.output.items()},
@@ -263,6 +268,8 @@ def _store_timing(
     ``log.refuse`` records a reason why that is impossible; an empty one is ignored. "printed" has
     the regular expressions that locate times in the script's output.
     """
+    # By rank, its tape: the record of its costs. A reading says what a rank has done with the time;
+    # its obstacle rules out another timing, and its doubt may do so.
     tapes = {}
     readings = [observed.readings for observed in ranks if observed and observed.readings]
     for reading in readings:

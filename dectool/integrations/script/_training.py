@@ -65,6 +65,7 @@ def replace_ddp() -> None:
             arguments = signature.bind(self, module, device_ids, *a, **k).arguments
             del arguments["self"], arguments["module"]
             options = _state.current().options
+            # A module on a virtual GPU is on the CPU, where DDP takes no device_ids.
             if options.cuda_is_cpu:
                 arguments["device_ids"] = None
             super().__init__(module, options.strategy, **arguments)
@@ -197,11 +198,13 @@ class _StepTracker:
         clock = _clock.active
         if rank is None:
             return
+        # The next backward pass closes this step, and resets the flag.
         self._stepped = True
         times = self.times.setdefault(optimizer, [])
         times.append(clock.clock.peek_deferred() if clock else rank.comm.now())
         if clock is not None and clock.is_programs_thread():
             clock.clock.report_progress()
+        # The optimizer with the most steps defines the script's step count.
         self.longest = max(self.longest, times, key=len)
         # Without a distributed optimizer, nothing else tells injected faults the step count.
         if not rank.optimizers and isinstance(ops := rank.comm._operations, Membership):
@@ -322,6 +325,7 @@ def with_steps(report: RankReport, rank: _state.RankContext) -> RankReport:
         times = [*map(float, timing.durations)]
         exposed = float(timing.exposed)
         report = report._replace(first_batch=optimizer._stepper.first_batch.digest)
+    # `ends` has the time at which each step has ended.
     elif ends := _progress.longest:
         steps = len(ends)
         times = [float(b - a) for a, b in itertools.pairwise(ends)]

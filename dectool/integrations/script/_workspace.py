@@ -135,9 +135,12 @@ class FileWatch:
         """Note the files that are read, and protect the user's from writes; an audit hook."""
         # The arguments of "open" are the path, the mode and the flags of os.open.
         if event == "open" and args[2] & _WRITES:
+            # The old contents are needed unless the file is truncated.
             self.before_write(args[0], keep=not args[2] & os.O_TRUNC)
+        # A stored run is outdated once one of these inputs changes; _INPUTS limits their number.
         elif event == "open" and len(self._read) < _INPUTS and (path := _to_absolute(args[0])):
             self._read.update(self._find_original(path))
+        # These change a file without an "open" event.
         elif event in ("sqlite3.connect", "os.truncate"):
             self.before_write(args[0], keep=True)
         elif event == "os.rename":

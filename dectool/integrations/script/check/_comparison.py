@@ -102,10 +102,12 @@ def _find_differences(
     )
     for step, optimizer, rank in places:
         record = first[rank].optimizers[optimizer]
+        # For each tensor, whether its gradient is more than rounding noise.
         is_signal = np.ones(len(record.steps[step].weights), bool)
         for kind, tolerances in _TOLERANCES.items():
             if kind == "weights" and step:  # later ones follow from the updates
                 continue
+            # A sketch is a short linear summary of a tensor, which stands in for it in norms.
             sketches_a, sketches_b = (
                 _assemble(run, rank, optimizer, step, kind) for run in (first, second)
             )
@@ -113,6 +115,7 @@ def _find_differences(
                 np.linalg.norm(x, axis=1) for x in (sketches_a - sketches_b, sketches_a, sketches_b)
             )
             norms = np.maximum(norms_a, norms_b)
+            # All zero in both runs, so there is no relative distance.
             if not (total := np.linalg.norm(norms)):
                 continue
             if kind == "updates":
@@ -121,6 +124,7 @@ def _find_differences(
                 distances = errors * is_signal
                 distance = np.linalg.norm(distances) / total
             else:
+                # The floor keeps the rounding errors of a tiny tensor from dominating.
                 distances = errors / np.maximum(norms, _SMALL * total)
                 distance = distances.max()
             if kind == "gradients":
@@ -132,4 +136,5 @@ def _find_differences(
                 f"{rank}, most in {name} (norm {norms_b[worst]:.4g} instead of "
                 f"{norms_a[worst]:.4g})"
             )
+            # The second value exceeds 1 if rounding, in 32 or 16 bits, does not explain it.
             yield RunDifference(float(distance), float(distance / tolerances[is_half]), text)

@@ -89,6 +89,7 @@ class ShardLayout:
         """
         if is_sharded(x):
             mesh = x.device_mesh
+            # The number of ranks that hold this same shard.
             copies = math.prod(
                 mesh.size(k) for k, placement in enumerate(x.placements) if placement.is_replicate()
             )

@@ -207,9 +207,11 @@ class _Recorder:
         if not self._is_scripts_step(optimizer):
             return None
         args, named = arguments
+        # args[0] is the optimizer, so a positional closure is args[1].
         closure = next(filter(callable, (*args[1:2], named.get("closure"))), None)
         if closure is not None or not self._modules:
             self._stop_if_done()
+        # An optimizer's record counts its steps, and holds summaries of their tensors.
         if optimizer not in self._records:
             self._records[optimizer] = OptimizerRecord(type(optimizer).__name__)
             self.record.optimizers.append(self._records[optimizer])
@@ -218,6 +220,7 @@ class _Recorder:
         is_idle = all(group.get("lr") == 0 for group in optimizer.param_groups)
         record.idle += is_idle
         self._before = None
+        # Leaving _before unset tells after_step to count this step without recording it.
         if is_idle or not self._trial.compares or len(record.steps) >= self._trial.steps:
             return None
         if closure is None:
@@ -252,6 +255,8 @@ class _Recorder:
             return
         record = self._records[optimizer]
         record.count += 1
+        # before_step has stored sketches of the weights and gradients, if this step is recorded. A
+        # sketch is a linear summary, so the difference of two is that of the update.
         if self._before is not None:
             weights, gradients = self._before
             self._before = None

@@ -155,8 +155,11 @@ class _Checker:
         which :meth:`run_rounds` must get past, or ``None`` if the check cannot continue.
         """
         result = self.result
+        # A sharded model's initial weights pass through here from the first run to the second.
         (weights := self.directory / "weights").mkdir()
         trial = Trial(_COMPARED_STEPS, compares=True, weights=str(weights))
+        # An error without a strategy is the script's own, so it only leaves the check undecided (a
+        # doubt). One that occurs only with allreduce fails it (a fault).
         if (plain := self._run(None, trial, result.doubts, "without a strategy")) is None:
             return None
         optimizers = plain.records[0].optimizers
@@ -217,6 +220,7 @@ class _Checker:
             return
         report = run.report
         result.steps = report.steps or 0
+        # A worker is the group of ranks that shards one replica; without FSDP, it is one rank.
         result.workers = run.records[0].workers or result.ranks
         result.script_bytes = sum(site.bytes for rank in report.ranks for site in rank.call_sites)
         is_short = result.steps < needed
@@ -230,6 +234,9 @@ class _Checker:
                 "there is only one worker, so the strategy has nothing to do; pass a larger -n, or "
                 "divide FSDP's ranks with --ranks-per-worker"
             )
+        # A fault fails the check: replicas that drift apart, or a finding of the report that is not
+        # about speed. A doubt leaves it undecided: with equal batches, averaging shows nothing. A
+        # note only informs.
         for text in dict.fromkeys(run.warned):
             if _DRIFT in text or (text in report.warnings and not is_about_speed(text)):
                 result.faults.append(text)

@@ -81,6 +81,7 @@ def _patch_mixed_precision() -> None:
     default_dtype = torch.get_autocast_dtype
     # A script that passes tensor.device.type means the GPU too, whose default is float16.
     torch.set_autocast_dtype("cpu", default_dtype("cuda"))
+    # redirect() turns "cuda" into "cpu" in the argument with this name or position.
     redirect(GPU_AMP, torch.autocast, "__init__", "device_type", 1)
     replace(
         GPU_AMP,

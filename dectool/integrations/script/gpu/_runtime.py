@@ -294,7 +294,9 @@ def install() -> None:
     cuda = torch.cuda
     accelerator = torch.accelerator
     memory.rebase()
+    # GPU memory is reported as the growth of this process; a forked rank counts anew.
     os.register_at_fork(after_in_child=memory.rebase)
+    # Each function is replaced in all of these modules that export it.
     functions = _functions()
     submodules = [
         getattr(package, name, None)
@@ -304,6 +306,7 @@ def install() -> None:
     for module in (cuda, accelerator, *submodules):
         for name, function in functions.items():
             replace(GPU_RUNTIME, module, name, _forward_to(function))
+    # answer() takes the result for the script, and then that for PyTorch and dectool.
     for module in (cuda, accelerator):
         answer(module, "is_available", lambda: True, False)
         answer(module, "device_count", _count, 0)
@@ -316,6 +319,7 @@ def install() -> None:
     replace(GPU_RUNTIME, cuda, name, lambda device=None: (properties.major, properties.minor))
     replace(GPU_RUNTIME, accelerator, name, lambda device=None: {"supported_dtypes": _DTYPES})
     replace(GPU_RUNTIME, cuda.nccl, "version", lambda: (2, 27, 3))
+    # Profiling has nothing to record.
     for name in ("range_push", "range_pop", "range_start", "range_end", "mark"):
         replace(GPU_RUNTIME, cuda.nvtx, name, lambda *args, **named: 0)
     for name in ("start", "stop"):

@@ -56,6 +56,7 @@ def _patch_moves() -> None:
         Only the string counts as leaving the GPU; a ``torch.device`` may be another tensor's
         ``device``, which reports the CPU even on the virtual GPU.
         """
+        # place() maps a GPU to the CPU, and leaves any other argument, such as a dtype, as it is.
         device = args[0] if args else named.get("device")
         if args:
             args = (place(device), *args[1:])
@@ -84,6 +85,7 @@ def _patch_moves() -> None:
     replace(GPU_MOVES, torch.Tensor, "type", convert)
     replace(GPU_MOVES, torch.Tensor, "pin_memory", lambda x, device=None: x)
     replace(GPU_MOVES, torch.Tensor, "record_stream", lambda x, stream: None)
+    # Legacy types such as torch.cuda.FloatTensor become those of the CPU.
     for name in _TYPES:
         GPU_MOVES.set(torch.cuda, f"{name}Tensor", getattr(torch, f"{name}Tensor"))
     set_type = torch.set_default_tensor_type
