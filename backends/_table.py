@@ -112,6 +112,7 @@ def register(
     """
     if not name or type(name) is not str:
         raise ArgumentTypeError(f"register: name is {name!r}; expected a string, such as 'threads'")
+    # A reserved name, such as "nccl", is one that users may mistake for a backend.
     if name in _BACKENDS or name in _RESERVED:
         raise ArgumentError(
             f"register: backend {name!r} is already registered; choose another name"

@@ -95,6 +95,7 @@ def error_of(
     # A stall usually follows from a death, and a death may follow from an exception. "failed" is an
     # exception, "ended" the death of a process, and "stalled" a timeout.
     for kind in ("failed", "ended", "stalled"):
+        # Among deaths, the likeliest cause comes first; the rank breaks ties.
         for rank in sorted(failures, key=lambda rank: (_rank_as_cause(failures[rank]), rank)):
             if failures[rank].kind == kind:
                 if kind == "stalled":

@@ -236,9 +236,12 @@ def serve(channel: int, forks: bool) -> None:
     wake_read, wake_write = os.pipe()
     os.set_blocking(wake_write, False)
     signal.set_wakeup_fd(wake_write)
+    # Only a signal with a handler writes to the pipe. The empty handlers also let the server
+    # outlive SIGTERM and `WARNINGS`, the signals that announce the end of a job.
     signal.signal(signal.SIGCHLD, lambda number, frame: None)
     for number in (signal.SIGTERM, *WARNINGS):  # a scheduler sends them to everyone
         signal.signal(number, lambda number, frame: None)
+    # The living workers. A handle is the number by which the caller refers to one.
     handle_by_pid: dict[int, int] = {}
     with suppress(EOFError, OSError):
         while True:
@@ -273,6 +276,7 @@ def serve(channel: int, forks: bool) -> None:
                 pid = os.posix_spawn(sys.executable, command, os.environ, setpgroup=0)
             handle_by_pid[pid] = request.handle
             connection.send(_WorkerStarted(request.handle, pid))
+            # The worker has its own copies by now.
             for descriptor in descriptors:
                 os.close(descriptor)
     for pid in handle_by_pid:
@@ -280,6 +284,7 @@ def serve(channel: int, forks: bool) -> None:
     for pid in handle_by_pid:  # so that they have ended when the server has
         with suppress(OSError):
             os.waitpid(pid, 0)
+    # 0 stands for this process's own group.
     kill_group(0)
 
 
@@ -307,9 +312,11 @@ def _become_worker(main: str, connection: int, stdout: int, stderr: int, *files:
     try:
         # With its own process group, the worker can be killed together with its children.
         os.setpgid(0, 0)
+        # Undo the server's signal handling; -1 turns off its wake-up pipe.
         signal.set_wakeup_fd(-1)
         for number in (signal.SIGCHLD, signal.SIGTERM, *WARNINGS):
             signal.signal(number, signal.SIG_DFL)
+        # Programs that the worker starts must not keep these open.
         for descriptor in (connection, *files):
             os.set_inheritable(descriptor, False)
         for descriptor, target, stream in ((stdout, 1, sys.stdout), (stderr, 2, sys.stderr)):

@@ -31,12 +31,14 @@ def meet_workers(store: Any, rank: int, size: int) -> tuple[str, list[int]]:
             names = [store.get(f"dectool/worker/{k}").decode() for k in range(size)]
             store.set("dectool/workers", json.dumps(names))
         proposal = store.get("dectool/workers")
+        # The name depends on the random tokens, so old confirmations do not count for it.
         job = hashlib.sha256(proposal).hexdigest()[:16]
         workers = json.loads(proposal)
         # A slice, since a list from an earlier attempt may be shorter.
         if workers[rank : rank + 1] == [own_name]:
             store.set(f"dectool/{job}/confirmed/{rank}", "")
             if store.check([f"dectool/{job}/confirmed/{k}" for k in range(size)]):
+                # Number the nodes in the order of their lowest ranks.
                 nodes = [json.loads(worker)[1] for worker in workers]
                 distinct = [*dict.fromkeys(nodes)]
                 return job, [distinct.index(node) for node in nodes]

@@ -187,11 +187,14 @@ def pickler_class() -> Any:
             """
             if isinstance(value, CodeType):
                 return marshal.loads, (marshal.dumps(value),)
+            # "By value" means with its code, instead of as a name for the receiver to import. A
+            # cached function is rebuilt with an empty cache.
             if isinstance(value, _lru_cache_wrapper) and _goes_by_value(value):
                 return _wrap_in_cache, (value.__wrapped__, value.cache_parameters())
             if self.by_value is not None and isinstance(value, (type, FunctionType)):
                 module = value.__module__
                 name = value.__qualname__
+                # `sys` is only a placeholder for a module that is not imported.
                 bound_in_module = vars(sys.modules.get(module, sys)).get(name)
                 if bound_in_module is value and _goes_by_value(value):
                     self.by_value[module, name] = value

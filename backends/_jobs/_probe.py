@@ -201,6 +201,7 @@ class DeadlockProbe:
                 self._attempts[group] = _Attempt(self._laps)
             self._last_lap = rows
         # Start the next lap if no token is in flight and the pause is over.
+        # `_ring` is the group whose token is in flight, or None once it has returned.
         if self._ring != group and now >= self._returned_at + PATIENCE:
             self._ring = group
             self._paths[0](successor, ["token", group, [row]])

@@ -105,6 +105,7 @@ def _fork_servers(caller: socket.socket, serve: Callable[[int], None]) -> None:
     This is the main loop of the template process. A request consists of the caller's ``sys.path``
     and a socket, on which the fork runs ``serve``. The answer is the fork's process ID.
     """
+    # The forks must not read the caller's standard input.
     with open(os.devnull) as empty:
         os.dup2(empty.fileno(), 0)
     connection = Connection(os.dup(caller.fileno()))

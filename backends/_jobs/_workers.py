@@ -131,6 +131,7 @@ class WorkerPool:
         waiting = deque(range(len(jobs)))
         idle = list[_WorkerHandle]()
         running = dict[_WorkerHandle, int]()
+        # Memory counts as short when fewer bytes than this are available.
         reserve = _RESERVED_FRACTION * available_bytes()
 
         def postpone(worker: _WorkerHandle) -> None:
@@ -150,6 +151,7 @@ class WorkerPool:
                 while waiting and len(running) < count:
                     worker = idle.pop() if idle else self._start(packed, output)
                     stack.callback(worker.close)
+                    # Share the cores among the jobs that can still run at the same time.
                     cores = simulation_cores() // min(count, len(waiting) + len(running))
                     running[worker] = waiting.popleft()
                     worker.submit(running[worker], max(1, cores))
@@ -332,7 +334,9 @@ def _serve(caller: Connection) -> None:
     with exit_like_an_interpreter(), suppress(EOFError, OSError, KeyboardInterrupt):
         while True:
             submission: _Submission = unpickle(caller.recv_bytes(), "parent or child")
+            # This limits the cores that the job's simulations use.
             os.environ["DECTOOL_CORES"] = str(submission.cores)
+            # Only the first submission carries the command line and the pickled batch of jobs.
             if submission.argv is not None:
                 sys.argv = submission.argv
                 packed = submission.jobs

@@ -147,6 +147,7 @@ class StreamedCollective:
                     (message,) = ops.wait([ops.expect(step.source, self._channel)])
                 for transfer in sending:
                     transfer.release()
+                    # `detach` copies the frames in flight, so that a round may write there.
                     if self._is_overwritten(step.send, steps[k:]):
                         transfer.detach()
                 if message is not None:
@@ -154,6 +155,7 @@ class StreamedCollective:
                     sent_ahead = self._receive(
                         message, step, following, divisor if k == last_reduction else 1
                     )
+            # Wait for the sends only now, so that they overlap with the later rounds.
             for step, transfer in self._outgoing:
                 ops.await_transfer(transfer, step.dest, self._channel)
         finally:
@@ -224,6 +226,7 @@ class StreamedCollective:
         sink = _SegmentSink(
             target, local_operand, self._op or "", self._dtype, step.source < ops.rank, divisor
         )
+        # From here on, this segment is read from the result instead of the input.
         values.mark_written(step.receive)
         # An ordinary message has the whole segment already.
         if type(message) is not StreamedMessage:

@@ -46,6 +46,7 @@ class Credentials:
         name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "dectool")])
         # Valid whatever the clocks of the hosts say.
         first, last = (datetime.datetime(year, 1, 1, tzinfo=datetime.UTC) for year in (1970, 9999))
+        # The arguments are issuer, subject, key, serial number, and the period of validity.
         certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, first, last)
         public = certificate.sign(key, None).public_bytes(serialization.Encoding.PEM)
         # The ssl module reads keys only from files, so the file gets a password for one use.
@@ -60,9 +61,11 @@ class Credentials:
             file.write(private + public)
             for context in (client, server):
                 context.minimum_version = ssl.TLSVersion.TLSv1_3
+                # The shared key identifies a peer; the certificate names no host.
                 context.check_hostname = False
                 context.verify_mode = ssl.CERT_REQUIRED
                 context.load_cert_chain(file.name, password=password)
                 context.load_verify_locations(cadata=public.decode())
+        # Sessions are never resumed, so the server sends no TLS session tickets.
         server.num_tickets = 0
         return client, server

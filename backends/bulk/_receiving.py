@@ -289,6 +289,8 @@ class Inbox:
                     (spare if transfer.is_abandoned else data).data[done:size]
                 )
                 if done == size:
+                    # The count of whole frames is the acknowledgment, and tells a reconnected
+                    # sender where to resume.
                     stream.count += 1
                     transfer._add_frame(header.start, data, is_in_place=is_in_place)
         with self.changed:

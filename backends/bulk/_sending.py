@@ -326,6 +326,7 @@ class _OutgoingStream:
         failing_since = None
         pause = 0.0
         while not sender.is_closed:
+            # Unacknowledged frames are sent again first. Without any frame, sleep until woken.
             if not self.unconfirmed and self._take() is None:
                 self._wake_read.recv(1)
                 continue
@@ -338,6 +339,7 @@ class _OutgoingStream:
                 is_connected = True
                 self._serve(connection)
             except OSError as error:
+                # A connection that breaks is simply opened again; only failures to connect count.
                 if not is_connected:
                     failing_since = began if failing_since is None else failing_since
                     if time.monotonic() - failing_since >= sender.own.patience:

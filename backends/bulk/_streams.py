@@ -118,6 +118,7 @@ def claim(
     """
     specs = [(shape, dtype) for shape, dtype in described if isinstance(dtype, np.dtype)]
     sizes = [math.prod(shape) * dtype.itemsize for shape, dtype in specs]
+    # Every array needs a NumPy dtype, and every nonempty one the number of its transfer.
     is_valid = len(specs) == len(described) and len(manifest.numbers) == np.count_nonzero(sizes)
     if not is_valid or sum(sizes) > MEMORY:
         raise ValueError(f"the transfers {manifest.numbers} for arrays of {sizes} bytes")
@@ -129,6 +130,7 @@ def claim(
         streamed = StreamedMessage((Phantom(shape, dtype.itemsize),), layout, sequence)
         streamed.transfer = transfer
         return streamed, []
+    # The message is delivered only when whole, so the sender must not hold frames back.
     for transfer in transfers:
         transfer.is_awaited = True
     stored = (transfer.stored for transfer in transfers)

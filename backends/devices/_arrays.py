@@ -113,9 +113,11 @@ class Arrays(DeviceArrays):
         """
         self.streams.refuse_capture(x.package)
         device = self.device
+        # `SLOT` is the size of a slot in bytes, and `SLOTS` their number.
         flat = x.reshape(x.size)
         host = values.reshape(-1).view(np.uint8)
         ring = [device.pinned(SLOT) for _ in range(SLOTS)]
+        # Each entry is (event that marks the copy's end, pinned slot, part of `host`).
         copies_in_flight: deque[tuple[Any, _Array, _Array]] = deque()
 
         def complete_oldest() -> None:
@@ -167,6 +169,7 @@ class Arrays(DeviceArrays):
             if to.address != source.address:
                 self.device.copy(to, source, self._stream(into, values))
             return
+        # Raise during the capture of a CUDA graph, whose replays would skip the host's work.
         self.streams.refuse_capture(into.package)
         self.uploaded += into.nbytes
         # Pools never free pinned memory, so a large array passes through a few small slots. That

@@ -124,6 +124,7 @@ def own_device(local_rank: int = 0) -> Device:
             f"DECTOOL_DEVICE={name!r} must be 'cuda', 'gloo', 'checking', or a value such as "
             "'checking:2' for two devices that the ranks of a node share"
         )
+    # The mock's argument is the index of its device; `checking[1]` is the count after the colon.
     mock: Callable[[int | None], Device] = importlib.import_module(_MOCK).CheckingDevice
     if checking[1]:
         return mock(local_rank % int(checking[1]))

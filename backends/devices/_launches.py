@@ -65,6 +65,7 @@ def launches(kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion]) 
         case Convert(source, target):
             return _convert(source, target, out, inputs[0])
         case Encode(_, size, dtype) if is_half(dtype):
+            # The inputs of an encoding are the values and a workspace.
             as_float32, workspace = _split_room(inputs[1], size)
             return chain(
                 _convert(dtype, "float32", as_float32, inputs[0]),

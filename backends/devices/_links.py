@@ -45,6 +45,7 @@ def transports(rank: int, everyone: Sequence[tuple[int, DeviceInfo]]) -> dict[in
     if len(set(gpus)) > 1 or len({info.by_torch for _, info in everyone}) > 1:
         _check_versions([info for _, info in everyone])
     counted: Counter[Any] = Counter()
+    # For each rank, the number of lower ranks that use the same GPU.
     index_on_gpu = []
     for gpu in gpus:
         index_on_gpu.append(counted[gpu])

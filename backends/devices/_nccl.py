@@ -43,6 +43,7 @@ class NcclConnection(DeviceConnection):
         members: Sequence[int],
         on_gpu: Callable[[], AbstractContextManager[None]],
     ) -> None:
+        """Create an NCCL communicator of the ranks in ``members``; collective among them."""
         self._nccl = nccl = _module()
         self._on_gpu = on_gpu
         # NCCL numbers the members from 0.

@@ -41,6 +41,7 @@ def run(kernel: Kernel, out: Tensor, *inputs: Tensor) -> None:
         case Decode(MinMax8(block), _, dtype, weight):
             for x, encoded in _chunks(_as(out, dtype), inputs[0], block):
                 values = _decode_minmax(encoded, x)
+                # With a weight, the decoded values are scaled and added to `out`.
                 _store(x, values) if weight is None else x.add_(values.mul_(weight))
         case _:
             raise AssertionError(f"{kernel} has no operators")

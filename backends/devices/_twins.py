@@ -29,6 +29,7 @@ def run(kernel: Kernel, out: Bytes, *inputs: Bytes) -> None:
         case Convert(source, target):
             result = narrow(widen(inputs[0].view(stored_as(source)), source), target)
         case Encode(compressor, size, dtype, random):
+            # Compressors take a batch of rows, here of one; a `Leaf` describes the array.
             row = inputs[0].view(stored_as(dtype))[None]
             # The seed is irrelevant: a randomized compressor brings its own state.
             rng = np.random.default_rng(0)
@@ -37,6 +38,7 @@ def run(kernel: Kernel, out: Bytes, *inputs: Bytes) -> None:
         case Decode(compressor, size, dtype, weight):
             payload = Payload(compressor, inputs[0][None], Leaf("numpy", dtype, (size,)))
             result = compressor.decompress_buffer(payload)
+            # With a weight, the decoded values are scaled and added to `out`.
             if weight is not None:
                 kernels.add_scaled(out.view(dtype), result[0], weight, dtype)
                 return

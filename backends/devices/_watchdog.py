@@ -145,6 +145,7 @@ class Watchdog:
         completed.
         """
         now = time.monotonic()
+        # `_call` is the call that the program is inside of, if any.
         oldest = self._call
         # The events are queried without the lock: a call that holds it may be blocked because the
         # GPU has failed, which only a query shows.
@@ -168,6 +169,7 @@ class Watchdog:
                 )
         # A transfer that was queued behind others is timed from when the last of those completed.
         delay = 0.0 if oldest is None else now - max(oldest.since, self._progress_at)
+        # If it is known that the transfer can never complete, do not wait for the timeout.
         if delay > PAUSE and (cause := self.explain_delay()):
             return DeadlockError, cause
         if oldest is not None and delay > self._timeout:

@@ -80,17 +80,22 @@ def _operation(
         if overlaps_backward and name == "allreduce":
             name = _state.GRADIENTS
             check_all_ranks_stay(group.comm)
+            # This hook is told the bytes of each bucket before it is sent.
             if rank.sent_in_pass is not None:
                 rank.sent_in_pass(sum(x.numel() * x.element_size() for x in tensors))
         elif _clock.active is not None:
             # In a simulation, the time of earlier backward passes must elapse before this call.
             _clock.active.settle()
+        # A site is the operation's name and the script's line that calls it.
         rank.count_call(site := (name, calling_line()), group.comm, args)
+        # Warn if a restarted rank, which replays the script alone, needs the other ranks here.
         _dry_calls.check_not_alone(group.comm, *site)
         with count_time(site), torch.no_grad():
             work = ScriptWork(method(group, *args, **named), site, group)
         if collective:
             in_flight.append(work)
+        # Within a backward pass, wait for this call alone if its result is needed at once. Any
+        # other blocking call also completes the group's earlier collectives.
         if (is_blocking and in_backward_node()) or (overlaps_backward and in_ddp_optimizer_hook()):
             work.wait()  # other gradients stay in flight
         elif is_blocking:
@@ -201,6 +206,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         With ``scatter``, each input consists of one part for each rank. ``outputs`` is empty on a
         rank that takes part but gets no result, as in ``reduce``.
         """
+        # `factor` is the scale of a premultiplied sum, and otherwise None.
         op, factor = parse_reduction(opts)
         comm = self.comm
         requests = []

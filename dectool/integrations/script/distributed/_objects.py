@@ -122,6 +122,7 @@ def _scatter(group: ScriptProcessGroup, arguments: Arguments) -> None:
         output[0] = inputs[comm.rank]
     else:
         data, has_sent = group.run_among_survivors("scatter", work)
+        # The sender records every rank's object, also those of lost ranks, for their replay.
         for rank, part in enumerate(encode() if has_sent else ()):
             record.write([part], rank)
         output[0] = _decode(data)
@@ -149,6 +150,7 @@ def _collect(
         return {rank: x for rank, x in parts.items() if rank in givers}
 
     gathered = group.run_among_survivors("allgather" if root is None else "gather", work)
+    # Ranks that only send leave `into` as it is.
     for rank in range(group.comm.size if root in (None, me) else 0):
         into[rank] = _decode(gathered.get(rank, gathered[min(gathered)]))
 

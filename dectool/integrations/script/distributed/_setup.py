@@ -71,10 +71,12 @@ def install(options: _state.Options) -> None:
     on_gpus = has_device() and not (options.simulated or options.cuda_is_cpu)
     devices = ["cpu", "cuda"] if on_gpus else ["cpu"]
     dist.Backend.register_backend(NAME, ScriptProcessGroup, extended_api=True, devices=devices)
+    # Keep the originals, which the replacements below call.
     init = dist.init_process_group
     new_group = dist.new_group
     get_backend = dist.get_backend
     destroy = dist.destroy_process_group
+    # The number of calls of `init_process_group` so far.
     generation = 0
     backend = "gloo" if options.keeps_ddp else NAME
     requested_backends = weakref.WeakKeyDictionary[dist.ProcessGroup, str]()
@@ -87,6 +89,7 @@ def install(options: _state.Options) -> None:
         _check_ranks(arguments)
         comm = _state.current().comm
         generation += 1
+        # Let this thread use the rank's communicator, even if it is not the main thread.
         _threads.note_initialization()
         # A script that initializes again must not find the keys of its earlier group.
         store = _store.ScriptStore(f"world {generation}", arguments.get("timeout"))
@@ -96,6 +99,7 @@ def install(options: _state.Options) -> None:
         init(backend, store=store, rank=comm.rank, world_size=comm.size, timeout=timeout)
         if _ambient.script is not None:  # a strategy's messages replace those of this group
             _ambient.script.timeout = None if timeout is None else timeout.total_seconds()
+        # With `cuda_is_cpu`, the CPU poses as a GPU, so the script expects NCCL.
         default = "nccl" if options.cuda_is_cpu else "gloo"
         requested_backends[cast(Any, dist.group.WORLD)] = arguments.get("backend") or default
 
@@ -136,10 +140,13 @@ def install(options: _state.Options) -> None:
         finish_collectives()
         destroy(group)
 
+    # Collectives of Python objects need versions that survive lost ranks.
     for name, collective in _objects.COLLECTIVES.items():
         _replace_among_survivors(getattr(dist, name), collective)
+    # No thread completes the futures of collectives, so these must finish the collectives first.
     for name in ("collect_all", "wait_all"):
         FUTURES.set(torch.futures, name, _after_collectives(getattr(torch.futures, name)))
+    # A real store would block, and keep the other simulated ranks from running.
     if options.simulated:
         _store.replace_stores()
 

@@ -201,12 +201,14 @@ class ScriptWork(dist.Work):
         self._done = True
         # `finish` turns the results of the requests into the values of the outputs.
         outputs, requests, finish = self._started
+        # Operations of the script's background (helper) threads are not listed in `in_flight`.
         if not self._is_helpers:
             in_flight[:] = [work for work in in_flight if work is not self]
             # In a simulation, the time of earlier backward passes elapses before the wait. Gradient
             # buckets are exempt: their pass lets its time elapse as it sends them.
             if _clock.active is not None and not (self._site and _state.GRADIENTS in self._site):
                 _clock.active.settle()
+        # `_site` is the operation's name and the script's line, or None if the wait is untimed.
         with count_time(self._site) if self._site else nullcontext(), torch.no_grad():
             with apply_timeout(self.group) if timeouts and self._site else nullcontext():
                 values = finish([request.wait() for request in requests])

@@ -56,6 +56,7 @@ def _replace(name: str, function: Callable[..., Any]) -> None:
         rank = _state.rank
         # There is a scope while a method of one of the script's optimizer classes is running.
         scope = current_scope()
+        # `_QUERIES` (`get_rank`, `get_world_size`) describe the worker only within an optimizer.
         if rank is None or (scope is None and name in _QUERIES) or not dist.is_initialized():
             return function(*args, **named)
         arguments = signature.bind(*args, **named).arguments
@@ -91,6 +92,7 @@ def _route_in_optimizer(
         return
     full_group = arguments.get("group") or dist.group.WORLD
     worker_group = restrict(rank, full_group)
+    # The group lies within the worker already.
     if worker_group is full_group:
         return
     arguments["group"] = worker_group
@@ -106,6 +108,7 @@ def _route_in_optimizer(
             if root not in full_ranks[: len(ranks)]:
                 raise refuse_root(scope, root, len(ranks))
             arguments[key] = ranks[full_ranks.index(root)]
+    # These calls may omit the root. The default, global rank 0, is outside most workers.
     if name.endswith(("object", "object_list")) or name in ("gather", "scatter"):
         _name_default_root(arguments, name)
 
@@ -154,6 +157,7 @@ def _route_gradients(rank: _state.RankContext, name: str, arguments: dict[str, A
             "use --strategy allreduce, or if the call only logs them, end its line with the "
             "comment `# dectool: metric`"
         )
+    # The strategy averages over all workers, so the call that it replaces must do so too.
     if dist.get_world_size(full_group) != worker_count * worker_group.size():
         raise UnsupportedOperation(
             f"{calling_line()} reduces gradients among the ranks "

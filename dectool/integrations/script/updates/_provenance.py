@@ -98,6 +98,7 @@ class GradientTracker(TorchFunctionMode):
         if not outputs or "norm" in name:
             return
         for source in _list_tensors(args):
+            # `held` has the ids of the parameters whose gradients this input contains.
             if held := self._look_up(source):
                 for output in outputs:
                     # The second test catches the reduction of a one-element gradient to a scalar.

@@ -199,15 +199,19 @@ class OwnReduction:
         # torch.distributed.checkpoint takes a dummy step to create the optimizer's state.
         if _torch_compat.is_initializing_state():
             return None
+        # The closure may run the backward pass and the reduction, so tracking stops only after it.
+        # `after_step` resumes it if another optimizer has yet to step.
         new_arguments = _evaluate_closure(optimizer, arguments)
         self._stop()
         parameters = parameters_of(optimizer)
         self._stepped.update(parameters)
+        # A parameter is decided once it is known to be either shared or local to the rank.
         self._is_first_step = not self._decided.issuperset(parameters)
         with torch.no_grad():
             if self._is_first_step:
                 self._adopt(rank, optimizer, [p for p in parameters if p not in self._decided])
             for module in self._modules:
+                # `members` is the module's set of parameters; skip those of other optimizers.
                 if averages_gradients(module.strategy) and not module.members.isdisjoint(
                     parameters
                 ):

@@ -77,6 +77,7 @@ def note_call(
     if own.is_watching and not own.holds_gradients(tensors):
         own.note_unexplained(site[1], tensors)
     if rank.optimizers and not averages_gradients(rank.options.strategy):
+        # The latest optimizer's step count. Integer tensors cannot be parameters or gradients.
         step = rank.optimizers[-1]._replica.timing.steps
         if step < _CHECKED_STEPS and any(x.is_floating_point() for x in tensors):
             _check(rank, site, step, find_tensors(args))
@@ -106,8 +107,10 @@ def _check(
     is_model = not model_addresses.isdisjoint(map(_find_address, tensors))
     # The window is open from the end of a backward pass to the optimizer's step.
     may_be_reduction = _window.is_open and ("reduce" in operation or operation == "broadcast")
+    # A suspect must be as large as the largest parameter, and is never a scalar.
     if not (is_model or (may_be_reduction and largest >= max(2, *sizes))):
         return
+    # An occasional call, such as an initial broadcast, is allowed.
     if not _repeats(line, step, is_certain=is_model):
         return
     if is_model:
