@@ -321,6 +321,7 @@ class Admission:
             self.leave("has lost the rank that was to send its state")
         ticket, assembler = self._incoming_state
         self._incoming_state = None
+        # Withdraw the answered request, or it would be served again.
         if not joins:
             mailbox.publish(request=None, donor=None)
         return ticket, assembler.message
@@ -502,6 +503,7 @@ class Admission:
                 # `state` was captured for one kind of request; the other kind waits for a step.
                 if joins != self.needs_state:
                     continue
+                # Remember the request, so that it is not served twice.
                 self._served[peer.rank] = peer.start, number
                 receivers += (unit := self._list_applicants(peer))
                 if joins:  # before this worker's next vote, as `Membership.roster` requires
@@ -509,6 +511,8 @@ class Admission:
                     admitted = workers, first_number(self.trained), encoded
                     mailbox.broadcast("admitted", *admitted)
                     self._on_admitted(self._me, None, *admitted)
+        # First send the shapes and dtypes, so that receivers can allocate; the data follow in
+        # pieces.
         buffers = [*map(_wire.describe_buffer, state.buffers)]
         for peer in receivers:
             mailbox.count(1, state.nbytes)
@@ -520,6 +524,7 @@ class Admission:
                 raise
             logger.warning("rank %d cannot hand over its state: %r", self._me.rank, error)
             for peer in receivers:
+                # This makes the receiver start again, instead of waiting for the rest.
                 mailbox.send(peer, "withdraw")
 
     def pause(self) -> bool:
@@ -533,11 +538,14 @@ class Admission:
         """
         mailbox = self._mailbox
         needed = mailbox.settings.min_workers
+        # `trained` counts optimizer steps. It is -1 without a distributed optimizer, and the step
+        # of the loop over `comm.steps` is used instead.
         own_step = self.trained if self.trained >= 0 else self.step
 
         def count_present() -> int:
             return sum(peer.is_member or peer.has_finished for peer in [*mailbox.peers.values()])
 
+        # Ask the peers for their steps only if a pause is possible, since that costs a round trip.
         positions = self._collect_progress() if count_present() < needed else {}
         with mailbox.lock:
             present = count_present()

@@ -214,6 +214,8 @@ class CheckpointSite:
                     self.pass_step(position)
                 return False
         companions = self._find_companions() if mailbox.me.has_joined else {}
+        # `passed` is the last step after which a peer has gone on, so it can stop one later at
+        # best.
         target = max([position, *(progress.passed + 1 for progress in companions.values())])
         # Where no rank can be left out, there is no other way to stop.
         if target > position and not is_paused and (self._has_time(target) or not mailbox.survives):
@@ -221,6 +223,7 @@ class CheckpointSite:
             self.pass_step(position)
             return False
         self.has_stopped = True
+        # From now on, the loss of a peer must not end this worker while it saves.
         self._worker.admission.has_stopped = True
         self._position = position
         # `detach` waits for these peers, which is of no use if they stop at a later step.
@@ -292,10 +295,12 @@ class CheckpointSite:
             is_training = peer.phase is WorkerPhase.TRAINING
             return goes_further or not is_training or peer.status.get("stopped", False)
 
+        # `block` raises this error at the timeout; a peer that is late counts as going on.
         with suppress(DeadlockError):
             timeout = mailbox.options.shutdown_timeout
             mailbox.block(lambda: all(map(has_settled, self._companions)), timeout=timeout)
         with mailbox.lock:
+            # Only peers that were admitted to the run, and so have a ticket, count.
             is_together = mailbox.me.has_joined and all(
                 peer.status.get("stopped") and peer.status["stop_at"] == position
                 for peer in mailbox.others

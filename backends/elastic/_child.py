@@ -156,6 +156,7 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
     """
     assignment: Assignment = unpickle(connection.recv_bytes(), "parent or child")
     launcher = _LauncherConnection(connection, assignment, progress)
+    # Only the launcher prints this worker's log messages.
     logger.handlers = [launcher]
     logger.propagate = False
     # The fork server's environment, directory and path may differ from the launcher's.
@@ -232,12 +233,14 @@ def run_program(
             mailbox.me.rank,
             "a script that resumes from its own checkpoint must also load the optimizer's "
             "state_dict, which holds the step count"
+            # `trained` is -1 without a distributed optimizer.
             if worker.admission.trained >= 0
             else "write the loop as `for step in comm.steps(...)`, or give a script a --strategy",
         )
         worker.host.end(restarts=False)
     seconds = worker.comm.now()
     ended = time.time()
+    # The trace spans the program, without the wait for the others in `finish`.
     if mailbox.recorder is not None:
         mailbox.recorder.start = began
         mailbox.recorder.end = time.perf_counter()
@@ -246,6 +249,8 @@ def run_program(
     # In a run that survives losses, unreceived messages are normal and not reported.
     unreceived = [] if mailbox.survives else mailbox.list_unreceived()
     has_left = worker.departure.has_left
+    # `has_left` means that the others go on without this worker. Its steps are then not those of
+    # the run, and it counts as interrupted only after SIGTERM.
     steps = None if has_left else worker.admission.count_steps()
     is_interrupted = worker.host.was_terminated() if has_left else not worker.departure.is_complete
     return RankResult(

@@ -147,6 +147,8 @@ class Departure:
         if was_terminated:
             mailbox.publish(unfinished_at=step)
         mailbox.publish(finished=True, last_step=step, step_count=count_steps())
+        # Wait until the peers have applied all of this worker's messages; their steps are not
+        # needed.
         self._flush()
 
         def others_go_on() -> bool:
@@ -217,6 +219,7 @@ class Departure:
         with suppress(BackendError):
             write_ending(self._keys, event)
         self._report(event)
+        # The third field says whether any member has completed a step.
         return RemainingRun(self._generation, step, max([step, *peer_steps]) > 0, members)
 
     def record_finish(self, *, is_complete: bool) -> None:

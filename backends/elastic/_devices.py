@@ -105,6 +105,7 @@ def run_collective(
     if call.name in ("all_reduce", "broadcast") and inputs is buffers:
         inputs = Scratch(x.copy() for x in buffers)
     results = call.allocate(inputs, n)
+    # Only a reduction does arithmetic, and so needs the dtype of each buffer.
     reduces = "reduce" in call.name
     calls = [
         (call._replace(dtype=x.dtype) if reduces else call, out, x)

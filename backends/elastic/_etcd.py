@@ -134,6 +134,7 @@ class Etcd:
             "failure": [{"request_range": self._encode_entry(self._first)}, read],
         }
         reply = self._post("txn", transaction)
+        # Both branches end by reading `key`, so the last of these values is the result.
         values = [
             _read_range(response.get("response_range", {})) for response in reply["responses"]
         ]

@@ -84,12 +84,17 @@ class Arbiter:
         self._thawed_at = -math.inf  # when it last resumed after being frozen
         self.stranded: MembershipError | None = None  # set once the store is given up
         with mailbox.lock:
+            # A generation is one start of the program on all workers; a ticket admits a worker to
+            # one.
             if mailbox.generations - {generation}:  # its tickets and messages would be mistaken
                 self.leave("has met the workers of another generation")
             mailbox.handlers["probe"] = self._on_probe
             if mailbox.survives:
                 mailbox.on_delay = self._probe
             mailbox.follow_peers(self._observe)
+        # These detect that this process was frozen, answer waiting workers that ask through the
+        # store whether any member lives, and read whether a silent peer has given this worker up. A
+        # run that ends at its first loss needs none of them.
         watches = self._watch_clock, self._answer_calls, self._watch_outages
         for watch in watches if mailbox.survives else ():
             threading.Thread(target=watch, daemon=True).start()
@@ -201,6 +206,7 @@ class Arbiter:
         except BackendError as error:
             mailbox.fail(error)
         with mailbox.lock:
+            # Also without a verdict, so that nothing waits for one that will not come.
             peer.is_judged = True
             self._undecided.discard(peer)
             mailbox.update(peer)
@@ -227,6 +233,9 @@ class Arbiter:
         if peer.is_suspect and not is_due and not self._has_majority() and not read_verdict():
             self._broken.announce(peer)
         # A joiner must not win against a member, which has state to lose.
+        # Only an admitted worker has a ticket. Of the two ends of a broken link, the first to write
+        # to the store wins the dispute and stays; the other leaves, unless its program has
+        # finished.
         if is_due and (me.ticket is not None or not self._is_admitted(peer)):
             if not self._wins_against(peer) and not me.has_finished:
                 self.leave(f"has lost its link to rank {peer.rank}")

@@ -105,6 +105,9 @@ class LaunchedWorker(WorkerProcess):
             token = read_token(location, one_host=one_host)
             # torchrun's agent may already serve a store at MASTER_ADDR; otherwise rank 0 does.
             is_hosted = not options.join and env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+            # The token is the run's shared secret. Without one, the run stays on this machine, and
+            # its addresses do not matter. The interface of the agent's store is not this process's
+            # to choose.
             if token is not None and is_hosted:
                 check_addresses(options)
             elif token is not None:
@@ -126,6 +129,8 @@ class LaunchedWorker(WorkerProcess):
             self._worker = Worker(
                 rank, local_rank, options, settings, location, token, self._directory, self
             )
+            # Keep the value of the run's first key, by which a restarted process detects a store
+            # that has lost the run.
             run = self._worker.keys.location.run or b""
             self._restart_state = self._restart_state._replace(run=run.decode())
         except BaseException:
@@ -227,6 +232,7 @@ class LaunchedWorker(WorkerProcess):
         that has raised may be restarted. If this process hosts the store, it stays for the workers
         that still need it. The lowest rank of the site then reports the checkpoint.
         """
+        # A worker that has not joined the run has no members to wait for, and only cleans up.
         worker = self._worker
         logs_for_all = self._is_first()
         end = time.time()
@@ -242,9 +248,12 @@ class LaunchedWorker(WorkerProcess):
                 worker.finish()
                 size = self.comm.size
                 patience = self._options.collective_timeout
+                # The others go on without this worker, so there is no final report yet.
                 if worker.departure.has_left:
                     self._keep_store(worker)
                     return
+                # The lowest member logs the outages. The zeros stand for messages and bytes, which
+                # are not summed here.
                 if logs_for_all and (report := self._event_log.summarize(end, 0, 0)).outages:
                     logger.warning("%s", report)
                 if self._store is not None:
@@ -273,6 +282,7 @@ class LaunchedWorker(WorkerProcess):
         """
         remaining = worker.abandon(error)
         worker.close_training(finished=False)
+        # `KeyboardInterrupt` and `SystemExit` are no `Exception`, and ask for an end.
         if remaining is None or not remaining.has_begun or not isinstance(error, Exception):
             return
         # The others may be about to raise the same exception, which a restart would only repeat.
@@ -283,6 +293,8 @@ class LaunchedWorker(WorkerProcess):
         earlier_exceptions = (
             0 if time.monotonic() > self._began + RECOVERED else self._restart_state.exceptions
         )
+        # There is no restart either once the store has the key "finished", which marks a complete
+        # run; the 0.0 below asks for it without retries.
         if has_failed or self.was_terminated():
             return
         if self._store is not None:  # a new start would empty it

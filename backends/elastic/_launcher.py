@@ -117,6 +117,7 @@ class Launcher:
             for rank in self._slots:
                 self._start(rank)
             if self._survives:
+                # These threads poll the store for workers that were left out, or have raised.
                 for watch in (self._watch_verdicts, self._watch_exceptions):
                     threading.Thread(target=watch, daemon=True).start()
             while self._processes or self._restart_at:
@@ -270,6 +271,7 @@ class Launcher:
                 process.is_observed = True
                 process.records[record.step] = record
                 self._forward_observations()
+            # A worker that has raised gets time to save a checkpoint, and is killed after that.
             case ("saving",):
                 process.kill_at = time.monotonic() + self._options.shutdown_timeout
             case ("saved",):
@@ -278,6 +280,7 @@ class Launcher:
                 process.ending = "failed"
                 process.outcome = failure
                 self._handle_exception(process, failure, remainder)
+            # Any other last message. Its first value, if any, is the result or the failure.
             case ending, *values:
                 process.ending = ending
                 process.outcome = values[0] if values else None
@@ -324,6 +327,7 @@ class Launcher:
             logger.error("rank %d has raised an exception:\n%s", process.rank, failure.text.strip())
         process.remainder = remaining
         self._raised[process.rank] = (failure, remaining)
+        # A process that has run for long enough starts a new count.
         has_recovered = time.monotonic() > process.began + RECOVERED
         self._exceptions[process.rank] = 1 if has_recovered else self._exceptions[process.rank] + 1
 
@@ -402,10 +406,12 @@ class Launcher:
         ``process.ending`` is what it last reported; see ``_child.Ending``.
         """
         rank = process.rank
+        # Its records for the observer may not have been passed on yet.
         self._dead.append(self._processes.pop(rank))
         process.connection.close()
         kind = process.ending
         value = process.outcome
+        # A dismissed worker has ended on purpose, so it does not count as a crash.
         if event is not None and kind != "dismissed":
             self._event_log.add(event)
         failure = value if isinstance(value, Failure) else Failure("ended", None, str(code))
@@ -440,6 +446,7 @@ class Launcher:
         elif kind != "dismissed":
             self._recoverable_failures[rank] = failure
             self._restart(rank, kind, code, failure)
+        # `_attempts` counts the restarts since the slot last rejoined, so here one was in vain.
         if kind in ("dismissed", "late") and self._attempts[rank] and not self._failures:
             logger.warning("rank %d has not rejoined", rank)
         self._forward_observations()
@@ -462,6 +469,7 @@ class Launcher:
             attempts = max(attempts, self._exceptions[rank] - 1)
         # The run is over, or the store is unreachable and no other worker here is training.
         is_hopeless = kind == "late" or (kind == "cut off" and not self._has_members(rank))
+        # `_kill_at` is set once this site is stopping.
         if self._kill_at is not None or is_hopeless:
             return
         if kind == "refused":
@@ -498,6 +506,7 @@ class Launcher:
         ):
             step = min(steps)
             is_new = step > self._last_observed_step and not self._observer_stops
+            # A running worker has yet to send its measurements (its record) of this step.
             if is_new and any(process.is_observed and not process.records for process in live):
                 break
             at_step = {
@@ -533,6 +542,7 @@ class Launcher:
         failures = (
             self._failures or late_failures or ({} if results else self._recoverable_failures)
         )
+        # A signal has stopped the workers before any had a result, and none has failed for good.
         if self._has_stopped_worker and not results and not self._failures:
             raise RunStoppedError
         if failures or not results:
@@ -543,6 +553,8 @@ class Launcher:
             if was_killed and self._is_terminated.is_set():
                 raise RunStoppedError
             raise error or LeftBehindError("no worker of this site has finished the run")
+        # Ranks without a result here, which were lost or run at other sites, get the value `None`,
+        # the longest time and an empty trace.
         ranks = range(settings.size)
         longest_seconds = max(result.seconds for result in results.values())
         ended_at = max(result.ended for result in results.values())

@@ -417,6 +417,7 @@ class _LinkChecker:
                 "ports= to this machine in its firewall, and check that it still runs and that its "
                 "address= is the one at which other sites reach it"
             )
+        # `closed_back` is `None` if the host has not answered the request to connect back.
         if link.closed_back is None and not link.closed:
             fixes.append(
                 f"{link.host} accepts connections, but does not finish a request; check that it "

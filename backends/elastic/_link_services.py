@@ -172,6 +172,7 @@ def measure_link(
         connection.deadline += STALL
         their_count = connection.read_json()
         echoes = list[float]()
+        # Time empty messages for up to half a second; the fastest has the least queueing in it.
         while len(echoes) < _ECHOES and sum(echoes) < 0.5:
             began = time.perf_counter()
             connection.write_json(None)
@@ -247,6 +248,7 @@ def _send_load(
             if (is_warm and seconds > 0.6 * duration) or bytes_left < size:
                 connection.write_json({"rate": rate})
                 return rate
+            # Aim at `duration`, but never shrink, and grow at most eightfold.
             size = min(max(int(rate * duration), size), 8 * size, bytes_left)
 
 

@@ -270,10 +270,12 @@ class Sockets:
                 f"{TOKEN} at every site, and pass a join address that all of them can reach"
             )
         push = self._create_socket(zmq.PUSH, timeout)
+        # The pause between attempts to reconnect [ms] grows to half the timeout, at most a second.
         push.reconnect_ivl = 50
         push.reconnect_ivl_max = min(1000, max(50, int(500 * timeout)))
         endpoint = f"ipc://{address.path}"
         is_near = self.is_near(address)
+        # A peer on this machine is reached through its Unix socket, any other by TCP with CURVE.
         if not is_near and address.key:
             push.curve_secretkey = self._secret
             push.curve_publickey = zmq.curve_public(self._secret)
@@ -299,12 +301,16 @@ class Sockets:
         zap = self._zap.fileno()
         for descriptor in (wake, zap, self._pull.fileno()):
             poller.register(descriptor, select.POLLIN)
+        # Begin by checking for authentication requests, which may have come before the first poll.
         ready = {zap}
         path_checked_at = time.monotonic()
         while not self._is_closed:
             if time.monotonic() >= path_checked_at + _PATH_CHECK_INTERVAL:
                 path_checked_at = time.monotonic()
+                # The file of the Unix socket may have been deleted meanwhile.
                 self._restore_path()
+            # `connect` writes to this socket when it has added a monitor, the event socket of a new
+            # link.
             if wake in ready:
                 self._wake_read.recv(4096)
                 for monitor in [*self._monitors]:
@@ -315,6 +321,7 @@ class Sockets:
                 self._authenticate()
             self._drain()
             for descriptor in ready.intersection(watched):
+                # A false result means that the link was closed, so its monitor is of no more use.
                 if not self._report_link_events(watched[descriptor]):
                     poller.unregister(descriptor)
                     watched.pop(descriptor).close()

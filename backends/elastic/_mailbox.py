@@ -121,6 +121,8 @@ class WorkerMailbox(Mesh):
         this worker joined, is dropped. Too many unclaimed bytes fail the worker.
         """
         label = ChannelLabel(key, view, number)
+        # The arrays of a streamed message are still in transit; `await_transfer` records their
+        # arrival.
         if self.recorder is not None and type(message) is not StreamedMessage:
             self.recorder.arrived(_wire.decode_channel(label.key), peer.rank)
         with self.lock:
@@ -279,6 +281,7 @@ class WorkerMailbox(Mesh):
         urgent calls do not. The last checks apply only to the program's other messages.
         """
         label = receipt.label
+        # Only the receipt of a `call` has a `convert`.
         is_answer = receipt.convert is not None
         if label.view in self._revoked:
             return "whose group has lost a member"
@@ -298,6 +301,8 @@ class WorkerMailbox(Mesh):
             return "whose step this rank has not reached"
         # The peer has joined after this operation, or began it before this worker listened.
         number = label.number
+        # `floor` is the peer's first gossip number, and `missed` the last that it did not send
+        # here. A peer without a ticket has not been admitted yet.
         is_unsent = number is not None and (number < peer.floor or number <= peer.missed)
         if peer.ticket is None or is_unsent:
             return "which only participates in later operations"

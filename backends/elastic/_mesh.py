@@ -193,6 +193,7 @@ class Mesh:
             if peer.is_suspect == is_up:  # a change; a link also repeats its state
                 peer.changed_at = time.monotonic()  # first, as in `mark_lost`
                 peer.is_suspect = not is_up
+                # Nothing has needed the peer since this change, so no grace period is running.
                 peer.needed_at = math.inf
                 if peer.is_suspect and peer.lost is None:
                     watch = partial(self._watch_silence, peer, peer.changed_at)
@@ -380,6 +381,7 @@ class Mesh:
                 transfer.call_when_done(partial(self._dispatch, peer))
             if packet.number < 0:  # a signal, which does not wait for earlier packets
                 self.handlers[packet.kind](peer, None, *packet.args)
+            # With transfers, the callbacks above dispatch the packet instead.
             elif not transfers:
                 self._dispatch(peer)
 
@@ -463,6 +465,8 @@ class Mesh:
                     if waited >= settings.stall_timeout and not has_reported and missing():
                         has_reported = True
                         logger.warning("after %.0f s, %s", waited, self.describe_wait(missing()))
+                    # Report only longer waits, so that a hung peer is probed but a normal step
+                    # costs nothing.
                     if waited > 0.1:
                         sources = {receipt.source for receipt in missing()}
                         self._on_long_wait(

@@ -75,6 +75,7 @@ class RateMeter:
         last = self._last
         if last is None or not last.steps:
             return None, None
+        # `rounds` has samples of time, steps and bytes from recent rounds, oldest first.
         start = rounds[0]
         end = rounds[-1]
         longest_round = max(

@@ -178,6 +178,8 @@ def serve_remaining(keys: Keys, size: int, patience: float, cancelled: threading
         while time.monotonic() < seen_at + patience and not keys.get("finished"):
             latest = [(rank, *read_latest(keys, rank)) for rank in range(size)]
             workers = [(address, read_ending(keys, rank, start)) for rank, start, address in latest]
+            # An ending is the store's record of how a worker has ended. After another kind, such as
+            # a crash, its slot may still be restarted.
             if all(ending and ending.kind in ("finish", "departed") for _, ending in workers):
                 return
             states = (
@@ -315,6 +317,8 @@ def enter_generation(
         waited = time.monotonic() - began
         number = 0 if latest is None else latest.number + 1
         has_met_members = bool(mailbox.generations)  # a peer may found one while the store answers
+        # Read on until the store has no later generation. A roll call asks, through the store,
+        # whether a member of the latest is alive but unreachable.
         if (fields := keys.get(f"generation {number}")) is not None:
             latest = Generation(*fields)
             roll_call = RollCall(keys, number, mailbox.options.collective_timeout)
@@ -333,6 +337,7 @@ def enter_generation(
                 reported.add(peer)
                 text = "rank %d cannot connect to rank %d at %s; check its address= and firewall"
                 logger.warning(text, mailbox.me.rank, peer.rank, peer.address.tcp)
+        # A loss is final for this process, so only a restart can use that link again.
         if any(map(mailbox.is_back, unreachable)):
             leave("can reach a worker again that it has lost")
         # A worker that is lost but has no ending may be a member behind a partition.
@@ -366,6 +371,7 @@ def enter_generation(
                 "these slots, and check the links between them with `dectool doctor --join`"
                 f"{reason}"
             )
+        # Only the lowest waiting rank warns, and once for each reason.
         if waited > 10.0 and reason not in logged_reasons and mailbox.me.rank == ranks[0]:
             logged_reasons.add(reason)
             logger.warning("%s to %s; still waiting%s", text, keys.location, reason)

@@ -64,19 +64,24 @@ def run_site(
         BackendError: The site was refused, or none of its workers has finished.
         Exception: The program's exception on the lowest rank that failed.
     """
+    # A site is one launcher with its workers, and its slots are the ranks that it runs.
     slots = options.slots or tuple(range(settings.size))
     _check_slots(slots, settings, options)
+    # The observer stays in this process; workers send it their records.
     job = pack_job(program, args, settings._replace(observer=None))
     # Checkpoints of format 1 are named after this hash of the program and its arguments.
     if options.command is not None:
         key = hashlib.sha256(dumps((program, args))).hexdigest()
         options = options._replace(command=options.command._replace(format1_key=key))
     with ExitStack() as stack:
+        # Ask a shared store first: a run that is already complete needs none of the setup below.
         if options.join:
             location = parse_join(options.join)
             keys, hosted = _open_store(location, settings, options)
             check_incomplete(keys, options.fingerprint)
         run_directory = find_run_directory(options)
+        # "auto" means that neither --resume nor --restart was given, so the command is first
+        # compared with the one that wrote the checkpoints.
         if options.command is not None and options.checkpoints.resume == "auto":
             run_directory.check_command(options.command, settings.size)  # before the program runs
         directory = stack.enter_context(create_private_directory())
@@ -87,6 +92,7 @@ def run_site(
             keys, hosted = _open_store(location, settings, options)
         if server is None:
             stack.callback((server := ForkServer(settings.env)).close)
+        # `None` without an observer; true if workers must wait for its answer whether to stop.
         observes = None if settings.observer is None else settings.observer.live
         template = Assignment(
             rank=0,  # the launcher sets both ranks for each worker
@@ -107,6 +113,7 @@ def run_site(
             rank: stack.enter_context(TemporaryFile(dir=directory)).fileno() for rank in slots
         }
         launcher = Launcher(progress_files, settings, template, server, keys, output)
+        # Registered last, so that it runs first, before the rest is cleaned up.
         stack.callback(
             _report_checkpoint,
             run_directory,
@@ -129,6 +136,7 @@ def run_site(
                 ) from None
             raise
         # A scheduler never repeats a command that has succeeded; a caller in Python has the values.
+        # Only `dectool run` sets a fingerprint, the hash of its file and arguments.
         if options.fingerprint and launcher.is_interrupted:
             raise TransientError(
                 "this site has ended before the run has finished, after SIGTERM or an exception on "

@@ -125,11 +125,14 @@ class StallWatch:
         if any(t.name == OPERATION and t not in self._waits for t in threading.enumerate()):
             return None
         members = sorted(peer.rank for peer in peers)
+        # Each blocked thread must wait for nothing but messages from members.
         for wait in self._waits.values():
             missing = wait()
             if not missing or not all(self._is_message(receipt, members) for receipt in missing):
                 return None
         starts = [mesh.peers[rank].start for rank in members]
+        # The pair changes whenever a wait ends or a peer changes, which invalidates a proof under
+        # way.
         return IdleState((self._wakeups, mesh.version), members, steps, starts)
 
     def _is_message(self, receipt: WorkerReceipt, members: Sequence[int]) -> bool:

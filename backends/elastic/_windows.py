@@ -75,6 +75,7 @@ class WindowServer:
                 buffers = store.decode(message)
                 apply(store.own, slot, Remote(*remote), buffers, store.layout.dtypes)
                 mailbox.answer(peer, call, 0.0)
+                # The program may be waiting for this write.
                 mailbox.wake_all()
             case ["read"]:
                 snapshot = look(store.own)
@@ -82,6 +83,7 @@ class WindowServer:
             case ["lock"]:
                 with mailbox.lock:
                     store.queue.append((peer, call))
+                    # The mutex was free. Otherwise `_dequeue` answers when it is this peer's turn.
                     if len(store.queue) == 1:
                         mailbox.answer(peer, call, 0.0)
             case ["unlock"]:
@@ -193,6 +195,7 @@ class MessageStore(Store):
             """Return the result of an answer; one without values comes from a freed window."""
             if not values:
                 text = f"window {self._channel[-1]!r} was freed by rank {peer.rank}"
+                # A write to a freed window is dropped, as its caller needs no result.
                 return WindowError(text) if kind in ("read", "lock") else None
             if mailbox.recorder is not None and sent_bytes is not None:
                 mailbox.recorder.record_transfer(
@@ -201,8 +204,10 @@ class MessageStore(Store):
             if mailbox.recorder is not None and answer is not None:
                 ends = peer.rank, mailbox.me.rank
                 mailbox.recorder.record_transfer(*ends, answer.nbytes, start, channel)
+            # Only a read is answered with arrays; its one value is the time of their content.
             return None if answer is None else Snapshot(answer.buffers, values[0])
 
+        # Wait if too many bytes are in flight to this peer.
         mailbox.throttle(peer, channel)
         request = self._key, self._numbers.get(peer), kind, *args
         return mailbox.call(

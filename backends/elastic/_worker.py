@@ -138,6 +138,8 @@ class Worker:
             ping=lambda peer, message, call: mailbox.answer(peer, call, admission.count_steps()),
             age=lambda peer, message, call: mailbox.answer(peer, call, self._measure_age()),
         )
+        # The parts that serve peers: `site` agrees on the steps at which to save or stop, `windows`
+        # serves one-sided operations, and `notes` keeps broadcast values for ranks that rejoin.
         self.training = Training()
         self.site = CheckpointSite(self)
         mailbox.me.status["can_resume"] = self.site.can_resume
@@ -145,9 +147,11 @@ class Worker:
         self.notes = Notes(mailbox)
         if settings.trace:
             mailbox.recorder = TraceRecorder()
+        # Without a token, the run's shared secret, the worker listens only on Unix sockets.
         tcp = None if token is None else find_own_address(location, options)
         self.directory = directory
         mailbox.links = Sockets(options, token, directory, tcp, mailbox.deliver)
+        # The next three lines serve `dectool status` and `dectool doctor`.
         self.meter = RateMeter()
         mailbox.links.streams.listener.services["status"] = partial(serve_status, self)
         offer_link_services(mailbox.links.streams, options.streams)
@@ -164,6 +168,9 @@ class Worker:
         except BaseException:
             mailbox.close()  # a script may catch the error, and must not look like a worker
             raise
+        # The arbiter decides who is left out after a failure, and `departure` ends this worker's
+        # part in the run. Both need the generation, which is one start of the program on all
+        # workers.
         self.arbiter = Arbiter(
             mailbox,
             keys,
@@ -305,9 +312,11 @@ class Worker:
             self.devices.finish()
             # Non-blocking operations that are still running must end first.
             mailbox.block(lambda: not self.running or mailbox.error, lambda: [*self.running])
+            # The worker has needed the store and could not reach it, so it has given up its peers.
             if self.arbiter.stranded is not None:
                 raise self.arbiter.stranded
             # A function that does not train may return early on purpose, and still serve windows.
+            # `trained` counts optimizer steps, and is -1 without a distributed optimizer.
             trains = self.admission.trained >= 0 or _ambient.script is not None
             # With the number of its last neighbor operation, it leaves if the others go beyond
             # that.
