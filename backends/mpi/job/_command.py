@@ -126,6 +126,7 @@ def command(
     # A batch job whose ranks must be launched on this machine.
     elif starts_here(n):
         words += _IGNORE_SCHEDULER.get(_vendor(words[0]), [])
+    # Ranks may start on other machines: the given hosts, or a scheduler's nodes.
     if hosts or allocation(variables):
         if _vendor(words[0]) == "MPICH":
             # It starts its proxies with srun, and MPICH aborts if it also finds Slurm's PMIx.

@@ -164,6 +164,7 @@ def execute(
         engine.progress_thread = ProgressThread(engine.create_sibling(world.Dup()), engine)
     elif threads_may_call():
         engine.send_flusher = SendFlusher(engine.release_sent)
+    # Deadlock detection, and the service that answers other ranks' requests to windows.
     engine.stalls = StallWatch(engine)
     windows = engine.windows = WindowService(engine, world.Dup())
     local_size = options.local_size or nodes.common_size
@@ -174,9 +175,11 @@ def execute(
     settled = False
     try:
         try:
+            # Between hosts, TCP streams may carry large arrays in place of MPI.
             if len(local_ranks) < world.size:
                 engine.use_streams(open_streams(world, local_ranks, tell))
             program, args, settings = job()
+            # Unless the user has given a node size, the program sees the actual nodes.
             if options.local_size is None:
                 settings = settings._replace(node_sizes=nodes.sizes)
             session.deterministic = settings.deterministic
@@ -191,6 +194,7 @@ def execute(
             # STOPPED: interrupted by another rank's failure. UNWOUND, above: asked to stop.
             ending = STOPPED if isinstance(error, PeerFailed) else FAILED
             failed(error)
+        # However the program has ended, tell all ranks, and wait until they have ended too.
         unreceived = [(source, world.rank, channel) for source, channel in engine.finish(ending)]
         settled = True
     finally:
@@ -212,6 +216,7 @@ def execute(
             engine.streams.close()
         engine.shared_buffers.close()
         engine.rendezvous = None
+    # All ranks agree on this, so either all or none enter the gather.
     if not engine.all_returned:
         return None
     assert outcome is not None
@@ -246,11 +251,13 @@ def _run(
     # The observer has ended the run early, which is not a failure.
     except StopRun:
         value = None
+    # Wait for the work on the GPU before reading the clock.
     engine.devices.finish()
     seconds = comm.now()
     if engine.recorder is not None:
         engine.recorder.start = began
         engine.recorder.end = time.perf_counter()
+    # Peers may depend on the non-blocking operations and window requests that remain.
     engine.complete_background()
     if engine.windows is not None:
         engine.windows.drain()
@@ -294,6 +301,7 @@ def _merge_outcomes(outcomes: Sequence[RankOutcome], settings: Settings) -> Outc
     observer = settings.observer
     # A live observer has already received its records during the run.
     if observer is not None and not observer.live:
+        # A record is what one rank reported at one step. `collect` returns true to end the run.
         for records in zip(*(outcome.records for outcome in outcomes), strict=True):
             if observer.collect(observation(records)):
                 break

@@ -58,6 +58,7 @@ def _summary(value: Any, modules: Container[str], budget: list[int], depth: int)
         return summarize(value.tolist()) if is_small else f"<array {tuple(value.shape)}>"
     if dataclasses.is_dataclass(kind):
         return summarize({f.name: getattr(value, f.name, None) for f in dataclasses.fields(kind)})
+    # Namespaces and instances of the user's classes (`modules`) show their public attributes.
     if kind in (SimpleNamespace, argparse.Namespace) or (
         kind.__module__ in modules and not issubclass(kind, (dict, list, tuple))
     ):

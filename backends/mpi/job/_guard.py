@@ -125,10 +125,12 @@ class Guard:
         self._send_frame("here", json.dumps(about).encode())
         # The rank may have exited already.
         self._reap_child()
+        # Exit only once the rank has exited, the guard is due to exit too, and all output is sent.
         while self._exit_code is None or not self._is_exiting or self._outgoing:
             # While the driver is slow, the rank's pipes are not read, which bounds the buffered
             # output.
             is_full = len(self._outgoing) > _BUFFER_BYTES
+            # While this is positive, printed output is not read, which limits its rate.
             throttled_for = self._next_print_at - time.monotonic()
             readable = [
                 self._signal_pipe,

@@ -84,6 +84,7 @@ def _join(
             f"or pass n={world.size}"
         )
     _check_thread(world)
+    # The run has its own communicator, so that its messages cannot mix with the script's.
     run_comm = world.Dup()
     own_failures: list[Failure] = []
 
@@ -96,6 +97,7 @@ def _join(
     reporter = DeathReporter(
         f"[{world.rank}] rank {world.rank} of {world.size} on {MPI.Get_processor_name()} "
         "terminated during a run: it was killed, crashed, or exited without returning",
+        # A name that the reporters of all ranks share, so that one can silence the others.
         world.bcast(os.urandom(8).hex()),
     )
     try:
@@ -116,6 +118,7 @@ def _join(
         raise
     reporter.release()
     run_comm.Free()
+    # All ranks learn all failures, so that they raise the same error.
     packed = world.allgather(
         (MPI.Get_processor_name(), dumps(own_failures[0] if own_failures else None))
     )

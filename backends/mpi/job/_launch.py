@@ -57,11 +57,14 @@ def run_mpi(
                 f"hosts={[str(host) for host in hosts]} cannot be applied: mpiexec has already "
                 "started this job; pass the hosts to mpiexec, or run the script without mpiexec"
             )
+        # MPI reads the environment and may initialize CUDA when it loads, so the variables and this
+        # rank's GPU are set first.
         os.environ.update(settings.env)
         assign_before_mpi()
         load_mpi()
         return join(program, args, settings)
     if not hosts:
+        # Under srun without PMI, every task would launch its own copy of the job.
         check_slurm_step(settings.size)
     processes = Processes(settings.size, settings.env, hosts, launcher)
     try:

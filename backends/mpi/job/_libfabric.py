@@ -96,6 +96,8 @@ def load_mpi(*, script: bool = False) -> None:
     Raises:
         BackendError: The cluster's libfabric keeps MPI from loading.
     """
+    # Once MPI is loaded, it is too late to choose a library. The site library is a libfabric that
+    # the cluster provides.
     wheel = None if "mpi4py.MPI" in sys.modules else find_wheel()
     copy = _isolate(wheel) if wheel and (script or has_device() or find_site_library()) else None
     if wheel and copy:  # mpi4py takes the first that loads
@@ -113,6 +115,7 @@ def load_mpi(*, script: bool = False) -> None:
     finally:
         if copy:
             del os.environ["MPI4PY_LIBMPI"]
+    # NCCL's network plugin may need a different libfabric than the one that is now loaded.
     if has_device() and (clash := find_clash()):
         warnings.warn(clash, RuntimeWarning, stacklevel=2)
 

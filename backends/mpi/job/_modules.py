@@ -206,6 +206,7 @@ def _assign(owner: Any, name: str, value: Any, scope: dict[str, Any]) -> None:
     elif type(current) is type(value) and (
         type(value) is SimpleNamespace or _is_record(type(value))
     ):
+        # Namespaces and dataclasses without `__post_init__` (records) are plain attributes.
         vars(current).update(vars(value))
     else:
         setattr(owner, name, value)
@@ -278,6 +279,7 @@ def _differs(
     if was_sent:
         return True
     if qualified_name in file.values:
+        # An expression that cannot be evaluated here is treated as no constant.
         with suppress(Exception):
             return bool(
                 repr(_canonicalize(_evaluate(file.values[qualified_name], module))) != repr(current)
@@ -388,6 +390,7 @@ def _parse(name: str, mtime_ns: int, size: int) -> _ParsedSource:
                     values[qualified_name] = statement.value  # type: ignore[assignment]
                 else:
                     computed_or_reassigned.add(qualified_name)
+    # The file is compiled but not run, to learn its code objects and the names that they mention.
     codes = set(_codes(compile(tree, name, "exec", dont_inherit=True)))
     names = {each for code in codes for each in (*code.co_names, *code.co_varnames)}
     constants = {

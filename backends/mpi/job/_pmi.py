@@ -143,6 +143,7 @@ def answer_requests(connection: socket.socket, exchange: KeyValueExchange) -> bo
     ``exchange`` shares values and barriers with the servers of the other ranks. The result is false
     if the rank aborts or closes the connection.
     """
+    # The reply to each command; that to "get" is replaced if the key is found.
     answers = {
         "init": "response_to_init pmi_version=1 pmi_subversion=1 rc=0",
         "get_maxes": "maxes rc=0 kvsname_max=256 keylen_max=64 vallen_max=1024",
@@ -154,6 +155,7 @@ def answer_requests(connection: socket.socket, exchange: KeyValueExchange) -> bo
         "barrier_in": "barrier_out rc=0",
         "finalize": "finalize_ack rc=0",
     }
+    # MPICH expects the launcher itself to provide this key, which maps ranks to nodes.
     known = {"PMI_process_mapping": describe_nodes(exchange.nodes)}
     for fields in map(parse_line, connection.makefile()):
         command = fields["cmd"]

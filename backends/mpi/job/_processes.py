@@ -216,6 +216,7 @@ class Processes:
             now = time.monotonic()
             if now - began > _SHOW_LAUNCHER_AFTER:
                 self._print_launcher_output()
+            # Once one rank has stopped before the end of its program, all are asked to stop.
             if run.has_stopped:
                 self._supervisor.stop()
             # A rank that fails first must not cut short another's save.
@@ -225,8 +226,10 @@ class Processes:
             # `None` means that nothing was read, so the output of mpiexec is drained.
             if (exited and messages is None) or is_past_deadline:
                 break
+            # A host has reported that it lacks Python or dectool.
             if CANNOT_START in self._streams.launcher_text:
                 break
+            # Some ranks have not initialized MPI in time.
             if now - began > max(_START_TIMEOUT, run.timeout) and len(self._ready) < self.n:
                 break
         self._streams.flush()
@@ -238,6 +241,7 @@ class Processes:
         if len(run.settled) < run.size:
             self._request_stacks(run)
             self.kill()
+        # A rank's own failure explains the most, then a request to stop, and last mpiexec's exit.
         error = error_of(run.failures, run.size, self._hosts)
         return error or (
             RunStoppedError() if self._supervisor.is_stopping else self._describe_exit()
@@ -260,6 +264,7 @@ class Processes:
         ``None`` while the job shuts down.
         """
         for kind, rank, content in messages:
+            # A rank's process has exited. The frame also goes to `run` below.
             if kind == "ended":
                 self._exited.add(rank)
             if kind == "here":  # a guard has started
@@ -272,6 +277,7 @@ class Processes:
             elif kind == "ready":  # a rank has initialized MPI
                 self._ready.add(rank)
             elif kind == "settings":
+                # Rank 0 has sent summaries of the module-level values in the user's modules.
                 warn_of_differences(unpickle(content, "parent or child"), self._changed)
             elif kind == "read":  # rank 0's guard has consumed this many bytes
                 self._streams.allow(int(content))
@@ -312,6 +318,7 @@ class Processes:
 
     def _describe_exit(self) -> BackendError:
         """Return the error for a job that has ended although no rank has reported a failure."""
+        # The startup scripts print such a line on a host that lacks Python or dectool.
         refusals = {line for line in self._launcher_output.splitlines() if CANNOT_START in line}
         if refusals:
             return BackendError(
@@ -319,6 +326,7 @@ class Processes:
             )
         missing = sorted(set(range(self.n)) - self._ready)
         not_started = f"; ranks {missing} of {self.n} did not start" if missing else ""
+        # mpiexec does not say which host is unreachable, so those of the missing ranks are tested.
         silent_hosts = {self._planned_hosts[rank] for rank in missing if self._planned_hosts}
         errors = check_hosts(sorted(silent_hosts), self._launcher)
         if errors:
@@ -365,6 +373,7 @@ class Processes:
                 self._process.send_signal(signal.SIGTERM)
                 self._await_end(GRACE, show=False)
         finally:
+            # mpiexec leads its own process group, so this also ends whatever it has left behind.
             kill_group(self._process.pid)
             self._process.wait()
             self._watch.release()

@@ -94,6 +94,7 @@ class FrameStreams:
         Returns:
             The frames of ranks and guards, or ``None`` if nothing was received.
         """
+        # `_credit` is the number of bytes that may be sent before the next acknowledgment.
         may_send = self._outgoing and self._credit
         read, written = ready(
             [self._output] if self._is_open else [], [self._jobs] if may_send else [], seconds
@@ -113,6 +114,7 @@ class FrameStreams:
             elif stream == STACK:
                 self.stacks[rank] = self.stacks.get(rank, b"") + content
             else:
+                # A control message (frame) may span packets, so each stream keeps its own parser.
                 frames = self._frames.setdefault((rank, stream), FrameParser())
                 messages += [RankFrame(f.kind, rank, f.content) for f in frames.feed(content)]
         if show:

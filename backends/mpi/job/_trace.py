@@ -36,6 +36,7 @@ def _clock_offset(engine: MPIEngine, node: Sequence[int]) -> float:
     leader = min(node)
     samples = []
     if rank == 0:
+        # Every rank names its leader, so that rank 0 knows whose round trips to answer.
         leaders = receive_objects(engine, range(1, engine.comm.size), _CLOCK)
         for other in sorted(set(leaders) - {0}):
             for _ in range(_ROUND_TRIPS):

@@ -68,12 +68,15 @@ def main(channel: int) -> NoReturn:
         channel: Descriptor for packets: the original standard error, which nothing else may use.
     """
     rank = int(next(os.environ[name] for name in RANK_VARIABLES if name in os.environ))
+    # Pipes to the guard for standard output, standard error, control messages and stack traces, and
+    # one from the guard for jobs.
     pipes = {stream: os.pipe() for stream in (OUT, ERR, REPORT, STACK)}
     jobs, job_pipe = os.pipe()
     # On Ctrl-C the driver ends the job.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # Signals stay pending until each of the two processes has installed its handlers.
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    # Neither the guard nor the rank may outlive the process that started it.
     end_with_parent(os.getppid())
     guard = os.getpid()
     child = os.fork()
@@ -81,6 +84,7 @@ def main(channel: int) -> NoReturn:
         end_with_parent(guard)
         for guard_end in (channel, job_pipe, *(read for read, _ in pipes.values())):
             os.close(guard_end)
+        # Jobs arrive on the standard input, which only the guard may read.
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         for stream, number in ((OUT, 1), (ERR, 2)):
             os.dup2(pipes[stream][1], number)
@@ -192,6 +196,7 @@ class _RankProcess:
         # Tracebacks can then show the lines of a program that has no file, as in a notebook.
         for name, lines in spec.sources.items():
             linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
+        # The ranks must find the modules that the driver can import.
         sys.path[:] = [path for path in spec.paths if path not in sys.path] + sys.path
         # Only rank 0 reports its module-level values, which the driver compares with its own.
         unreported = set(spec.modules if self._rank == 0 else ())
@@ -219,11 +224,13 @@ class _RankProcess:
                 reached=self._report_step,
             )
             report_settings()  # for modules that the program imported
+            # Only rank 0 has an outcome, and only if all ranks have returned.
             if outcome is not None:
                 self._send_outcome(dumps(outcome))
         except GraceExpired:
             time.sleep(60.0)  # the driver asks the other ranks for their stacks, and ends the job
         except BaseException as error:
+            # The run was not cleanly ended, so no "settled" is sent, and the driver kills the job.
             self._report_failure(error)
             return
         sys.stdout.flush()

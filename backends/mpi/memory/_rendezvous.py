@@ -146,6 +146,7 @@ def open_rendezvous(
         ranks: The world ranks of its members.
         cores: Total number of cores available to them; default: those of this process.
     """
+    # A single rank has nobody to meet, and the C extension supports at most `MOST_RANKS`.
     if not 1 < len(ranks) <= MOST_RANKS:
         return None
     own_memory: SharedMemory | None = None
@@ -154,6 +155,8 @@ def open_rendezvous(
         with suppress(OSError):
             size, buffers_offset = native.memory(len(ranks), ROOM)
             own_memory = SharedMemory(size)
+    # A rank that lacks the C extension or the memory must still take part in both all-gathers.
+    # `place` tells the others how to map the segment.
     handles = node.allgather(None if own_memory is None else own_memory.place)
     maps: list[Any] | None = None
     if None not in handles:

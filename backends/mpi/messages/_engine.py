@@ -213,6 +213,7 @@ class MPIEngine(MPIMailbox):
         # A background operation does not poll: it yields, and is resumed once `done()` is true.
         if task is not None:
             if not done():
+                # `waits` is for stall reports, and `until` tells the scheduler when to resume.
                 task.waits = missing()
                 task.until = done
                 self._scheduler.switch()
@@ -264,6 +265,7 @@ class MPIEngine(MPIMailbox):
                 progress_at = 0.0
                 continue
             idle_polls += 1
+            # Spinning is useless after a failure, or if only the threads of TCP streams have work.
             awaits_streams = self.awaits_only_streams
             if idle_polls < max_spins and not (self.failed or awaits_streams):
                 if idle_polls == 1:
@@ -299,6 +301,7 @@ class MPIEngine(MPIMailbox):
             elif waited > self._stall_timeout and not has_reported:
                 has_reported = True
                 self._tell(f"after {waited:.1f} s {self._describe_wait(missing())}")
+            # Deadlock detection asks the other ranks, and can prove a deadlock before the timeout.
             if waited > _STALL_CHECK and self.stalls is not None and not self._finishing:
                 awaited = missing()
                 if cause := self.stalls.poll(progress_at, awaited):
@@ -306,6 +309,7 @@ class MPIEngine(MPIMailbox):
             if pause is not None:
                 pause()
             elif awaits_streams:
+                # A transfer that ends sets `wake`; the timeout keeps MPI polled.
                 self.wake.wait(STREAMING / 5)
                 self.wake.clear()
             else:

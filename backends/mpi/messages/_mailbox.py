@@ -94,9 +94,11 @@ class MPIMailbox:
         is_on_node = dest in self.shared_buffers.near
         packet_size = _wire.CUT if is_on_node else _wire.PIECE
         if outbox is None or not is_on_node:
+            # The first result of `start_transfers` is the manifest, which lists the transfers.
             # A large message may go on TCP streams; MPI then carries only its header and manifest.
             manifest = self.streams and self.streams.start_transfers(message, dest)[0]
             first, data_packets = _wire.encode(message, channel, packet_size, manifest=manifest)
+        # `put` returns whether it could write the message to shared memory.
         elif outbox.put(message, dest):
             return
         else:

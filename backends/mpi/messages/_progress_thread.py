@@ -196,6 +196,7 @@ class ProgressThread:
                 # The probes only drive MPI's progress; each moves about one packet.
                 for _ in range(_POLLS if needs_polling else 0):
                     engine.comm.Iprobe()
+                # Poll fastest while the program waits for one of this thread's operations.
                 if needs_polling:
                     interval = _URGENT_POLL if self._is_awaited else _BUSY_POLL
                 else:

@@ -90,6 +90,7 @@ def open_streams(
     addresses = {host: find_host(host) for host in dict.fromkeys(hosts)}
     # Each rank learns to which address every other rank resolves its host name.
     found_at: list[str | None] = world.alltoall([addresses[host] for host in hosts])
+    # A secret of this run, with which the ranks authenticate their connections.
     credentials = Credentials(world.bcast(os.urandom(32)), encrypts=False)
     # A peer's data that no receive has claimed yet may take a quarter of the machine's memory.
     streams = StreamServer(credentials, _PATIENCE, MEMORY // 4)
@@ -103,6 +104,7 @@ def open_streams(
         for answer, host in zip(answers, hosts, strict=True)
         if isinstance(answer, Address)
     ]
+    # Streams are used only if every rank listens.
     if len(listeners) == world.size:
         return HostStreams(streams, listeners, world.rank, near, counts[world.rank], tell)
     streams.close()

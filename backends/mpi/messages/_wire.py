@@ -100,6 +100,7 @@ def encode(
         Header(channel, message.sequence, layout, specs, inline, piece, number, ticket, manifest),
         pickle.HIGHEST_PROTOCOL,
     )
+    # The header follows its length, which takes 8 bytes.
     head = np.frombuffer(len(header).to_bytes(8, "little") + header, np.uint8)
     if manifest is not None:
         return head, []

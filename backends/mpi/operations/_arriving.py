@@ -87,6 +87,7 @@ class ArrivingAverage(MPIReceipt):
         # Terms are summed in the order of ranks, so that all backends round identically.
         if self._plan.place is not None:
             terms.insert(self._plan.place, own)
+        # A chunk is summed only once all of it has arrived; the last one may be shorter.
         chunk_elements = STEP // own.itemsize
         while (
             stop := min(self._summed_elements + chunk_elements, own.size)

@@ -83,6 +83,7 @@ class CliqueAverage:
         """
         ops = self._ops
         n = len(self._members)
+        # Other ranks can map only an array whose memory was allocated as `Shareable`.
         base: Any = x.base
         pages = base if isinstance(base, Shareable) else None
         with contextlib.nullcontext() if pages is None else pages.lent:

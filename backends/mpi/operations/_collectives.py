@@ -247,6 +247,7 @@ class SharedMemoryCollectives:
                 # A reduction removes the leading axis, which has one row for each rank.
                 shapes = [(shape[1:], dtype) for shape, dtype in shapes]
             channel = (*self._context, operation)
+            # Ranks compare this digest to confirm that they have called the same operation.
             digest = digest_numbers(key)
             nbytes = len(sends) * sum(row_bytes)
             prepared = _PreparedCollective(
@@ -303,6 +304,7 @@ class SharedMemoryCollectives:
             segments = _order.segments(steps, [int(b.shape[-1]) for b in buffers], op is not None)
             if segments is not None:
                 plan = plan_of(segments, self._rank, self._size, itemsizes, ROOM)
+        # Ranks compare this digest to confirm that they have called the same operation.
         digest = digest_numbers(key)
         channel = (*self._context, key[0])  # a key begins with the operation's name
         return _PreparedCollective(
@@ -371,6 +373,7 @@ class SharedMemoryCollectives:
         if not group.arrive(prepared.digest, channel, *first_step):
             return None
         agreed_at = 0.0 if recorder is None else time.perf_counter()
+        # `small` is the fast path: a function that computes the results of a one-step plan.
         if prepared.small is not None:
             results = group.results(prepared.small, arrays)  # this also leaves the slot
         else:

@@ -83,6 +83,7 @@ class NodeExchange:
         self._bytes = 0
         # How long the C loop spins [ns]; "crowded" means more ranks than cores.
         self._patience = CROWDED_PATIENCE if shared_buffers.crowded else PATIENCE
+        # A reader receives one source's messages, from its shared buffer or by MPI.
         self._readers = [shared_buffers.read[source, channel] for source in plan.sources]
         self._native = native.Exchange(
             outbox.shared_buffer,
@@ -180,6 +181,7 @@ class NodeExchange:
                     if message is not None:
                         by_mpi[position] = message
                         self._native.give(position, _addresses(message, mine))
+            # Resume the C loop, which spins for at most `_patience` nanoseconds.
             state = self._native.go_on(self._patience)
             return bool(state != WAITING)
 

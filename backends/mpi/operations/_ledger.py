@@ -157,6 +157,8 @@ class Ledger:
         layout, or for all in debug mode, both ends exchange their checksums in a host message (a
         note). The result is then one receipt that raises on a mismatch, and otherwise empty.
         """
+        # `edge` has the state for this peer and direction, `key` identifies the operation and
+        # layout, and `about` describes the message.
         edge, key, sending, ops, peer, channel, about = end
         crcs = edge.known.get(key)
         is_new = crcs is None
@@ -178,12 +180,15 @@ class Ledger:
         # A note is padded to the size of an IPC handle, like every announcement of device data.
         note = _NOTE.pack(entry.number, entry.checksum, entry.operation).ljust(HANDLE)
         world_peer = ops.world(peer)
+        # The sender's note takes the operation's channel, and the receiver's takes `_RECEIVES`.
         send_channel, receive_channel = (channel, _RECEIVES) if sending else (_RECEIVES, channel)
         self._engine.post(announcement(about, note), world_peer, send_channel, counted=False)
         pending = self._engine.expect(world_peer, receive_channel)
         self._awaited.append((pending, edge, entry))
         # A sender's check also runs if the peer returns without a note: it never received the data.
         receipt_class = OptionalReceipt if sending else DerivedReceipt
+        # If the peer's note is about a transfer that this rank made without a note (its
+        # counterpart), it is compared with that transfer.
         return [
             receipt_class(
                 [pending], lambda received: _check(edge.counterpart(received) or entry, received)

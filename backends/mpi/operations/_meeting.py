@@ -112,6 +112,7 @@ class RendezvousGroup:
             arrays: Arrays that this rank writes in the first step.
             offsets: Their offsets in the buffer [byte].
         """
+        # A member has ended its program, so no slot can be completed any more.
         if self._closed:
             return False
         native = self._native
@@ -142,6 +143,7 @@ class RendezvousGroup:
         try:
             self._engine.block(step, lambda: self._missing(channel))
         finally:
+            # After a fallback or an exception, the caller does not leave the slot.
             if state != AGREED and entered:
                 native.leave(number)
         return bool(state == AGREED)
@@ -209,6 +211,8 @@ class RendezvousGroup:
             # `arrive` has already written step 0.
             if step:
                 self._write(pieces, flat, self._other_places, channel)
+            # `latest` has the shared buffer that each rank has written in this step. If `is_local`,
+            # this rank reduces all elements itself, and otherwise only its shard.
             latest = self._latest_buffers()
             is_local = self._reduces_locally(pieces)
             for buffer, start, stop, offset in pieces:

@@ -156,6 +156,8 @@ def _moves(
         needed_from[segment.trees[me]].append(span)
         for source in {tree for rank, tree in enumerate(segment.trees) if tree != rank}:
             sent_by[source].append(span)
+    # `pieces[rank][step]` is what a rank writes. This rank reads the parts that it needs from the
+    # others, and copies those of its own input directly.
     pieces = [list(_cut(_merge(stream), room)) for stream in sent_by]
     reads: list[list[Read]] = [[] for _ in range(max(map(len, pieces)))]
     for source in range(size):

@@ -253,6 +253,7 @@ class DeviceMessages:
             (call._replace(dtype=x.dtype) if reduces else call, out, x)
             for out, x in zip(results, buffers, strict=True)
         ]
+        # The ledger compares this description (layout and size) with those of the other ranks.
         about = Message(buffers, layout)
         record_in_ledger = self._ledger.prepare_collective(ops, channel, about)
         launch = self.links.prepare_collective(f"{describe_channel(channel)} of {n} ranks", calls)
@@ -297,8 +298,11 @@ class DeviceMessages:
                 spare[index] = part.empty((part.size + 8,))  # later blocks may be a little larger
             return spare[index][: part.size]
 
+        # All buffers of a round have the same peers. `likes` are templates of the expected
+        # messages.
         sends = address_spans(steps[0].dest, [step.send for step in steps])
         likes = address_spans(steps[0].source, [step.receive for step in steps])
+        # Only NCCL needs memory to receive into; the other transports provide their own.
         targets = {
             source: [target(*indexed) for indexed in enumerate(like.buffers)]
             for source, like in likes
@@ -349,6 +353,7 @@ class DeviceMessages:
                 same_layout(
                     mark_layout(like.layout), announced.layout, f"rank {ops.rank} and rank {source}"
                 )
+                # Both ranks must also be at the same call on this channel (`sequence`).
                 ops.check(Message((), None, like.sequence), announced, source)
                 buffers: Any = mailbox.read(source, announced.buffers[0].tobytes(), like.buffers)
                 return Message(buffers, like.layout, like.sequence)
@@ -391,6 +396,7 @@ class DeviceMessages:
             j: given_targets.get(j) or [x.empty() for x in like.buffers] for j, like in likes
         }
         peers = listing([str(peer) for peer in sorted({*dict(sends), *targets})], most=8)
+        # The transfers run on a side stream, which the program's stream joins later.
         branch = self.links.transfer(
             [(dest, message.buffers) for dest, message in sends],
             list(targets.items()),

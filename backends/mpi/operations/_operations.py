@@ -321,6 +321,7 @@ class MPIOperations(StreamingOperations):
         # Factors for each destination and pairwise averages have no fast path.
         if plan.factors or plan.pair:
             return super().average(buffers, layout, plan)
+        # `number` counts the earlier calls on this channel.
         channel, number = self.numbered("neighbor_allreduce")
         engine = self.engine
         # The first call goes by MPI: many channels are used only once.
@@ -333,6 +334,7 @@ class MPIOperations(StreamingOperations):
                 out = tuple(out)
                 start = 0.0 if engine.recorder is None else time.perf_counter()
                 state = exchange.start(engine, number, buffers, out)
+                # WAITING means that this rank has sent, but a neighbor's message is missing.
                 if state == WAITING:
                     out = self._await_exchange(exchange, buffers, layout, number, plan, out)
                 # BUSY means that nothing was sent, since readers still use the memory; MPI takes

@@ -66,6 +66,7 @@ def small(
         return None
     # A reduce-scatter.
     if isinstance(plan, Rows) and op is not None:
+        # Each buffer's row must be a single piece, so that one view covers it.
         if len(plan.pieces) != 1 or len(plan.pieces[0]) != len(buffers):
             return None
         tree = left_to_right(range(len(shared)), lambda left, right: (left, right))
@@ -90,6 +91,7 @@ def small(
         # An all-to-all or an all-gather.
         if isinstance(plan, Rows) or (reads_whole_rows and len(reads) == len(shared) - 1):
             return _rows(reads, shapes[0], shared, me, own_row=isinstance(plan, Rows))
+    # Any other collective that only copies data.
     return _move(plan, [_row(shared, read) for read in reads], shapes)
 
 
@@ -166,6 +168,7 @@ def _rows(
 
     def collect(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
         """Copy this rank's row and each other rank's into a new array."""
+        # `latest` has the index (0 or 1) of the shared buffer that each rank has written.
         rows = np.empty(*shape)
         rows[me] = buffers[0][me] if own_row else buffers[0]
         for source, views in sources:

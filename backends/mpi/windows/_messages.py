@@ -149,6 +149,8 @@ class WindowTransport:
             self._pending_sends.append((received, last))
             self._held[dest] = received, data_packets[_AHEAD:], time.monotonic() + _HOLD
         elif header.kind == "read":
+            # The ticket (request number) identifies the response, on whose arrival the entry is
+            # removed. The read has overtaken the held packets, so they can follow now.
             self._reading[dest] = header.ticket
             self._release(dest)
 
@@ -181,6 +183,7 @@ class WindowTransport:
         source = self._status.Get_source()
         first = np.empty(self._status.Get_count(self._mpi.BYTE), np.uint8)
         message.Recv([first, self._mpi.BYTE])
+        # END announces that this rank sends no more requests.
         if self._status.Get_tag() == _wire.END:
             self._running_ranks.discard(source)
             return True

@@ -241,7 +241,10 @@ class WindowService:
         is answered with "gone", while a write or unlock is acknowledged and has no effect.
         """
         window = self._open.get(header.window)
+        # The response repeats the ticket, the sender's number for this request, and needs no window
+        # (0).
         done = RequestHeader("done", 0, header.ticket)
+        # Only a read or lock needs something from the window, so only these must fail.
         if window is None:
             gone = header.kind in ("read", "lock")
             self._send(rank, done._replace(kind="gone") if gone else done)
@@ -263,6 +266,7 @@ class WindowService:
                 value = Message(all_of_host(snapshot.buffers), None)
             self._send(rank, done._replace(time=snapshot.time), value)
         elif header.kind == "lock":
+            # The response is sent once the mutex is free, so that this service never blocks.
             window.waiting.append((rank, header.ticket))
         else:  # "unlock"
             window.part.mutex.give_back()

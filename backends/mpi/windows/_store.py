@@ -103,6 +103,7 @@ class MPIStore(Store):
             # Fresh host pages are zero, and use no physical memory until they are touched.
             if self._device is not None or any(map(_has_bits, opening.buffers)):
                 write(self.own, opening.buffers, 1.0, self.layout.dtypes)
+            # The weight is push-sum's denominator, and is unused otherwise.
             self.own.weight = opening.first_weight if opening.push_sum else 0.0
             # Slots start from this rank's value or from zero. Only device memory needs clearing.
             for cell in self.slots.values():
@@ -182,12 +183,14 @@ class MPIStore(Store):
         self._engine.bytes += len(shares) * (message.nbytes + extra)
         pending: list[Pending] = []
         is_own_value = message.buffers is self.own.buffers
+        # `_remote` has the ranks whose memory is not mapped here, each with its window number.
         if self._remote and any(dest in self._remote for dest, _ in shares):
             # Requests are sent later, so they need a copy. `look` locks the window's value to copy
             # it.
             snapshot = all_of_host(look(self.own).buffers if is_own_value else own(message.buffers))
             for dest, remote in shares:
                 if dest in self._remote:
+                    # The 0 is a placeholder for the request's number, which `_ask` assigns.
                     header = RequestHeader("write", self._remote[dest], 0, self._ops.rank, remote)
                     pending.append(self._ask(dest, header, Message(snapshot, None)))
         mapped = [(dest, remote) for dest, remote in shares if dest in self._mapped]
