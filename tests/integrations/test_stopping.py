@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -147,7 +148,10 @@ def test_a_script_unwinds_with_equal_weights(options, number, status, tmp_path):
         words = ["-c", "import dectool; dectool.run_script('train.py', 2)"]
     job = start(tmp_path, *words)
     os.killpg(job.pid, number)
-    assert finish(job) == (status, STOPPING)
+    code, errors = finish(job)
+    # PyTorch's DDP keeps no checkpoint, which an elastic run says after a time stamp.
+    unsaved = "no step was saved, and the run has no checkpoint\n" * ("elastic" in options)
+    assert (code, re.sub(r"\[dectool [\d:]+\] ", "", errors)) == (status, STOPPING + unsaved)
     first, second = ((tmp_path / f"log-{rank}").read_text() for rank in range(2))
     bias, *rest = first.split()
     assert first == second

@@ -30,6 +30,7 @@ def list_algorithms():
     """Return the algorithms that can train a model, as strategies."""
     arguments = {"lr": 0.5, "period": 2, "warmup": 2, "penalty": 0.1, "condition": 4.0, "p": 0.5}
     arguments |= {"compressor": "minmax8", "gamma": 0.5, "theta": 2.0, "bound": 1, "radius": 1.0}
+    arguments |= {"epsilon": 1.0}  # with the default, QAdam diverges after so short a warm-up
     strategies = {}
     for name in algorithms.__all__:
         cls = getattr(algorithms, name)
