@@ -84,8 +84,8 @@ def instruct(plan: Plan, scenario: Scenario) -> list[str]:
     if len(lines) > _MOST_HOSTS:
         lines[2:-1] = ["  ... and so on, each host with its own slots"]
     return [
+        f"Hosts behind a firewall need {_advice.format_ports(scenario)}, with these ports open.",
         "To start it, with your own script, and the first host's address in --join:",
         "  export DECTOOL_TOKEN=...  # the same on every host, such as from: openssl rand -hex 32",
         *lines,
-        f"Behind a firewall, add {_advice.format_ports(scenario)} and open these ports.",
     ]

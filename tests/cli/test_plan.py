@@ -63,6 +63,7 @@ def test_sites_need_no_cluster_file(cli, tmp_path):
     line += " --uplink 2MB/s,down=1MB/s,latency=100ms --strategy localsgd:1"
     short, full = (cli(line + more).stdout for more in ("", " --details"))
     assert "Use LocalSGD(every=1): 2.2" in short  # 1 MB at the lower rate, in two phases
+    assert "ports=29401-29404" in short  # two for each rank of a host
     assert short.splitlines()[-1].startswith("  b$ dectool run train.py --strategy localsgd")
     assert ("bottleneck" in short, "bottleneck" in full) == (False, True)
 
