@@ -113,8 +113,8 @@ class Departure:
     def note_step(self) -> None:
         """After a step, publish that the run is incomplete if a member has finished earlier.
 
-        That member waits for the others to finish. If this worker were lost later, it would
-        otherwise take its own last step for the end of the run.
+        That member waits for the others to finish. Without this notice, it would consider the run
+        complete if this worker were lost later.
         """
         if (step := self._first_end) < self._count_steps():
             # Reset, so that later steps do not publish it again.

@@ -47,6 +47,7 @@ def _run_worker(
     began = _read_times()
 
     def timed_get(*args: object, **named: object) -> object:
+        """Wait for the next request of a batch, and start the clock once it has come."""
         nonlocal began
         request = get(*args, **named)
         began = _read_times()

@@ -266,7 +266,8 @@ class _Sharding:
                 self._is_wrapping = is_inner
             if sharding_name in _WITHIN:
                 self.hybrid_groups.add(wrapper.process_group)
-            # Without shards, a forward pass is not collective.
+            # `_undivided` maps each worker's group to the script's own, so its keys are the groups
+            # that come from a division. Without shards, a forward pass is not collective.
             divided = wrapper.process_group in self._undivided and sharding_name != "NO_SHARD"
             _replicas.watch_sharded(wrapper, self.training.workers.peers)
             self.training.watch(wrapper, divided=divided)

@@ -178,7 +178,9 @@ class ScriptRunner(Trainable):
         for text in self.options.args:
             # Split off a leading "--name=", since the value may be a path.
             option, path = re.fullmatch(r"(-[^=]*=)?(.*)", text, re.DOTALL).groups("")  # type: ignore[union-attr]
-            if path.startswith("../../"):  # beyond what the mirror has
+            # The run works among links to the files of the working directory and its parent, so
+            # a path that leads further up must point to the original.
+            if path.startswith("../../"):
                 path = os.path.abspath(self.origin / path)
             args.append(filled(option + path, {**values, "dir": work}))
             if path.startswith(os.sep):

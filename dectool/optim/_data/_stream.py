@@ -51,7 +51,8 @@ class ShardedStream(IterableDataset[list[Any]]):
         """Adapt a new worker's ``get_worker_info()`` for the dataset.
 
         Some datasets split themselves among workers and others do not. Both kinds yield the whole
-        stream if every worker appears to be the only one.
+        stream if every worker appears to be the only one. The loader then divides that stream
+        itself, so all copies must be equal and get the common seed. A presharded one is left alone.
         """
         self._worker = info.id
         self._workers = info.num_workers

@@ -116,7 +116,7 @@ def split_by_tensors(x: Buckets, most: int | None) -> list[BucketSpan]:
 
 
 def _edges(counts: Sequence[int], most: int, unsplit: int) -> Iterator[int]:
-    """Yield bucket boundaries for tensors of ``counts`` elements, from the last to the first.
+    """Yield bucket boundaries for tensors of ``counts`` elements, beginning with the last tensor.
 
     Tensors share a bucket of up to ``most`` elements. A larger one has its own buckets, of up to
     ``unsplit`` elements each.

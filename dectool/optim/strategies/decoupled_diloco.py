@@ -80,8 +80,9 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         if self.quorum is None:
             # Rounds may differ in length, so ranks do not all do the same at the same time.
             return Traits(RARE, symmetric=False, shards="elements")
-        # Ranks report to rank 0, whatever the topology, and fast ones do not wait. `tile=1` tells
-        # the planner that messages do not depend on the shapes of the tensors.
+        # Ranks report to rank 0, whatever the topology, and fast ones do not wait, although all
+        # take the same number of steps in the end. `tile=1` tells the planner that messages do not
+        # depend on the shapes of the tensors.
         return Traits(
             ASYNCHRONY,
             uses_topology=False,
