@@ -1,5 +1,6 @@
 """The backend "sim-processes" gives the results, times and bytes of "sim"."""
 
+import mmap
 import multiprocessing
 import os
 import sys
@@ -122,7 +123,9 @@ def test_a_process_that_dies_is_reported():
 @pytest.mark.skipif(not os.path.exists("/proc/self/statm"), reason="memory is read from /proc")
 def test_ranks_that_do_not_fit_in_memory_are_refused(monkeypatch):
     def program(comm):
-        held = np.ones(10_000_000)
+        # New pages, since malloc may reuse free ones that the fork has inherited from pytest.
+        held = np.frombuffer(mmap.mmap(-1, 80_000_000, flags=mmap.MAP_PRIVATE))
+        held[:] = 1
         for _ in range(1000):
             held += comm.now()
 
