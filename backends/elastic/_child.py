@@ -224,7 +224,9 @@ def run_program(
     if mailbox.me.has_joined and worker.comm.rejoining:
         raise BackendError(
             f"rank {mailbox.me.rank} has ended before the step of the run's checkpoint, so it has "
-            "not trained; give it more steps, or start anew with --restart (resume=False)"
+            "not trained; give it more steps, or start anew with --restart (resume=False). If the "
+            "program resumes from a checkpoint of its own that lacks the optimizer's state_dict, "
+            "move that checkpoint away"
         )
     if not mailbox.me.has_joined:
         logger.warning(
