@@ -1,5 +1,7 @@
 """The simulated ranks of a script compute at the same time, without changing any result."""
 
+import itertools
+
 import pytest
 
 from tests.integrations import launch
@@ -102,8 +104,14 @@ MEETING = """
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("reads_clock", ["no", "yes"])
-@pytest.mark.parametrize("wrapper", ["ddp", "fsdp", "allreduce", "awc"])
+@pytest.mark.parametrize(
+    ("wrapper", "reads_clock"),
+    [
+        *itertools.product(["ddp", "fsdp", "allreduce", "atc"], ["no", "yes"]),
+        # AWC sends at the start of a pass, so ranks that read the clock have no lookahead.
+        ("awc", "no"),
+    ],
+)
 def test_ranks_set_up_and_compute_at_once(tmp_path, monkeypatch, wrapper, reads_clock):
     monkeypatch.setitem(launch.ENV, "DECTOOL_CORES", "3")
     options = ["-n", 3, "--compute", "constant:100ms", "--network", "ethernet:1Gbps"]
