@@ -44,6 +44,9 @@ def devices(
     processes: dectool.Cluster, request: pytest.FixtureRequest
 ) -> Iterator[dectool.Cluster]:
     """The cluster; a parameter names the transports between its devices."""
+    # Again, since an earlier test may have restarted the ranks, and PyTorch accepts the
+    # fake GPU only before a process's first backward pass.
+    processes.run(load, n=4)
     way = getattr(request, "param", "nccl")
     if way != "nccl":
         processes.run(choose, args=WAYS[way])
