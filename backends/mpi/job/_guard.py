@@ -7,6 +7,7 @@ its rank, kills it if it outlives the timeout, and then exits, so ``mpiexec`` ex
 
 from __future__ import annotations
 
+import ctypes
 import json
 import math
 import os
@@ -229,7 +230,7 @@ class Guard:
         """
         for number in os.read(self._signal_pipe, CHUNK):
             if number == self._relay and self._exit_code is None:
-                os.kill(self._child, SHOW_STACK)
+                _signal_main_thread(self._child, SHOW_STACK)
             if number in (signal.SIGTERM, self._relay):
                 self._is_exiting = self._is_exiting or number == signal.SIGTERM
                 if self._exit_code is None and self._kill_at == math.inf:
@@ -255,6 +256,17 @@ class Guard:
     def _kill_child(self) -> None:
         if self._exit_code is None:
             os.kill(self._child, signal.SIGKILL)
+
+
+def _signal_main_thread(pid: int, number: int) -> None:
+    """Send a signal to the main thread of a process, or to any thread if the C library cannot.
+
+    Another thread may take a signal that is sent to the process, and has no Python stack to show.
+    """
+    if (tgkill := getattr(ctypes.CDLL(None), "tgkill", None)) is not None:
+        tgkill(pid, pid, int(number))
+    else:
+        os.kill(pid, number)
 
 
 def _ignore_signal(number: int, frame: object) -> None:
