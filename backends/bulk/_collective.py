@@ -222,7 +222,7 @@ class StreamedCollective:
             raise ContractError(f"{description} passed arrays of different sizes")
         local_operand = values.read(step.receive) if step.reduces and self._op is not None else None
         # The sink stores or reduces each frame as it arrives. The lower rank's values are the left
-        # operand, so that two partners compute the same bits.
+        # operand, so that two partners get bitwise identical results.
         sink = _SegmentSink(
             target, local_operand, self._op or "", self._dtype, step.source < ops.rank, divisor
         )

@@ -35,7 +35,7 @@ def regroup(words: torch.Tensor, old: int, new: int) -> torch.Tensor:
     """Cut a little-endian stream of ``old``-bit words into ``new``-bit words, on any device."""
     dtype = torch.uint8 if max(old, new) <= 8 else torch.int32
     shifts = torch.arange(max(old, new), dtype=dtype, device=words.device)
-    # Expand the words to one element per bit, and pad to a whole number of new words.
+    # Expand the words to one element per bit, and pad to a multiple of the new word size.
     stream = torch.bitwise_right_shift(words.to(dtype)[:, None], shifts[:old]).flatten() & 1
     rows = pad(stream, (0, -len(stream) % new)).view(-1, new)
     result = torch.bitwise_left_shift(rows, shifts[:new]).sum(1, dtype=dtype)
