@@ -144,17 +144,29 @@ def train_from_own_epoch(comm):
     return model.weight.item()
 
 
-def test_a_resume_that_would_skip_epochs_stops_and_loses_nothing(elastic, tmp_path):
-    def run():
-        backend = elastic(max_restarts=0)
-        return dectool.run(train_from_own_epoch, 2, backend=backend, missing="self")
+def run_from_own_epoch(elastic, **options):
+    backend = elastic(max_restarts=0, **options)
+    return dectool.run(train_from_own_epoch, 2, backend=backend, missing="self")
 
+
+@pytest.fixture
+def stopped_in_epoch_1(elastic, tmp_path):
     (tmp_path / "stop").touch()
     with suppress(BackendError):
-        run()
+        run_from_own_epoch(elastic)
     (tmp_path / "stop").unlink()
     (tmp_path / "epoch").write_text("1")
+
+
+@pytest.mark.usefixtures("stopped_in_epoch_1")
+def test_a_resume_that_would_skip_epochs_stops_and_loses_nothing(elastic, tmp_path):
     with pytest.raises(ContractError, match="has epoch=2, but the run had epoch=1"):
-        run()
+        run_from_own_epoch(elastic)
     (tmp_path / "epoch").unlink()
-    assert run().values == [18, 18]
+    assert run_from_own_epoch(elastic).values == [18, 18]
+
+
+@pytest.mark.usefixtures("stopped_in_epoch_1")
+def test_a_forced_resume_skips_epochs_with_a_warning(elastic, caplog):
+    assert run_from_own_epoch(elastic, resume="force").values == [15, 15]
+    assert "has epoch=2, but the run had epoch=1" in caplog.text
