@@ -207,9 +207,10 @@ class StreamedCollective:
     ) -> list[OutgoingTransfer] | None:
         """Receive the segment of a round into the result, reducing it if the round says so.
 
-        If the ``following`` round sends to the same rank as this one, its send starts here, so that
-        frames are forwarded as they are completed. Its transfers are then returned, and otherwise
-        ``None``. An error in the reduction is kept in ``_error`` until all rounds have run.
+        If this message and the ``following`` round are both streamed, and that round sends to the
+        same rank as this one, its send starts here, so that frames are forwarded as they are
+        completed. Its transfers are then returned, and otherwise ``None``. An error in the
+        reduction of a streamed message is kept in ``_error`` until all rounds have run.
         """
         ops = self._ops
         values = self._values

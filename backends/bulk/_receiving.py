@@ -62,7 +62,8 @@ class IncomingTransfer(Transfer):
         self.error: Exception | None = None
         # Whether the message that announces this transfer has arrived.
         self.is_claimed = False
-        # Whether this process needs the frames now, so that the sender will not hold them back.
+        # Whether the sender has no reason to hold frames back. Only the report of a stalled wait
+        # reads it; the sender is not told.
         self.is_awaited = False
         # Whether nobody wants the frames anymore, so that they are discarded.
         self.is_abandoned = False
@@ -116,7 +117,7 @@ class IncomingTransfer(Transfer):
                 pass
 
     def _choose_buffer(self, header: FrameHeader, spare: Bytes) -> tuple[Bytes, bool]:
-        """Return the memory to receive a frame into, and whether that is its final place.
+        """Return the memory to receive a frame into, and whether that memory is the sink's.
 
         Before a sink (the consumer) is attached, it is the transfer's own storage. After that it is
         the sink's memory if the sink offers any. Otherwise, and for an abandoned transfer, it is

@@ -364,7 +364,7 @@ class _OutgoingStream:
         """Open and authenticate a connection, and confirm the frames that the peer already has."""
         sender = self._sender
         own = self._sender.own
-        # An attempt takes at most 3 s, since the caller retries. `patience` is the time [s] after
+        # The dial takes at most 3 s, since the caller retries. `patience` is the time [s] after
         # which unacknowledged data end the connection.
         connection = dial(sender.address, min(own.patience, 3.0), own.patience)
         with sender.lock:

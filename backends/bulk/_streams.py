@@ -130,7 +130,7 @@ def claim(
         streamed = StreamedMessage((Phantom(shape, dtype.itemsize),), layout, sequence)
         streamed.transfer = transfer
         return streamed, []
-    # The message is delivered only when whole, so the sender must not hold frames back.
+    # The sender releases all frames of such a message at once, so missing ones are overdue.
     for transfer in transfers:
         transfer.is_awaited = True
     stored = (transfer.stored for transfer in transfers)

@@ -127,8 +127,9 @@ class Links:
         others = [rank for rank in range(ranks.size) if rank != ranks.rank]
         # Until the ranks have compared their devices, everything goes through host memory.
         self.transports = dict.fromkeys(others, STAGED)
-        # `direct` says that some pair of ranks bypasses host memory, and `by_themselves` that NCCL
-        # connects all, so that transfers do not involve the host. Both hold for a single rank.
+        # `direct` says that NCCL is available or ranks share a GPU, so that some pair may bypass
+        # host memory. `by_themselves` says that NCCL connects all, so that transfers do not involve
+        # the host. Both hold for a single rank.
         self.direct = self.by_themselves = not others
         # Whether NCCL is called through torch.distributed instead of CuPy.
         self.by_torch = False

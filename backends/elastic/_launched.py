@@ -277,8 +277,9 @@ class LaunchedWorker(WorkerProcess):
     def _recover(self, worker: Worker, error: BaseException) -> None:
         """Start again after an exception, if the other members go on.
 
-        It returns without a restart if the run cannot go on or had completed no step, if all other
-        members have raised too, after SIGTERM, or after ``max_restarts`` recent exceptions.
+        It returns without a restart if this process hosts the store, if the run is complete, cannot
+        go on or had completed no step, or if all other members have raised too. It also does after
+        SIGTERM, ``KeyboardInterrupt``, ``SystemExit``, or ``max_restarts`` recent exceptions.
         """
         remaining = worker.abandon(error)
         worker.close_training(finished=False)

@@ -424,8 +424,9 @@ class Launcher:
         ):
             self._supervisor.stop()
         # Besides a result, `kind` may be "stopped" (by a signal), "failed" or "refused" (an
-        # exception after or before it became a member), "late" (the run was over) or "dismissed"
-        # (not to be restarted). `remainder` is set if the run goes on after it has raised.
+        # exception after or before it became a member), "late" (the run was over), "cut off" (from
+        # the store), "left" or "dismissed" (to be restarted or not), or `None` after a crash.
+        # `remainder` is set if the run goes on after it has raised.
         if isinstance(value, RankResult):
             self._results[rank] = value
             if value.steps is not None:  # all members have finished

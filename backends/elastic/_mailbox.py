@@ -239,8 +239,9 @@ class WorkerMailbox(Mesh):
     def revoke(self, view: str) -> None:
         """End all present and future receives of a view.
 
-        A view is the set of members under which collectives run. It is revoked when one of them is
-        lost: its receives end with a :class:`Missing`, and its messages are dropped.
+        A view is the set of members under which collectives run. It is revoked when an attempt
+        fails, as after a loss, or when a rank joins: its receives end with a :class:`Missing`, and
+        its messages are dropped.
         """
         with self.lock:
             if view in self._revoked:
@@ -277,11 +278,12 @@ class WorkerMailbox(Mesh):
         """Return why the message of a receipt will not come, or ``None`` while it may.
 
         The reason is a clause that follows the peer's rank in an error message. The order of the
-        checks matters: collectives, which have a ``view``, wait out a silent peer, while gossip and
-        urgent calls do not. The last checks apply only to the program's other messages.
+        checks matters: collectives with a ``view`` wait out a silent peer. Gossip and urgent calls
+        do not, if the run can go on without that peer. The last checks apply to the program's
+        messages without a view, including gossip.
         """
         label = receipt.label
-        # Only the receipt of a `call` has a `convert`.
+        # Only the receipts of `call` and `expect_transfer` have a `convert`.
         is_answer = receipt.convert is not None
         if label.view in self._revoked:
             return "whose group has lost a member"

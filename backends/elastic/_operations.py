@@ -453,8 +453,8 @@ class FallibleOperations(ElasticOperations, Fallible):
     def revoke(self, tag: Reliable) -> None:
         """End all ranks' receives under a tag.
 
-        The tag names the members under which a collective runs. It is revoked when one is lost, so
-        that no rank keeps waiting in that attempt. Each rank broadcasts this once.
+        The tag names the members under which a collective runs. It is revoked when one is lost or
+        a rank joins, so that no rank keeps waiting in that attempt. Each rank broadcasts this once.
         """
         self.mailbox.revoke(view := repr(tag))
         # Also if a peer was first: it may have died before it had told everyone.

@@ -46,8 +46,9 @@ class ChannelLabel(NamedTuple):
     def of(cls, channel: Channel) -> ChannelLabel:
         """Return the label of a channel.
 
-        A collective's channel begins with a ``Reliable`` tag, which names its members (the view).
-        That of a neighbor operation may end in its number. Other channels have only a key.
+        In a run that survives losses, a collective's channel begins with a ``Reliable`` tag, which
+        names its members (the view), and that of a neighbor operation ends in its number. Other
+        channels have only a key.
         """
         key = _wire.encode_channel(channel)
         if type(channel[0]) is Reliable:
@@ -83,7 +84,7 @@ class WorkerReceipt(Pending):
         self.channel = channel
         self.label = label or ChannelLabel("")  # empty if no packet completes it
         self.content: Any = PENDING  # then the result, a `Missing`, or an exception
-        self.convert: Convert | None = None  # set only for the answer to a call
+        self.convert: Convert | None = None  # set for the answer to a call, or a transfer's end
         # Gossip, which has a number, is given up as soon as its sender is silent.
         self.is_urgent = self.label.number is not None
         self.was_late = False  # whether a failure or a rejoin has delayed it

@@ -442,8 +442,9 @@ def _check_not_finished(mailbox: WorkerMailbox, keys: Keys) -> None:
 def _count_needed(settings: Settings, generation: int) -> int:
     """Return the fewest workers that may found a generation once the grace period is over.
 
-    A generation is one start of the program on all workers; ``generation`` is its number. Unless
-    ``min_workers`` is set, the first needs all slots, and later ones a majority.
+    A generation is one start of the program on all workers; ``generation`` is its number. A run
+    that survives no loss always needs all slots. Otherwise ``min_workers`` decides if it is above
+    1; if not, the first generation needs all slots, and later ones a majority.
     """
     if settings.missing == "error":
         return settings.size

@@ -558,8 +558,8 @@ class Replica:
         In a simulation the program computes before time passes. So this starts the operation first,
         then lets the time of the backward passes go by, and then waits: the times are those of a
         message sent at the end of the previous step, and no message stays in flight after the last
-        step or across a loaded checkpoint. If real processes have started it before the backward
-        pass (see :class:`Overlap`), that request is in :attr:`started`, and ``start`` is unused.
+        step or across a loaded checkpoint. If :class:`Overlap` has started it before the step,
+        that request is in :attr:`started`, and ``start`` is unused.
         """
         started = self.started
         self.started = None
@@ -570,8 +570,8 @@ class Replica:
     def mix_while_computing(self, start: Callable[[], Waitable]) -> None:
         """Replace ``x`` by its average with the neighbors, overlapped with computation if possible.
 
-        ``start`` begins the non-blocking average; see :meth:`while_computing`. It is not used on
-        real processes if the average has not been started before the backward pass.
+        ``start`` begins the non-blocking average, and only a simulation calls it; see
+        :meth:`while_computing`. Real processes wait for :attr:`started`, or else block.
         """
         if self.started is not None or self.comm._clock.virtual:
             self.x = self.while_computing(start)

@@ -47,7 +47,7 @@ def run_mpi(
     require("mpi4py", extra="mpi", purpose="backend 'mpi'")
     require("cloudpickle", extra="mpi", purpose="backend 'mpi'")
     check_outermost()
-    # Under torchrun or srun, these calls make this process a rank, so `inside_job` is then true.
+    # These calls may make a worker of torchrun or a task of srun a rank, so they precede the check.
     _torchrun.bootstrap(settings.timeout)
     if not hosts:
         _srun.bootstrap(settings.timeout, settings.size)

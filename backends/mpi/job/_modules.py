@@ -215,8 +215,8 @@ def _assign(owner: Any, name: str, value: Any, scope: dict[str, Any]) -> None:
 def _own_modules() -> Iterator[tuple[str, ModuleType]]:
     """Yield the name and module of each imported source file of the user.
 
-    All other modules, such as Python's, installed packages, dectool and ``__main__``, are added to
-    ``_installed_modules`` and skipped in later calls.
+    Python's modules, installed packages, dectool and ``__main__`` are left out. Those with a spec
+    are added to ``_installed_modules``, so that later calls need not inspect them.
     """
     for name, module in list(sys.modules.items()):
         # Inspecting every module would take ten times as long, as most are not in the CPU cache.

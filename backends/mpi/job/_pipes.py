@@ -49,8 +49,8 @@ class Frame(NamedTuple):
 def packets(rank: int, stream: int, data: bytes) -> bytes:
     """Encode a chunk of a rank's output stream as packets for the pipe that all ranks share.
 
-    Each packet is padded to ``PIPE_BUF`` bytes, so that it is written atomically, and ends with a
-    newline, because Open MPI buffers incomplete lines.
+    Each packet is padded to ``PIPE_BUF`` bytes, so that no write or launcher's read splits it, and
+    ends with a newline, because Open MPI buffers incomplete lines.
     """
     pieces = (data[at : at + _PAYLOAD] for at in range(0, len(data), _PAYLOAD))
     return b"".join(

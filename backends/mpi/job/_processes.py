@@ -271,7 +271,7 @@ class Processes:
                 about = json.loads(content)
                 self._pids[rank] = about["pid"]
                 self._hosts[rank] = about["host"]
-                # Jobs are sent to rank 0, whose pipe size is the initial credit for flow control.
+                # Jobs go to rank 0. The initial credit is half its pipe, at most `_max_in_flight`.
                 if rank == 0:
                     self._streams.allow(min(about["room"], self._max_in_flight))
             elif kind == "ready":  # a rank has initialized MPI

@@ -149,7 +149,7 @@ class _RankProcess:
             if not size:
                 break
             group = self._group(size)
-            # An earlier job may have replaced the signal handlers.
+            # Register this greenlet as the program to stop, which `reset` clears after each job.
             _stop.install_handlers()
             self._run(broadcast(group, packed), group)
             _stop.reset()  # a request to stop must not carry over to the next job

@@ -87,7 +87,7 @@ class Rendezvous:
 
         ``maps`` has each rank's segment, whose data buffers begin at byte ``start``.
         """
-        # This reference keeps the descriptor open through which other ranks map the memory.
+        # This rank's segment, which all ranks of the node have already mapped.
         self._own = own
         # The index on this node of each world rank.
         self.place = {rank: position for position, rank in enumerate(ranks)}

@@ -154,8 +154,9 @@ class Outbox:
     def _write(self, message: Message) -> int:
         """Copy a message into the next slot; return the slot, or a negative value if it cannot.
 
-        That happens if readers still use the slot, or the message has no layout or has buffers that
-        are not NumPy arrays. ``low`` and ``high`` are the halves of the layout's digest.
+        That happens if readers still use the slot, or if the message does not fit, has no layout,
+        has more than 16 buffers, or has one that is not a NumPy array. ``low`` and ``high`` are the
+        halves of the layout's digest.
         """
         arrays = [buffer for buffer in message.buffers if isinstance(buffer, np.ndarray)]
         if message.layout is None or len(arrays) < len(message.buffers):

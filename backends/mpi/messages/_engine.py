@@ -88,7 +88,7 @@ class MPIEngine(MPIMailbox):
     ) -> None:
         """Set up the event loop that advances a rank's messages and background operations."""
         super().__init__(comm, shared_buffers)
-        # A wait without progress is reported after the first time, and raises after the second [s].
+        # Time without progress after which a wait is reported, and after which it raises [s].
         self._stall_timeout = stall_timeout
         self._timeout = timeout
         self._tell = tell  # prints a report
@@ -475,7 +475,7 @@ class MPIEngine(MPIMailbox):
         self.block(
             lambda: not (self._tasks or unfinished()) or self._can_never_arrive(missing()), missing
         )
-        # Any operation that remains awaits a rank that has ended, and is dropped.
+        # If one operation awaits a rank that has ended, all that are still unfinished are dropped.
         self._tasks = []
         if self.progress_thread is not None:
             self.progress_thread.check()

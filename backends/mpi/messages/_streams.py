@@ -92,7 +92,7 @@ def open_streams(
     found_at: list[str | None] = world.alltoall([addresses[host] for host in hosts])
     # A secret of this run, with which the ranks authenticate their connections.
     credentials = Credentials(world.bcast(os.urandom(32)), encrypts=False)
-    # A peer's data that no receive has claimed yet may take a quarter of the machine's memory.
+    # A peer's data that arrive before their header may take a quarter of the machine's memory.
     streams = StreamServer(credentials, _PATIENCE, MEMORY // 4)
     # Peers connect to this empty service to test whether they can reach this rank.
     streams.listener.services["ping"] = lambda connection, hello: None

@@ -334,7 +334,7 @@ class MPIOperations(StreamingOperations):
                 out = tuple(out)
                 start = 0.0 if engine.recorder is None else time.perf_counter()
                 state = exchange.start(engine, number, buffers, out)
-                # WAITING means that this rank has sent, but a neighbor's message is missing.
+                # WAITING: this rank has sent, but a neighbor's message is missing or differs.
                 if state == WAITING:
                     out = self._await_exchange(exchange, buffers, layout, number, plan, out)
                 # BUSY means that nothing was sent, since readers still use the memory; MPI takes
@@ -411,7 +411,7 @@ class MPIOperations(StreamingOperations):
         pending = [self.engine.expect(self.world(j), channel) for j in plan.sources]
 
         def finish(results: Sequence[Any]) -> Sequence[Buffer]:
-            """Return the sum; without one, a message did not match, and ``reduce`` raises."""
+            """Return the sum; if none was formed, ``reduce`` computes it or raises a mismatch."""
             if results[0] is None:
                 return self.reduce(own_message, [receipt.content for receipt in pending], plan)
             return results

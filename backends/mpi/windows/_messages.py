@@ -183,7 +183,7 @@ class WindowTransport:
         source = self._status.Get_source()
         first = np.empty(self._status.Get_count(self._mpi.BYTE), np.uint8)
         message.Recv([first, self._mpi.BYTE])
-        # END announces that this rank sends no more requests.
+        # END announces that the source sends no more messages.
         if self._status.Get_tag() == _wire.END:
             self._running_ranks.discard(source)
             return True

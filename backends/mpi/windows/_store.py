@@ -185,8 +185,8 @@ class MPIStore(Store):
         is_own_value = message.buffers is self.own.buffers
         # `_remote` has the ranks whose memory is not mapped here, each with its window number.
         if self._remote and any(dest in self._remote for dest, _ in shares):
-            # Requests are sent later, so they need a copy. `look` locks the window's value to copy
-            # it.
+            # The sends complete after this returns, when the buffers may change, so they need a
+            # copy. `look` locks the window's value to copy it.
             snapshot = all_of_host(look(self.own).buffers if is_own_value else own(message.buffers))
             for dest, remote in shares:
                 if dest in self._remote:

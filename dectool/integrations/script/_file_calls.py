@@ -32,10 +32,10 @@ def _create_files(
 
 
 def divert_all(options: _state.Options) -> None:
-    """Redirect this process's file changes to a private overlay, until the process ends.
+    """Redirect this process's file changes to the run's overlay, until the process ends.
 
-    A run of ``dectool run --check`` must leave the user's files unchanged. Only changes within the
-    check's own directory are real.
+    A run of ``dectool run --check`` must leave the user's files unchanged. Changes stay real in the
+    check's own directory, and for devices, temporary files and the caches of libraries.
     """
     assert options.isolation is not None
     assert options.trial is not None

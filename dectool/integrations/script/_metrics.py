@@ -370,7 +370,7 @@ def _look_up(key: str, by_key: Mapping[str, _Series]) -> _Series | None:
     """
     keys = {key, f"{key}_epoch"}  # Lightning's name for the mean of a value that it logs by step
     exact = [series for label, series in by_key.items() if keys & {label, to_key(series.name)}]
-    # A label that looks like no metric is only accepted if nothing else matches.
+    # A label that looks like no metric is accepted only if there is no other exact match.
     exact = [series for series in exact if not _pairs.is_excluded(series.label)] or exact
     by_suffix = [
         series

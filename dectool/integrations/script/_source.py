@@ -89,9 +89,9 @@ def parse(file: Path) -> ast.Module:
 def is_script(tree: ast.Module) -> bool:
     """Return whether a file is to be run as ``__main__``, rather than to provide ``program``.
 
-    ``dectool run`` accepts both. A file that defines ``program``, or that has a function of
-    ``comm`` and does not join a job itself, provides a program. Otherwise it is a script if it
-    joins a job, or has top-level statements besides definitions.
+    ``dectool run`` accepts both. A file that defines ``program`` provides a program. Otherwise it
+    is a script if it joins a job. Of the rest, a file provides a program if it has a function of
+    ``comm``, has ``import *`` but imports no training framework, or has only definitions.
     """
     if _joins_job(list(ast.walk(tree))):
         return "program" not in _find_bindings(tree)

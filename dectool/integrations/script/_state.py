@@ -115,8 +115,8 @@ class Options(NamedTuple):
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
         """Pickle without the trailing fields that are unset, from ``zeros`` on.
 
-        The key of a stored run is derived from this pickle. Version 0.4 lacked these fields, and
-        its stored runs must keep their keys.
+        The key of a stored run is derived from this pickle. Version 0.4 omitted unset fields in the
+        same way, and its stored runs must keep their keys when fields are added.
         """
         values = [*self]
         first = self._fields.index("zeros")

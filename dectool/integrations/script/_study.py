@@ -241,7 +241,8 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
     inputs = {path: digest(path) if _is_older(path, start) else "edited" for path in sorted(read)}
     logs = {
         str(rank): {
-            # Flattened rows of cumulative costs, then of (step, loss); "first" is the first step.
+            # Flattened rows of cumulative costs, then of (step, loss). "first" counts the steps
+            # before the log begins.
             "marks": observed.log.marks.ravel(),
             "loss": np.array([*observed.log.values.get("loss", {}).items()]).ravel(),
             "output": {str(step): text for step, text in observed.output.items()},

@@ -51,9 +51,9 @@ class RankSteps:
     def explain_missed_round(self, final_counts: Mapping[int, int]) -> str | None:
         """Return an error's text if a rank has ended before a round that another has begun.
 
-        A round is one exchange with the local steps before it. Such a round can never complete. The
-        result is ``None`` if all counts lie within the same round, or if the strategy has no fixed
-        rounds.
+        That round can never complete. A round is one exchange with the local steps before it; for
+        gossip on a GPU without a round length, it is one step. The result is ``None`` if all counts
+        lie within the same round, or if any other strategy has no fixed rounds.
 
         Args:
             final_counts: The :attr:`final_count` of the ranks that have ended the script.

@@ -254,7 +254,7 @@ class Loader(DataLoader[Any]):
         """Start the next epoch, or resume the one that was loaded."""
         order = self._order
         user_init = self.worker_init_fn
-        # It is set when a load or a recovery moves the position during an iteration.
+        # It is set when a recovery moves the position during an iteration; see _move_to.
         self._moved = False
         # PyTorch may call the sampler's __iter__ twice below; both calls read this fixed start.
         order.starting = order.advance()

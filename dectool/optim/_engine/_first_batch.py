@@ -59,7 +59,7 @@ class FirstBatch:
     """
 
     def __init__(self, model: torch.nn.Module | None) -> None:
-        """Hook the forward pass under ``dectool run``, or if a training framework is imported."""
+        """Hook the forward pass in a script, or if a training framework is imported."""
         # Whether compare() has yet to warn of ranks that got the same first batch.
         self.pending = True
         # A hash of this rank's first batch; 0 while it is unknown.
@@ -95,12 +95,12 @@ class FirstBatch:
         """Remove the hooks, and warn if all ranks had the same first batch; collective.
 
         It is called once, after the first step. The ranks compare their batches only in a script
-        under ``dectool run``, or if a training framework has called the step.
+        (``dectool run`` or ``dectool.init``), or if a training framework has called the step.
         """
         self.pending = False
         for handle in self._handles:
             handle.remove()
-        # `_ambient.script` is set while `dectool run` runs a script.
+        # `_ambient.script` is set by `dectool run` and by `dectool.init`.
         if _ambient.script is not None:
             # A simulation compares them in its report, where that takes no virtual time.
             should_compare = not comm._clock.virtual

@@ -190,7 +190,7 @@ class ShardOptimizer(torch.optim.Optimizer):
         return groups
 
     def release(self, parameters: Collection[torch.Tensor] | None = None) -> None:
-        """Drop the copies and gradient hooks of parameters that another wrapper has taken over.
+        """Drop the copies and gradient hooks of parameters that this optimizer no longer trains.
 
         Without ``parameters``, all are dropped.
         """

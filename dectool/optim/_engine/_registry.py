@@ -189,8 +189,9 @@ class ObjectRegistry:
     ) -> None:
         """Look among the program's variables for copies of the trained parameters, such as an EMA.
 
-        A copy with a ``state_dict`` is then saved and restored like a registered object. One
-        without is listed in ``lost``, for a warning, if its name suggests an averaged model.
+        A copy with a ``state_dict`` then goes to a rejoining rank and into the run's checkpoint,
+        but not into that of ``optim.save``. One without is listed in ``lost``, for a warning, if
+        its name suggests an averaged model.
 
         Args:
             models: The trained parameters of each model, whose shapes a copy has.

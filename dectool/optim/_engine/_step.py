@@ -323,8 +323,8 @@ class StrategyStepper:
     def spread_overflow(self) -> None:
         """Make all replicas' gradients NaN if any is not finite, so that they all skip the step.
 
-        Replicas are ranks that must apply the same update. Averaged gradients have that property
-        anyway. Without replicas, nothing happens.
+        Replicas are ranks that must apply the same update. Without them nothing happens, nor with
+        averaged gradients, whose mean spreads an overflow anyway.
         """
         r = self.r
         voters = self.replicas

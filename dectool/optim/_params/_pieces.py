@@ -37,8 +37,8 @@ def pieces(*flats: torch.Tensor, size: int = PIECE) -> Iterator[tuple[torch.Tens
 def in_parts(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
     """Yield consecutive tensors in about 16 groups, for a collective that copies each group.
 
-    That bounds the extra memory to about a sixteenth of the total, or 4 MiB. Meta tensors take no
-    memory, so they never start a new group.
+    That bounds the extra memory by the largest of a sixteenth of the total, 4 MiB and one tensor.
+    Meta tensors take no memory, so they never start a new group.
     """
     limit = max(4 << 20, sum(tensor.nbytes for tensor in tensors) // 16)
     part: list[torch.Tensor] = []

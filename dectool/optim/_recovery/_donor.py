@@ -115,8 +115,8 @@ class Donor:
     def _encode(self, number: int, *, whole: bool) -> Message:
         """Return the run's state after a step of the stepper ``number``, as a message for a joiner.
 
-        Unless ``whole``, it is only the description that the joiner needs to replay its loop. A
-        whole state raises if the weights are not finite, so that they do not spread.
+        Unless ``whole``, it is only the description that the joiner needs to replay its loop. On a
+        real process, a whole state raises if the weights are not finite, so they do not spread.
         """
         state = self._progress.capture(number, whole=whole)
         if self._checkpointer is not None:

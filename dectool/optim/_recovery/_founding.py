@@ -115,9 +115,9 @@ class StartFinder:
     def _read_checkpoint(self, loaded_step: int) -> tuple[Start | None, int]:
         """Read the best checkpoint that is newer than ``loaded_step``, the program's own.
 
-        Return it, or ``None``, and the highest step that any site has on disk, usable or not. If
-        there are checkpoints but none is intact, it raises rather than silently starting from step
-        0.
+        Return it, or ``None``, and the highest step for which the sites list a whole model, even
+        if its files are damaged. If there are checkpoints but none is intact, it raises rather
+        than silently starting from step 0.
         """
         group = self._group
         steps = gather_steps(group, self._directory)

@@ -183,7 +183,8 @@ class FrozenAdam(Strategy[AdamState]):
             # 0 / 0 where v is zero.
             eps = max(eps * c2**0.5, torch.finfo(vs[i].dtype).tiny)
             for x, m, v in pieces(xs[i], ms[i], vs[i]):
-                # Where v is zero there was never a gradient, and m holds only compression noise.
+                # Where v is zero, the warm-up had no gradient. Drop m there, even that of later
+                # gradients: divided by ε alone, it or its compression noise would be huge.
                 if i in frozen:
                     m.mul_(v.sign())
                 if decay:

@@ -51,7 +51,7 @@ class OnWindow(OfAlgorithm):
         return _point(r) if has_moved(r, s.x) else cast("Buckets", s.x)
 
     def saved(self, r: Replica, s: State) -> dict[str, Any]:
-        """Return the state as a :class:`ReplayState`, the checkpoint format of all algorithms."""
+        """Return the fields of a :class:`ReplayState` as a dict, as the algorithm adapter does."""
         x = s.x.copy()
         # x is saved as the gradient's point if the model cannot supply it: edited, or rounded.
         asked = x if has_moved(r, x) or _flat.is_half(r.x) else None

@@ -90,7 +90,10 @@ class AllReduce(Strategy[State]):
 
     @property
     def _has_errors(self) -> bool:
-        """Whether error feedback is on; by default with any compressor but a bucketed cast."""
+        """Whether error feedback is on; by default it is, except for a cast with ``bucket_bytes``.
+
+        It is always off without a compressor.
+        """
         if self.compressor is None or self.error_feedback is not None:
             return self.compressor is not None and bool(self.error_feedback)
         return self.bucket_bytes is None or not isinstance(self.compressor, Cast)

@@ -46,8 +46,8 @@ class AWC(GossipStrategy):
 
     def step(self, r: Replica, s: State) -> State:
         """Average, then descend."""
-        # The average may have started during the forward pass; otherwise send_early starts it now.
-        # An exact one returns the new x, whereas a compressed one writes to the model itself.
+        # The average may have started before this step; otherwise it runs now. The request of an
+        # exact one returns the new x, whereas a compressed one writes to the model itself.
         if self.compressor is None:
             r.mix_while_computing(lambda: self.send_early(r, s))
         else:

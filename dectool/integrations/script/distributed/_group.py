@@ -269,8 +269,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
     def broadcast(self, tensors: Tensor | _Tensors, opts: Any) -> AsyncOperation:
         """Copy the root's tensors, or those of the lowest survivor if the root is lost.
 
-        ``opts`` may also be the root's rank. If the run survives lost ranks, the values are
-        recorded: a restarted rank replays the script alone, and reads them in place of the
+        ``opts`` may also be the root's rank. If ranks can restart or join, values of up to 1 MiB
+        are recorded: such a rank replays the script alone, and reads them in place of the
         collective.
         """
         comm = self.comm

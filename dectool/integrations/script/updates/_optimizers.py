@@ -249,9 +249,9 @@ def _step(
 ) -> Any:
     """Run the ``step`` of an optimizer that sees only the ranks of its model replica.
 
-    Callable arguments, such as the closure, are the script's code, and see all ranks again. If the
-    optimizer communicates, its first steps are checked for parameters that it leaves to ranks
-    outside the replica, and which would never be trained.
+    Functions, methods and partials among the arguments, such as the closure, are the script's code,
+    and see all ranks again. If the optimizer communicates, its first steps are checked for
+    parameters that it leaves to ranks outside the replica, and which would never be trained.
     """
 
     def leave_scope(value: Any) -> Any:

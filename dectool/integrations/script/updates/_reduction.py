@@ -358,8 +358,8 @@ def _average_gradients(module: WrappedModule) -> None:
     """
     for engine in module.engines:
         if not engine.stepper.sync.done:
-            # An engine runs the strategy for one optimizer. Arming lets it handle the next pass,
-            # and any trained parameter can stand for the first one that the pass reaches.
+            # An engine runs the strategy for a set of parameters. Arming lets it handle the next
+            # pass, and any trained parameter can stand for the first one that the pass reaches.
             engine.arm(synchronized=True)
             engine.on_pass_start(engine.stepper.r.trained[0])
             engine.on_pass_end()
