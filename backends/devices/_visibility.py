@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, MutableMapping
+from itertools import takewhile
 from pathlib import Path
 
 NODES = Path("/dev")
@@ -28,8 +29,8 @@ def count_amd() -> int:
 def visible(environment: Mapping[str, str], nodes: Path = NODES) -> list[str]:
     """Return the GPUs that a process may use, as ``CUDA_VISIBLE_DEVICES`` would list them.
 
-    Without such a variable, the GPUs are counted by their device files in ``nodes``. Entries such
-    as "-1", which hide all GPUs, are dropped.
+    Without such a variable, the GPUs are counted by their device files in ``nodes``. As in CUDA,
+    a negative entry ends the list, so "-1" hides all GPUs.
     """
     listed = environment.get(_list_variable(environment))
     if listed is None:
@@ -39,7 +40,7 @@ def visible(environment: Mapping[str, str], nodes: Path = NODES) -> list[str]:
             count = min(count, len(rocr_list.split(",")))
         return [str(number) for number in range(count)]
     names = (name.strip() for name in listed.split(","))
-    return [name for name in names if name and not name.startswith("-")]
+    return [name for name in takewhile(lambda name: not name.startswith("-"), names) if name]
 
 
 def _list_variable(environment: Mapping[str, str]) -> str:

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from dectool import compression, fusion, kernels
-from dectool.backends.devices import _nvrtc, claim_gpu
+from dectool.backends.devices import _nvrtc, _visibility, claim_gpu
 from dectool.backends.devices._arrays import Arrays
 from dectool.backends.devices._cuda import CudaDevice
 from dectool.backends.devices._device import DeviceInfo
@@ -92,6 +92,14 @@ def test_each_rank_of_a_node_has_a_gpu(tmp_path: Path) -> None:
     nothing: dict[str, str] = {}
     claim_gpu(0, nothing, tmp_path / "none")
     assert nothing == {}
+
+
+@pytest.mark.parametrize(
+    ("listed", "expected"),
+    [("0,2,-1,1", ["0", "2"]), ("-1,0", []), ("-1", []), ("", []), ("3, 1,", ["3", "1"])],
+)
+def test_a_negative_entry_hides_the_gpus_after_it(listed: str, expected: list[str]) -> None:
+    assert _visibility.visible({"CUDA_VISIBLE_DEVICES": listed}) == expected
 
 
 def nccl(version: int | None) -> Any:
