@@ -17,6 +17,7 @@ from dectool._runtime._command import describe_process
 from dectool._runtime._elastic import Elastic
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._pool import STALL_TIMEOUT
+from dectool._runtime._port import reserve_port
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool.communicator import Communicator, Settings, _ambient
@@ -175,9 +176,7 @@ def torchrun_variables(
     if reachable:
         if comm.rank == 0:
             address = address if nodes.count == 1 else socket.gethostname()
-            with socket.socket() as free:
-                free.bind((address if nodes.count == 1 else "", 0))
-                port = free.getsockname()[1]
+            port = str(reserve_port())
         text = np.frombuffer(f"{address} {port}".ljust(300).encode(), np.uint8)
         # A maximum stays on the host, so that no GPU is used before the script has chosen one.
         address, port = bytes(comm.allreduce(text * (comm.rank == 0), "max")).decode().split()

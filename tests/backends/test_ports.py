@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import dectool
+from dectool._runtime._init import torchrun_variables
 from dectool.backends import _interfaces
 from dectool.backends.mpi.job._libfabric import uses_wheel
 from tests.backends.listeners import TABLE, list_listeners, report
@@ -58,6 +59,18 @@ def test_every_row_of_the_table_is_tested():
     )
     assert len(TABLE) == 7
     assert [name for name in TABLE if f'"{name}"' not in tests] == []
+
+
+@linux
+def test_the_master_port_is_held_until_a_store_listens_on_it():
+    (variables,) = dectool.run(lambda comm: torchrun_variables(comm, reachable=True), 1).values
+    address = variables["MASTER_ADDR"], int(variables["MASTER_PORT"])
+    with socket.socket() as other, pytest.raises(OSError, match="already in use"):
+        other.bind(address)
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(address)
+    with socket.create_server(address):  # sets SO_REUSEADDR, as a TCPStore does
+        socket.create_connection(address).close()
 
 
 @linux
