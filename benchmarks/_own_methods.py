@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -39,8 +40,8 @@ class Experiment(NamedTuple):
 
 
 def _solving(algorithm: Algorithm, problem: Any, graph: Any, **options: Any) -> Any:
-    return lambda: dectool.solve(
-        algorithm, problem, topology=graph, steps=STEPS, progress=False, **options
+    return partial(
+        dectool.solve, algorithm, problem, topology=graph, steps=STEPS, progress=False, **options
     )
 
 
@@ -168,7 +169,7 @@ class IOS(Algorithm):
 
 
 def ios(n: int) -> Experiment:
-    m, d, lr, l2, degree, discard = 100, 30, 0.2, 0.01, 6, 2
+    m, d, lr, l2, degree, discard = 100, 30, 0.2, 0.01, min(6, n - 1), 2
     A, problem = _classification(n, m, d, l2)
     graph, attackers = topology.random_regular(n, degree=degree, seed=0), tuple(range(0, n, 6))
     neighbors, ranks = np.array([graph.in_neighbors(i) for i in range(n)]), np.arange(n)
@@ -331,7 +332,7 @@ class PushSAGA(Algorithm):
 def push_saga(n: int) -> Experiment:
     m, d, lr, l2 = 100, 30, 0.01, 0.01
     A, problem = _classification(n, m, d, l2)
-    graph = topology.random_digraph(n, 8 / n, seed=0, weights="uniform_push")
+    graph = topology.random_digraph(n, min(1.0, 8 / n), seed=0, weights="uniform_push")
     W, ranks = _matrix(graph), np.arange(n)
 
     def loop(drawn=None):
@@ -381,7 +382,7 @@ class Walkman(Algorithm):
 def walkman(n: int) -> Experiment:
     m, d, beta = 50, 10, 5.0
     A, y, problem = _regression(n, m, d)
-    graph = topology.random_regular(n, degree=4, seed=0)
+    graph = topology.random_regular(n, degree=min(4, n - 1), seed=0)
     neighbors = [graph.out_neighbors(i) for i in range(n)]
 
     def loop(rng=None):
@@ -583,7 +584,7 @@ def asy_sonata(n: int) -> Experiment:
 
     m, d, lr = 50, 10, 0.6
     A, y, problem = _regression(n, m, d)
-    graph = topology.random_regular(n, degree=4, seed=0)
+    graph = topology.random_regular(n, degree=min(4, n - 1), seed=0)
     neighbors = np.array([graph.in_neighbors(i) for i in range(n)])
 
     def loop():

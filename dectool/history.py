@@ -56,7 +56,7 @@ class History(ColumnTable):
         status: "completed", "stopped" (the ``stop`` criterion was met), "diverged" (see
             :func:`dectool.solve`), "unfinished" (a checkpoint), or "interrupted" (the ``history``
             of a ``KeyboardInterrupt``).
-        about: Metadata of the run: algorithm, parameters, problem, topology, backend, seed,
+        about: Metadata of the run: algorithm, parameters, problem, topology, backend, device, seed,
             network, and "among" if the metrics are those of some ranks.
         faults: Fault report, if faults were injected. Crashed ranks have NaN rows in ``state``.
     """

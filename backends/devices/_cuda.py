@@ -64,8 +64,14 @@ def use_torch_stream(stream: Any) -> Iterator[None]:
     GPU 0 in every new thread, and in a script that never calls ``set_device``.
     """
     cuda = sys.modules["torch"].cuda
-    with cuda.device(stream.device), cuda.stream(stream):
-        yield
+    # PyTorch resolves an index several times faster than a device, and this runs for each kernel.
+    with cuda.device(stream.device_index):
+        previous = cuda.current_stream(stream.device_index)
+        cuda.set_stream(stream)
+        try:
+            yield
+        finally:
+            cuda.set_stream(previous)
 
 
 @final

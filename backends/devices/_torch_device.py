@@ -212,7 +212,7 @@ class TorchGpu(TorchDevice):
 
     def program(self, library: str) -> Any:
         """Return PyTorch's current stream."""
-        return self.torch.cuda.current_stream(self.place)
+        return self.torch.cuda.current_stream(self.place.index)
 
     def stream(self) -> Any:
         """Create a high-priority stream."""

@@ -52,7 +52,7 @@ def _as(data: Tensor, dtype: str) -> Tensor:
 
 
 def _widen(x: Tensor) -> Tensor:
-    return x.to(torch.promote_types(x.dtype, torch.float32))
+    return x if x.itemsize >= 4 else x.float()
 
 
 def _store(out: Tensor, values: Tensor) -> None:
@@ -76,13 +76,21 @@ def _sum(kernel: WeightedSum, out: Tensor, terms: Sequence[Tensor]) -> None:
         return
     # Products and sums are separate operators, in the order of the terms, so that they round as on
     # the CPU. The divisor is a tensor, since CUDA would multiply by a scalar's reciprocal.
+    # The sum accumulates in the result, unless that would round it or overwrite a later term.
+    is_direct = result.itemsize >= 4 and all(x.data_ptr() != out.data_ptr() for x in terms[2:])
     total: Tensor | None = None
     for weight, term in zip(kernel.weights, terms, strict=True):
         product = _widen(_as(term, real))
         product = product if weight == 1 else product * float(weight)
-        total = product + kernel.zero if total is None else total.add_(product)
+        if total is None:
+            total = product + kernel.zero
+        else:
+            total = torch.add(total, product, out=result if is_direct else total)
     assert total is not None
-    result.copy_(total if kernel.divisor == 1 else total.div_(total.new_full((), kernel.divisor)))
+    if kernel.divisor != 1:
+        total.div_(total.new_full((), kernel.divisor))
+    if total is not result:
+        result.copy_(total)
 
 
 def _chunks(x: Tensor, data: Tensor, block: int | None) -> Iterator[tuple[Tensor, Tensor]]:

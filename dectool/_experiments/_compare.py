@@ -80,6 +80,7 @@ def compare(
     x0: Any = None,
     batch_size: int | None = None,
     sampler: str | None = None,
+    device: Any = None,
     metrics: Metrics | None = None,
     among: Collection[int] | np.ndarray[Any, Any] | None = None,
     optimum: bool | None = None,
@@ -176,6 +177,7 @@ def compare(
         x0: Initial iterates of all runs, as for :func:`dectool.solve`, or a function of ``seed``
             and optionally ``n`` that returns them.
         batch_size: Number of samples per stochastic gradient; default: the whole shard.
+        device: "cpu" (default) or "cuda", for all runs on a problem; see :func:`dectool.solve`.
         sampler: Generator of the minibatches of all runs; see :func:`dectool.solve`. Default:
             "philox", or "legacy" if ``resume`` has only checkpoints of that.
         metrics: Further columns to record on a problem; see :func:`dectool.solve`.
@@ -242,6 +244,7 @@ def compare(
         "channel": channel,
         "x0": x0,
         "sampler": sampler,
+        "device": None if device is None else str(device),
         "metrics": metrics,
         "among": among,
         "optimum": optimum,
@@ -290,6 +293,8 @@ def compare(
     seeds = [settings.pop("seed")] if "seed" in settings else seeds
     if isinstance(backend, BaseCluster) and processes is executor is None:
         execution = replace(execution, processes=1)  # its ranks belong to this process
+    if more["device"] not in (None, "cpu") and processes is executor is None:
+        execution = replace(execution, processes=1)  # more would only share the same GPUs
     backend = default_backend(*places["networks"].values()) if backend is None else backend
     options = {**solving, **common, "backend": backend, "check": check, **settings}
     # The options are part of the key of a stored run, so those that are not given are left out.

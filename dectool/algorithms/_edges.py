@@ -6,6 +6,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import zeros_on
 from dectool.communicator import Communicator, Request
 from dectool.topology import Topology
 
@@ -42,7 +43,7 @@ class InEdges:
 
     def by_rank(self, edges: Any) -> Any:
         """Return an edge array as one row per rank, padded to the largest degree."""
-        rows = np.zeros((*(self._lead or (1,)), self._most, edges.shape[-1]), edges.dtype)
+        rows = zeros_on(edges, (*(self._lead or (1,)), self._most, edges.shape[-1]))
         rows[self.owners, self._places] = edges
         return rows.reshape(*self._lead, self._most, edges.shape[-1])
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._device_arrays._placement import zeros_on
 from dectool.algorithms._compressed import CompressedVector, compress
 from dectool.communicator import Communicator
 from dectool.communicator.altered._access import as_received, unaltered
@@ -19,7 +20,7 @@ Errors = tuple[Any, Any]
 def first_errors(comm: Communicator, x: Any) -> Errors:
     """Return zero errors for arrays like ``x``."""
     block = -(-x.shape[-1] // comm.size)
-    return 0.0 * x, np.zeros((*x.shape[:-1], block), x.dtype)
+    return 0.0 * x, zeros_on(x, (*x.shape[:-1], block))
 
 
 def mean_with_feedback(
@@ -44,11 +45,11 @@ def mean_with_feedback(
     size, d = comm.size, v.shape[-1]
     block = -(-d // size)
     wanted = v + errors[0]
-    filled = np.zeros((*v.shape[:-1], size * block), v.dtype)
+    filled = zeros_on(v, (*v.shape[:-1], size * block))
     filled[..., :d] = wanted
     sent: list[CompressedVector] = []
     for rank in range(size):
-        one = np.ascontiguousarray(filled[..., rank * block : (rank + 1) * block])
+        one = filled[..., rank * block : (rank + 1) * block].copy()
         sent.append(compress(comm, one, compressor, draws))
         draws = sent[-1].draws
     error = wanted - np.concatenate([one.value for one in sent], axis=-1)[..., :d]
@@ -77,6 +78,7 @@ def _read(comm: Communicator, wire: Any, compressor: Compressor, like: Payload) 
 
     The channel of a solve alters these values, and not their bytes.
     """
+    wire = np.asarray(wire)
     rows = [np.ascontiguousarray(wire[..., source, :]) for source in range(wire.shape[-2])]
     values = [
         compressor.decompress(

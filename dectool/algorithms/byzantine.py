@@ -245,7 +245,7 @@ def _clipped_average(comm: Communicator, x: Any, radius: Any, farthest: int) -> 
     # NaN from infinity minus infinity, and overflows, are dropped below.
     with np.errstate(invalid="ignore", over="ignore"):
         away = comm.neighbor_allgather(x) - np.atleast_2d(x)[edges.owners]
-    rows = np.ascontiguousarray(away.reshape(-1, away.shape[-1]))
+    rows = away.ravel().reshape(-1, away.shape[-1])
     distance = norm(rows).reshape(*away.shape[:-1], 1)
     if radius is None:
         radius = _radii(distance, _degrees(edges, len(np.atleast_2d(x))), farthest)

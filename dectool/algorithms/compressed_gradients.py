@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, cast, final
 
-import numpy as np
-
+from dectool._device_arrays._placement import zeros_on
 from dectool._utils._checks import check_real
 from dectool.algorithms._algorithm import Gradient, State, StepSize
 from dectool.algorithms._compressed import CompressedAlgorithm, Compression, mean_over_ranks
@@ -296,6 +295,6 @@ def byte_mean(
 
 def _blockwise_mean(comm: Communicator, v: Any, compressor: Compressor, number: int) -> Any:
     d = v.shape[-1]
-    filled = np.zeros((*v.shape[:-1], -(-d // comm.size) * comm.size), v.dtype)
+    filled = zeros_on(v, (*v.shape[:-1], -(-d // comm.size) * comm.size))
     filled[..., :d] = v
     return comm.allreduce(filled, "mean", "flat", compressor=compressor, number=number)[..., :d]

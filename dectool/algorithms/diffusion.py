@@ -51,6 +51,7 @@ class DGD(_Diffusion):
         26(3), 2016.
     """
 
+    is_gossip = True
     shards = "elements"
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
@@ -93,6 +94,7 @@ class ATC(_Diffusion):
         G. Joshi & S. Kar, MATCHA, arXiv:1905.09435, 2019.
     """
 
+    is_gossip = True
     shards = "elements"
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:

@@ -41,6 +41,7 @@ class ExactDiffusion(Algorithm):
     lr: StepSize
 
     needs: ClassVar[Needs] = STATIC_ABOVE_MINUS_ONE
+    is_gossip = True
     shards = "elements"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
@@ -87,6 +88,7 @@ class NIDS(Algorithm):
 
     needs: ClassVar[Needs] = STATIC_ABOVE_MINUS_ONE
     composite: ClassVar[bool] = True
+    is_gossip = True
     shards = "elements"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
@@ -134,6 +136,7 @@ class D2(Algorithm):
     needs: ClassVar[Needs] = Needs(
         "symmetric doubly stochastic", lambda_min=-1.0 / 3.0, time_varying=False
     )
+    is_gossip = True
     shards = "elements"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:

@@ -79,6 +79,7 @@ class EXTRA(KeptGradient):
     """
 
     needs: ClassVar[Needs] = STATIC_ABOVE_MINUS_ONE
+    is_gossip = True
     shards = "elements"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:

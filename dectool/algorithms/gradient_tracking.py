@@ -51,6 +51,7 @@ class DIGing(_GradientTracking):
         A. Nedić, A. Olshevsky & W. Shi, SIAM J. Optim. 27(4), 2017.
     """
 
+    is_gossip = True
     shards = "elements"
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
@@ -124,6 +125,7 @@ class ATCGradientTracking(_GradientTracking):
         J. Xu, S. Zhu, Y. C. Soh & L. Xie, CDC 2015.
     """
 
+    is_gossip = True
     shards = "elements"
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:

@@ -74,6 +74,7 @@ class DmSGD(_Momentum):
 
     mix_momentum: bool = False
 
+    is_gossip = True
     shards = "elements"
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
@@ -153,6 +154,7 @@ class DecentLaM(_Momentum):
         momentum SGD for large-batch deep training, ICCV 2021.
     """
 
+    is_gossip = True
     shards = "elements"
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:

@@ -7,6 +7,7 @@ from typing import Any, ClassVar, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import zeros_on
 from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
 from dectool.algorithms._edges import InEdges
 from dectool.algorithms._needs import STATIC_CONTRACTING, Needs
@@ -75,7 +76,7 @@ class PowerGossip(Algorithm):
         edges = InEdges(comm)
         p = comm.neighbor_allgather(drawn) + drawn.reshape(-1, numbers)[edges.owners]
         numbers = low.matrix_shape(d)[1] * low.rank_of(d)
-        q = np.zeros((len(p), numbers), x.dtype)
+        q = zeros_on(x, (len(p), numbers))
         return State(x=x, p=edges.by_rank(p), q=edges.by_rank(q), odd=0)
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
@@ -96,7 +97,7 @@ class PowerGossip(Algorithm):
         # Own product minus the neighbor's, with the sign of the higher rank.
         sign = edges.signs.astype(x.dtype)
         found = sign * (mine - comm.neighbor_alltoall(mine))
-        change = np.empty((len(X), d), x.dtype)
+        change = zeros_on(x, (len(X), d))
         for index, (f, v) in enumerate(zip(found, directions, strict=True)):
             known[index] = v.reshape(-1)
             other_side = f.reshape(-1, rank)

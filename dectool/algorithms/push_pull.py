@@ -237,6 +237,7 @@ class PushPull(TwoMatrices):
         in networks, IEEE TAC 66(1), 2021.
     """
 
+    is_gossip = True
     shards = "elements"
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:

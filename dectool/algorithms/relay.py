@@ -7,6 +7,7 @@ from typing import Any, ClassVar, NamedTuple, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import zeros_on
 from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
 from dectool.algorithms._edges import InEdges
 from dectool.algorithms._needs import Needs
@@ -136,7 +137,7 @@ def total(rows: Any) -> Any:
 def _init_messages(comm: Communicator, x: Any) -> tuple[Any, Any]:
     edges = InEdges(comm)
     shape = (len(edges.owners), x.shape[-1])
-    m, c = np.zeros(shape, x.dtype), np.zeros((shape[0], 1), x.dtype)
+    m, c = zeros_on(x, shape), zeros_on(x, (shape[0], 1))
     return edges.by_rank(m), edges.by_rank(c)
 
 

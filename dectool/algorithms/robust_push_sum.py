@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
-import numpy as np
-
+from dectool._device_arrays._placement import zeros_on
 from dectool.algorithms._algorithm import Algorithm, Gradient, State
 from dectool.algorithms._edges import InEdges
 from dectool.algorithms._needs import Needs
@@ -54,7 +53,7 @@ class RobustPushSum(Algorithm):
         """Start with value ``x`` and weight 1, with nothing sent or received."""
         w = 0.0 * x[..., :1] + 1.0
         edges = InEdges(comm)
-        heard = [edges.by_rank(np.zeros((len(edges.owners), v.shape[-1]), v.dtype)) for v in (x, w)]
+        heard = [edges.by_rank(zeros_on(v, (len(edges.owners), v.shape[-1]))) for v in (x, w)]
         return State(x=x, s=x, w=w, sigma=0.0 * x, sigma_w=0.0 * w, rho=heard[0], rho_w=heard[1])
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:

@@ -146,6 +146,10 @@ def solve(
     standardize: Annotated[
         bool, typer.Option(help="Scale features to zero mean and unit variance.")
     ] = _UNSAID.standardize,
+    device: Annotated[
+        str | None,
+        make_option("NAME", "Device to compute on: cpu (default) or cuda.", parse=specs.plain),
+    ] = None,
     batch_size: Annotated[
         int | None, make_option("N", "Minibatch size per rank; default: the whole shard.")
     ] = None,
@@ -226,6 +230,7 @@ def solve(
         steps=500 if steps is None and duration is None else steps,
         duration=duration,
         backend=backend,
+        device=device,
         network=network_model,
         compute=specs.parse_compute(compute),
         faults=parse_faults(fault),
@@ -262,12 +267,14 @@ def solve(
     files = {"history": save, "picture": plot}
     written = {what: str(path) for what, path in files.items() if path is not None}
     about = {"algorithm": str(chosen), "topology": graph.name, "backend": backend}
+    about["device"] = history.about["device"]
     if as_json:
         report = None if history.faults is None else history.faults.to_dict()
         result = {"status": history.status, **history.last, "rate": history.rate()}
         print_json({**about, "problem": repr(task), **result, "faults": report, **written})
     else:
-        _show(history, f"{title}, {backend}", repr(task))
+        where = backend if device is None else f"{backend}, {device}"
+        _show(history, f"{title}, {where}", repr(task))
         lines = [] if history.faults is None else [str(history.faults)]
         lines += [f"{what}: {path}" for what, path in (("history", save), ("plot", plot)) if path]
         for line in lines:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 import numpy as np
 
+from dectool._device_arrays._placement import current_device, to_host
 from dectool._utils._checks import check_int
 from dectool.communicator import _ambient, _stop, _surviving
 from dectool.communicator._checks import (
@@ -28,7 +29,7 @@ from dectool.communicator.altered._access import unaltered
 from dectool.communicator.arrays._bucket import Bucket
 from dectool.communicator.arrays._bucket_size import BUCKET_BYTES
 from dectool.communicator.arrays._buckets import Buckets
-from dectool.communicator.arrays._devices import MOVED, SUMMED, resident_with
+from dectool.communicator.arrays._devices import MOVED, SUMMED, are_on_device, resident_with
 from dectool.communicator.arrays._packing import (
     Borrowed,
     Buffer,
@@ -190,7 +191,7 @@ class Communicator:
             )
         mine = np.array([-1 if color is None else color, key], np.int64)
         number = ops.count("split")
-        everyone = unaltered(self).allgather(mine)
+        everyone = to_host(unaltered(self).allgather(mine))
         if color is None:
             return None
         members = np.flatnonzero(everyone[:, 0] == color)
@@ -578,7 +579,7 @@ class Communicator:
             return self._request(started, coded.layout)
         buffers, layout = ops.pack_resident(x, MOVED)
         if missing is not None and not isinstance(missing, str):
-            rows, row_layout = pack(missing, 1)
+            rows, row_layout = pack(missing, 1, MOVED if are_on_device(buffers) else ())
             same_layout(layout, row_layout, "neighbor_allgather: x and the rows of missing")
             plan = ops.tolerating(plan, rows)
         return self._request(ops.start_gather(buffers, layout, plan), layout)
@@ -643,13 +644,16 @@ class Communicator:
                 different shape or dtype.
         """
         plan = self._plan(topology)
-        buffers, layout = pack(edges, 1)
+        ops = self._operations
+        # In a step on a device, the edges and the own value are certain to be in the same memory.
+        resident = () if current_device.get() is None else SUMMED
+        buffers, layout = ops.pack_resident(edges, resident, 1) if resident else pack(edges, 1)
         layout.require_averageable("mix")
         mine: Sequence[Buffer] | None = None
         if own is not None:
-            mine, own_layout = self._operations.pack(own)
+            mine, own_layout = ops.pack_resident(own, resident)
             same_layout(layout, own_layout, "mix: own")
-        return unpack(self._operations.mix(buffers, layout, plan, mine), layout)
+        return unpack(ops.mix(buffers, layout, plan, mine), layout)
 
     def pair_gossip(
         self,
@@ -1344,7 +1348,9 @@ class Communicator:
         Returns:
             A ``numpy.random.Generator`` (or its stacked form).
         """
-        return (self._clock.shared_rng if shared else self._clock.rng)(purpose, number)
+        rng = (self._clock.shared_rng if shared else self._clock.rng)(purpose, number)
+        device = current_device.get()
+        return rng if device is None else device.wrap_generator(rng)
 
     # -- what fails in a simulation --------------------------------------------------------------
 

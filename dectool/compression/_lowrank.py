@@ -192,7 +192,7 @@ def orthonormal(matrix: Array) -> Array:
     columns = matrix.T.astype(np.float64)
     tiny = 32 * np.finfo(matrix.dtype).eps
     for index, column in enumerate(columns):
-        largest = np.abs(column).max(initial=0.0)
+        largest = np.abs(column).max() if column.size else 0.0
         if not largest > 0:
             continue
         column /= largest

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from dectool._device_arrays._placement import is_device_array
 from dectool.compression._formats import Array, tiles
 from dectool.kernels import row_sums
 
@@ -40,6 +41,10 @@ def norm(x: Array) -> Array:
         >>> norm(np.array([[3.0, -4.0], [3e38, 3e38]], np.float32))
         array([[5.0000e+00], [3.4028e+38]], dtype=float32)
     """
+    if is_device_array(x):  # the same up to rounding, without a branch on values
+        scale = np.maximum(np.abs(x).max(axis=1, keepdims=True), np.finfo(x.dtype).tiny)
+        lengths: Array = scale * np.linalg.norm(x / scale, axis=1, keepdims=True)
+        return lengths.clip(max=np.finfo(x.dtype).max)
     unit = units(x)
     total = row_sums(x, unit, square=True)
     with np.errstate(all="ignore"):

@@ -8,6 +8,7 @@ from typing import Any, ClassVar, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import is_device_array
 from dectool.communicator.arrays._arrays import Phantom, close_array, open_array
 from dectool.compression._compressor import Compressor, Payload, format_spec
 from dectool.errors import ArgumentTypeError
@@ -159,6 +160,8 @@ def as_stateful(inner: Any, who: str) -> StatefulCompressor:
 
 def zeros(x: Any) -> Any:
     """Return an array of zeros like ``x``."""
+    if is_device_array(x):
+        return np.zeros_like(x)
     buffer, leaf = open_array(x)
     if isinstance(buffer, Phantom):
         return close_array(buffer, leaf)

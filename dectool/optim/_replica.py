@@ -10,6 +10,8 @@ from typing import Any, Self, TypeVar, final
 import numpy as np
 import torch
 
+from dectool._device_arrays._device import ArrayDevice
+from dectool._device_arrays._placement import is_device_array
 from dectool.algorithms import State
 from dectool.communicator import EARLY, Communicator, _ambient
 from dectool.communicator._request import Waitable
@@ -76,6 +78,7 @@ class Replica:
         spans: The buckets in which models are exchanged.
         pipeline: What the bucket pipeline keeps from step to step.
         in_buckets: Whether :attr:`vector` is ``x`` itself, which stays on its GPU.
+        array_device: The device of an algorithm's vectors, if they are device arrays.
     """
 
     def __init__(
@@ -113,6 +116,7 @@ class Replica:
         self.started: Waitable | None = None  # an exchange begun ahead of its step
         # Whether ``vector`` returns ``x`` itself, since a NumPy array would leave the GPU.
         self.in_buckets = self.trained[0].device.type != "cpu"
+        self.array_device: ArrayDevice | None = None
         # The next three are shared with the copies that among() makes for subgroups. The first maps
         # a communicator to its duplicate for messages that overlap with the computation.
         self._apart: dict[Communicator, Communicator] = {}
@@ -206,7 +210,7 @@ class Replica:
 
     @vector.setter
     def vector(self, x: Any) -> None:
-        # Copy values into the model: buckets with or without its padding, or a NumPy array.
+        # Copy values into the model: buckets with or without its padding, or one array.
         # changed() tells autograd of a write to the weights; the setter of ``x`` calls it itself.
         # First, buckets without padding, which write() spreads over the padded buffers.
         if isinstance(x, Buckets) and [*map(len, x.flats)] == [*map(_flat.numel, self.x)]:
@@ -216,7 +220,10 @@ class Replica:
         elif isinstance(x, Buckets):
             self.x = x
         else:
-            values = torch.from_numpy(np.require(x, requirements=["C", "W"]))
+            if is_device_array(x):
+                values = x.read()
+            else:
+                values = torch.from_numpy(np.require(x, requirements=["C", "W"]))
             sizes = [_flat.numel(bucket) for bucket in self.x]
             # Broadcast a scalar, or shape (d,) or (1, d), to d values; then cut one part for each
             # flat buffer.

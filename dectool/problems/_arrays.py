@@ -7,6 +7,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
+from dectool._device_arrays._placement import rows_on
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 FloatArray: TypeAlias = NDArray[np.floating[Any]]
@@ -93,6 +94,10 @@ class Casts:
             found = tuple(a.astype(key) for a in self._by_dtype[np.dtype(np.float64)])
             self._by_dtype[key] = found
         return found
+
+    def take(self, rows: Rows, like: FloatArray) -> list[FloatArray]:
+        """Return some ranks' rows of each array, in the dtype of ``like`` and on its device."""
+        return [rows_on(like, array, rows) for array in self.at(like.dtype)]
 
     def __getstate__(self) -> tuple[FloatArray, ...]:
         return self.at(np.float64)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from dectool._device_arrays._placement import as_array, is_device_array
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows, check_real_dtype
 
@@ -49,12 +50,13 @@ def working_array(x: ArrayLike) -> tuple[FloatArray, np.dtype[Any]]:
     Raises:
         ArgumentTypeError: x does not hold real numbers.
     """
-    raw = np.asarray(x)
-    if raw.dtype.kind == "f":
-        work = _SINGLE if raw.dtype == _HALF else raw.dtype.newbyteorder("=")
-        return np.ascontiguousarray(raw, dtype=work), raw.dtype
+    raw = as_array(x)
     check_real_dtype(raw.dtype, "x")
-    return np.ascontiguousarray(raw, dtype=_DOUBLE), _DOUBLE
+    dtype = raw.dtype if raw.dtype.kind == "f" else _DOUBLE
+    work = _SINGLE if dtype == _HALF else dtype.newbyteorder("=")
+    if is_device_array(raw):
+        return raw.astype(work, copy=False), dtype
+    return np.ascontiguousarray(raw, dtype=work), dtype
 
 
 def select(rank: Rank | ArrayLike, ranks: IndexArray) -> tuple[Rows, int | None]:

@@ -10,6 +10,7 @@ from typing import Any, cast, final
 import numpy as np
 from scipy import sparse
 
+from dectool._device_arrays._placement import is_device_array
 from dectool._utils._optional import require
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._overrides import checked_result
@@ -51,10 +52,23 @@ class Differentiable:
         """Return a function's result at a copy of x, which it may therefore modify."""
         if not self.takes_tensors:
             return function(x.copy(), *arguments)
-        import torch
+        result = self._call_in_torch(function, _copy_to_tensor(x), arguments)
+        return _to_array(result.detach(), x) if is_tensor(result) else result
 
-        result = function(torch.tensor(x), *arguments)
-        return result.detach().numpy() if is_tensor(result) else result
+    def _call_in_torch(self, function: Callable[..., Any], x: Any, arguments: Sequence[Any]) -> Any:
+        """Call a function of tensors, whose new tensors are then on the device of x."""
+        if x.is_cpu:
+            return function(x, *arguments)
+        try:
+            with x.device:
+                return function(x, *arguments)
+        except (RuntimeError, TypeError) as error:
+            if "device" not in str(error):
+                raise
+            raise ArgumentError(
+                f"{self._name} cannot run on {x.device}: {error}. Pass its tensors as a part of "
+                "data=, move them with tensor.to(x.device), or omit device="
+            ) from error
 
     def value(self, x: Any, arguments: Sequence[Any] = ()) -> Any:
         """Return the value at x."""
@@ -68,9 +82,10 @@ class Differentiable:
         import torch
 
         with torch.enable_grad():
-            point = torch.tensor(x, requires_grad=True)
-            (slope,) = torch.autograd.grad(self._function(point, *arguments).mean(), point)
-        return slope.numpy()
+            point = _copy_to_tensor(x).requires_grad_()
+            value = self._call_in_torch(self._function, point, arguments).mean()
+            (slope,) = torch.autograd.grad(value, point)
+        return _to_array(slope, x)
 
     def check(self, shape: tuple[int, ...], arguments: Sequence[Any] = ()) -> None:
         """Evaluate both functions once; warn if ``grad`` contradicts a finite difference.
@@ -109,13 +124,23 @@ class Differentiable:
             )
 
 
+def _copy_to_tensor(x: Any) -> Any:
+    import torch
+
+    return x.copy().read() if is_device_array(x) else torch.tensor(x)
+
+
+def _to_array(tensor: Any, like: Any) -> Any:
+    return like.owner.wrap(tensor.to(like.device)) if is_device_array(like) else tensor.numpy()
+
+
 def is_tensor(value: Any) -> bool:
     """Return whether a value is a PyTorch tensor, without importing PyTorch."""
     torch = sys.modules.get("torch")
     return torch is not None and isinstance(value, torch.Tensor)
 
 
-def to_tensor(value: Any, dtype: np.dtype[Any]) -> Any:
+def to_tensor(value: Any, dtype: np.dtype[Any], device: Any = "cpu") -> Any:
     """Return a numeric array as a dense tensor, with floats in ``dtype``; other values as is."""
     import torch
 
@@ -123,6 +148,6 @@ def to_tensor(value: Any, dtype: np.dtype[Any]) -> Any:
         value = cast(Any, value).toarray()
     if isinstance(value, np.ndarray) and value.dtype.kind in "fiub":
         value = torch.tensor(np.ascontiguousarray(value)).reshape(value.shape)
-    if is_tensor(value) and value.is_floating_point():
-        return value.to(getattr(torch, dtype.name))
+    if is_tensor(value):
+        return value.to(device, getattr(torch, dtype.name) if value.is_floating_point() else None)
     return value

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from dectool._device_arrays._placement import rows_on, zeros_on
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._calling import ProblemCall
@@ -66,8 +67,11 @@ class Spectra:
     def __setstate__(self, shape: tuple[int, int]) -> None:
         Spectra.__init__(self, *shape)
 
-    def at(self, problem: Problem, rows: Rows) -> tuple[Floats, Floats]:
-        """Return the eigenvalues (k, dim) and eigenvectors (k, dim, dim) of local Hessians."""
+    def at(self, problem: Problem, rows: Rows, like: Floats) -> tuple[Floats, Floats]:
+        """Return the eigenvalues (k, dim) and eigenvectors (k, dim, dim) of local Hessians.
+
+        The eigenvectors are on the device of ``like``.
+        """
         if not self._known.any():
             self._values = np.empty(self._shape)
             self._vectors = np.empty((*self._shape, self._shape[1]))
@@ -77,7 +81,7 @@ class Spectra:
             H = problem._hessians(np.zeros((1, 1, problem.dim)), slice(rank, rank + 1))[0, 0]
             self._values[rank], self._vectors[rank] = np.linalg.eigh(H)
         self._known[missing] = True
-        return self._values[rows], self._vectors[rows]
+        return self._values[rows], rows_on(like, self._vectors, rows)
 
 
 def spectral_inverse(
@@ -90,8 +94,8 @@ def spectral_inverse(
             many variables for dense Hessians.
     """
     _check_size(problem)
-    values, vectors = spectra.at(problem, rows)
-    right = Y - problem._grads(np.zeros((len(Y), 1, problem.dim)), rows)
+    values, vectors = spectra.at(problem, rows, Y)
+    right = Y - problem._grads(zeros_on(Y, (len(Y), 1, problem.dim)), rows)
     check_positive(problem, values, weight, rows)
     parts = np.matmul(right[..., None, :], vectors[:, None])[..., 0, :]
     parts /= (values + weight[:, None])[:, None]
@@ -145,6 +149,9 @@ def newton_inverse(problem: Problem, Y: Floats, weight: Floats, near: Floats, ro
             many variables for a dense Hessian.
     """
     _check_size(problem)
+    # Each iteration branches on values, so it runs on the host.
+    Y = np.asarray(Y)
+    near = np.asarray(near)
     k, batch, dim = Y.shape
     ranks = np.repeat(problem.ranks[rows], batch)
     c, right, X = np.repeat(weight, batch), Y.reshape(-1, dim), near.reshape(-1, dim).copy()

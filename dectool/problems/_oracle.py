@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._device_arrays._placement import as_array, is_device_array
 from dectool._utils._checks import check_int
 from dectool._utils._origin import is_vectorized
 from dectool.communicator import Communicator, generator
@@ -249,14 +250,15 @@ class Oracle:
             result = method(point, self._rank, argument)
         self.number += 1
         self._charge(self._enter(v), None)
-        return np.asarray(result).reshape(np.shape(v))
+        return as_array(result).reshape(np.shape(v))
 
     def _unflatten(self, x: Any) -> Any:
         shape = self._problem.shape
         return x if len(shape) == 1 else x.reshape((*x.shape[:-1], *shape))
 
     def _enter(self, x: Any) -> ProblemCall:
-        if type(x) is np.ndarray and x.shape == (*self._lead, self._dim) and x.dtype in _COMPUTED:
+        is_plain = type(x) is np.ndarray or is_device_array(x)
+        if is_plain and x.shape == (*self._lead, self._dim) and x.dtype in _COMPUTED:
             # One point per rank, the usual call, for which `enter` costs as much as a gradient.
             X = x.ravel().reshape(-1, 1, self._dim)
             return ProblemCall(X, self._rows, self._lead, x.dtype, not self._stacked)

@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
+from dectool._device_arrays._placement import as_array
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, Rows
@@ -84,8 +85,8 @@ def gap_of(problem: Problem, X: FloatArray) -> FloatArray:
 
 def _at_points(problem: Problem, method: Callable[[Any], Any], X: FloatArray) -> FloatArray:
     if X.shape[1] > 1 and problem._takes_batches:
-        return np.asarray(method(X.reshape(-1, *problem.shape)), X.dtype)
-    return np.array([method(x.reshape(problem.shape)) for x in X[0]], X.dtype)
+        return as_array(method(X.reshape(-1, *problem.shape)), X.dtype)
+    return np.array([method(x.reshape(problem.shape)) for x in X[0]], X.dtype, like=X)
 
 
 def mean_over_ranks(
@@ -94,7 +95,7 @@ def mean_over_ranks(
     """Return the mean of a local function at the common points X (1, batch, dim), keeping axes."""
     found = local(problem, np.repeat(X, problem.size, axis=0), slice(None))
     # The order of NumPy's sums depends on the layout, which must be the same for any batch.
-    mean: FloatArray = np.ascontiguousarray(found.swapaxes(0, 1)).mean(axis=1)[None]
+    mean: FloatArray = found.swapaxes(0, 1).copy().mean(axis=1)[None]
     return mean
 
 
@@ -190,7 +191,7 @@ def checked_result(who: str, result: Any, shape: tuple[int, ...]) -> Any:
     Raises:
         ArgumentError: It does not consist of real numbers in that shape.
     """
-    array = np.asarray(result)
+    array = as_array(result)
     if array.dtype.kind not in "fiub":
         raise ArgumentError(f"{who} returned {result!r}; it must return real numbers")
     if array.shape == shape:

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from dectool._device_arrays._placement import as_array
 from dectool._utils._checks import check_int
 from dectool._utils._origin import is_builtin
 from dectool.errors import ArgumentError, ArgumentTypeError
@@ -267,7 +268,7 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         """
         call = enter(v, rank, self._ranks, self._shape)
         c = weights_of(weight, call)
-        V = np.asarray(call.X, dtype=np.float64)
+        V = as_array(call.X, np.float64)
         return call.answer(self._invert(c[:, None, None] * V, c, V, call.rows), self._shape)
 
     def grad_conjugate(self, y: ArrayLike, rank: Rank, start: ArrayLike | None = None) -> Any:
@@ -298,10 +299,10 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
             (array([2.]), array([7.]))
         """
         call = enter(y, rank, self._ranks, self._shape)
-        Y = np.asarray(call.X, dtype=np.float64)
+        Y = as_array(call.X, np.float64)
         near = np.zeros_like(Y)
         if start is not None:
-            near = np.asarray(enter(start, rank, self._ranks, self._shape).X, dtype=np.float64)
+            near = as_array(enter(start, rank, self._ranks, self._shape).X, np.float64)
         return call.answer(self._invert(Y, np.zeros(len(Y)), near, call.rows), self._shape)
 
     def initial(self, rank: Rank) -> FloatArray:
@@ -547,6 +548,16 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
     def _has_samples(self) -> bool:
         return self._shard_sizes is not None or overrides(self, "sample_grad")
 
+    def _explain_cpu_only(self) -> str:
+        """Return why the problem cannot be evaluated on a device, and the fix; empty if it can."""
+        replaced = ("value", "grad", "sample_grad", "objective", "gradient", "gap", "prox")
+        if is_builtin(type(self)) and not any(overrides(self, name) for name in replaced):
+            return ""
+        return (
+            f"{type(self).__name__} has its own methods, whose data cannot be moved to a device; "
+            "define it with problems.from_functions(loss, shards, shape=...)"
+        )
+
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
         """Return the values (k, batch) of the ranks in ``rows`` at X (k, batch, dim)."""
         raise NotImplementedError
@@ -615,6 +626,16 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         """
         value, gradient = self._value_and_gradient(X)
         return {"objective": value[0], "grad_norm": np.sqrt(np.vecdot(gradient[0], gradient[0]))}
+
+    def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
+        """Return one rank's terms of the metrics at a common point (1, 1, dim), from its own data.
+
+        The means over the ranks are the "objective", and the "gradient" (dim,) of the smooth part
+        or the "accuracy".
+        """
+        rows = slice(rank, rank + 1)
+        terms = {"objective": values_of(self, X, rows)[0, 0]}
+        return terms if self._is_costly else terms | {"gradient": grads_of(self, X, rows)[0, 0]}
 
     def _value_and_gradient(self, X: FloatArray) -> tuple[FloatArray, FloatArray]:
         """Return f (1, batch) and its gradient (1, batch, dim) at common points (1, batch, dim)."""

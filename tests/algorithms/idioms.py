@@ -11,7 +11,7 @@ from collections import deque
 from dataclasses import dataclass
 
 import numpy as np
-from scipy import linalg, special, stats
+from scipy import linalg, sparse, special, stats
 
 from dectool import compression
 from dectool.algorithms import Algorithm, State
@@ -271,6 +271,77 @@ s.rows[:] = 0.5 * (s.rows + comm.neighbor_allgather(U))
 s.rows[0] -= V
 """
 
+# Where PyTorch differs from NumPy: views, overlapping writes, ties, indices and type promotion.
+ON_DEVICE = """
+U = U[::-1]
+U[:] = U[::-1]
+U[1:] = U[:-1]
+U[1:] += U[:-1]
+U[::-1][::2] *= 2
+back = U[::-1]; U[0] = 7; back[0] += 1
+back = np.flip(np.outer(U, V), 1); part = back[1:, None, ::-2]; part += 1; corner = back[0, -1]
+grid = U.reshape(1, -1).T; grid *= np.array([0.5])
+grid = np.outer(U, V); flat = grid.T.ravel(); flat[0] = 3; row = grid[-1]; row -= 1
+first, rest = np.split(U, [1]); rest += first
+left, right = np.array_split(U, 2); left *= 2
+same = np.asarray(U, like=U); same *= 2; other = U.astype(U.dtype); other += 1
+kept = A = U.sum(); A += 1
+zero = U[0, ...]; zero += 1
+ties = np.round(U); order = np.argsort(ties, kind="stable"); at = ties.argmax(), ties.argmin()
+ties = np.sign(U); middle = np.median(ties); even = np.median(np.append(ties, ties))
+top = np.sort(U[np.argpartition(U, -1)[-1:]]); least = np.partition(U, 0)[0]
+U[[0, 0, -1]] = [1, 2, 3]
+U[(V > 0).astype(int) - 1] = V
+U[[0, 0]] += 1
+U[np.argmax(V)] = 0
+U[np.arange(len(U)) % 2 == 0] *= -1
+cube = U[:, None, None] * np.ones((2, 3)); picked = cube[0, :, [0, 2, 2]]; cube[..., [1]] = 0
+rows = np.stack([U, V]); rest = np.delete(rows, rows.sum(1).argmax(), 0); end = np.delete(U, 0)
+rows = np.stack([U, V]); at = rows.argmax(0)[None]; top = np.take_along_axis(rows, at, 0)
+rows = np.stack([U, V]); np.put_along_axis(rows, rows.argmin(0)[None], 0.0, 0)
+one, some = np.take(U, 0), U.take([[0], [-1]]); U[0] = 5
+mixed = (U > 0) * 0.1, (U > 0) + (V > 0), (U > 0).sum(), (U > 0).mean(), ~(U > 0) & (V < 1)
+single = U.astype("f4"); mixed = single * np.float64(2), single * 2.0, single * V.sum(), 2 / single
+whole = (4 * U).astype("i4"); mixed = whole / 3, whole // 3, whole % 3, whole * V, whole.sum()
+whole = (4 * U).astype("i1"); mixed = np.linalg.norm(whole), whole.cumsum(), whole.std(ddof=0)
+half = U.astype("f2"); half += V; mixed = half * 0.1, np.concatenate([half, V]), half @ V
+mixed = np.where(U > 0, 1, 0), np.where(U > 0, U, 1.5), np.clip((3 * U).astype(int), -0.5, 2)
+mixed = np.append(U, 1.0), np.dot(U, 2.0), U * [2], np.full_like(U, 2.5, int), np.maximum(U, 0)
+hole = np.append(U, np.nan); odd = np.sign(hole), hole.max(), hole.argmax(), np.median(hole)
+hole = np.append(np.nan, U); odd = np.sort(hole), np.fmax(hole, 0), np.nan_to_num(hole, nan=2.0)
+U = np.divide(U, V, out=np.zeros_like(U), where=V > 0.1)
+wave = U * 1j + V; parts = wave.conj(), abs(wave), np.vdot(wave, wave), wave.real, np.sign(wave)
+shapes = np.pad(U, (1, 2)), np.tile(U, (2, 1)), U.repeat(2), np.diff(U), np.hstack([U, A])
+shapes = U.sum(keepdims=True), np.outer(U, V).max((0, 1)), np.outer(U, V).any(0), np.cumprod(U)
+square = np.outer(U, U) + np.eye(len(U)); inverse = np.linalg.inv(np.linalg.cholesky(square))
+u, w, vt = np.linalg.svd(np.outer(U, V)); r = abs(np.linalg.qr(u).R); u = vt = u * w @ vt
+norms = [np.linalg.norm(np.outer(U, V), order) for order in (None, 1, "fro", np.inf)]
+sums = np.add.accumulate(np.stack([U, V])), np.tensordot(U, V, 1), np.isclose(U, V), U.round(1)
+U = comm.neighbor_allreduce(np.zeros(len(U), U.dtype) if comm.rank == 0 else U)
+A = comm.allreduce(np.float64(1) if comm.rank == 0 else U.sum(dtype=float))
+U = U * comm.allreduce(0.5)
+count = 1 + (U > 0).sum(); weights = [1 / count] * count, count * (U,)
+U = U[np.argsort(V, kind="stable")[::-1]]; grid = V.copy(); grid.shape = (1, -1)
+"""
+
+THROUGH_HOST = """
+host = np.asarray(U); host[0] = 3; U[-1] += 1; host *= 2
+host = np.asarray(U[::-1]); U += 1; host[0] = 0
+host = np.array(U); host[0] = 3; U[-1] = 2
+grid = U[::-1].reshape(-1, 1); grid[0] = 4; U *= 2
+U[::-1][[0]] = 9
+grid = np.outer(U, V); np.fill_diagonal(grid, 1); turned = np.rot90(grid); turned[0] = 2
+np.put(U, [0], 2.0); np.putmask(V, V > 0, 1.0)
+U.flat[0] = 6
+rows = np.stack([U, V, -U, -V]); comm.rng("r").shuffle(rows); comm.rng("r").shuffle(rows, axis=1)
+p = np.exp(np.tanh(U)).astype("f4"); drawn = comm.rng("c").choice(len(U), 3, p=p / p.sum())
+products = U @ sparse.csr_array(matrix(len(U))), U * sparse.csr_matrix(matrix(len(U)))
+bits = U.view(f"i{U.itemsize}"); bits[0] = 0
+np.nan_to_num(U, copy=False)[0] = 1
+values, counts = np.unique(np.sign(U), return_counts=True)
+host = np.zeros(len(U)); host[np.argmax(U)] = A; host[U > 0] += 1; np.copyto(host[:1], V[:1])
+"""
+
 SOURCE = """
 @dataclass(frozen=True)
 class Generated(Algorithm):
@@ -306,8 +377,8 @@ def matrix(d):
     return np.cos(np.arange(d * d)).reshape(d, d) / d
 
 
-def write(seed):
-    """Return the source of an algorithm."""
+def write(seed, statements=STATEMENTS, between="\n        "):
+    """Return the source of an algorithm, with a text ``between`` the lines of its step."""
     rng, body = random.Random(seed), []
     vectors, numbers = ["x", "y", "g"], ["a", "b"]
 
@@ -327,22 +398,29 @@ def write(seed):
             body.append(f"v{k} = {draw(VECTORS)}")
             vectors.append(f"v{k}")
         else:
-            body.append(draw(STATEMENTS))
+            body.append(draw(statements))
     parts = {"result": " + ".join(vectors[1:]), "kept": vectors[-1], "number": numbers[-1]}
-    return SOURCE.format(body="\n        ".join(body), **parts)
+    return SOURCE.format(body=between.join(body), **parts)
 
 
 def generate(seed):
     """Return an algorithm."""
+    return build(write(seed), seed)
+
+
+def build(source, name, **more):
+    """Return the algorithm of a source, which may use ``more`` names."""
     names = {
+        **more,
         **{one.__name__.rpartition(".")[2]: one for one in (math, random, linalg, special, stats)},
         **{one.__name__: one for one in (Algorithm, State, dataclass, deque, clip, matrix)},
         "np": np,
+        "sparse": sparse,
         "tolerant_norm": tolerant_norm,
         "RATES": np.linspace(0.5, 1.0, 8),
         "LIST": [0.3, 0.1, 0.4, 0.1, 0.5, 0.9, 0.2, 0.6],
         "TOP": compression.TopK(1),
         "__name__": __name__,
     }
-    exec(compile(write(seed), f"<algorithm {seed}>", "exec"), names)
+    exec(compile(source, f"<algorithm {name}>", "exec"), names)
     return names["Generated"]()

@@ -13,7 +13,6 @@ import torch
 import dectool
 from dectool import algorithms, optim
 from dectool.errors import UnsupportedOperation
-from dectool.optim.strategies._from_algorithm import LINEAR
 from dectool.testing.strategies import builtin_cases
 from tests.cuda.checks import check_that_an_error_is_not_pending_work, checked, read_counters
 from tests.devices import programs
@@ -36,6 +35,7 @@ SYNCHRONOUS = [
     *OWN_STEPS,
     (optim.QAdam(warmup=3), "AdamW"),
 ]
+GOSSIP = [kind for kind in algorithms.ALGORITHMS.values() if kind.is_gossip]
 TWO_NODES = {"n": 4, "ranks_per_node": 2}
 
 
@@ -82,7 +82,7 @@ def test_strategies_with_a_checkpoint(gpus, strategy, kind, tmp_path):
 
 
 @pytest.mark.sample(3)
-@pytest.mark.parametrize("algorithm", LINEAR)
+@pytest.mark.parametrize("algorithm", GOSSIP)
 def test_algorithms_whose_state_stays_on_the_gpu(gpus, algorithm):
     check_bits(gpus, train, algorithm(lr=1.0), 4, n=2)
 

@@ -311,11 +311,17 @@ def test_no_strategy_moves_the_model_through_the_host(devices, strategy, kind):
 
 
 @slow
-@pytest.mark.parametrize("strategy", [optim.AWC("natural"), algorithms.SlowMo(lr=1.0, period=2)])
-def test_what_runs_on_the_host_says_so(devices, strategy):
+@pytest.mark.parametrize(
+    ("strategy", "text"),
+    [
+        (optim.AWC("natural"), "runs on the CPU, so each exchange copies"),
+        (algorithms.QSGD(lr=1.0, compressor="natural"), "compression falls back to the CPU"),
+    ],
+)
+def test_what_runs_on_the_host_says_so(devices, strategy, text):
     def program(comm):
-        with pytest.warns(RuntimeWarning, match="runs on the CPU, so each exchange copies"):
-            programs.trainer(comm, "gpu", strategy)
+        with pytest.warns(RuntimeWarning, match=text):
+            programs.train(comm, "gpu", strategy, 1)
 
     devices.run(program, n=1)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, final
 
 from dectool.backends._jobs._records import WallClock
@@ -37,6 +39,21 @@ class MPIClock(WallClock):
     def observe(self, step: int, value: Any) -> None:
         """Pass ``value`` to the run's observer; the time this takes is subtracted."""
         self._records.take(step, value, self.now(), self._exclude_time)
+
+    @contextmanager
+    def uncounted(self) -> Iterator[None]:
+        """Leave the messages of a block out of the run's counts."""
+        messages, nbytes = self._engine.messages, self._engine.bytes
+        yield
+        self._engine.messages = messages
+        self._engine.bytes = nbytes
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Leave the duration of a block out of the run's time."""
+        before = self.now()
+        yield
+        self._exclude_time(self.now() - before)
 
     def _exclude_time(self, seconds: float) -> None:
         self.start += seconds

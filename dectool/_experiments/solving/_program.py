@@ -14,8 +14,9 @@ import numpy as np
 from dectool._experiments.solving._attributes import Instances
 from dectool._experiments.solving._batched import NotVectorized
 from dectool._experiments.solving._by_rank import ArraysByRank
+from dectool._experiments.solving._device import SolveDevice, mention_idle_gpus
 from dectool._experiments.solving._pace import Duration, by_steps, by_time
-from dectool._experiments.solving._report import Reporter
+from dectool._experiments.solving._report import DeviceReporter, Reporter
 from dectool._experiments.solving._streams import Draws, name_saved, restore_streams, save_streams
 from dectool._experiments.solving._vectorize import (
     VectorizedCommunicator,
@@ -32,7 +33,9 @@ from dectool.communicator import _ambient
 from dectool.problems import Oracle, Problem
 
 if TYPE_CHECKING:
+    from dectool._device_arrays._device import ArrayDevice
     from dectool._experiments.solving._channel import UsersChannel
+    from dectool._experiments.solving._device_meter import Measurement
     from dectool.communicator import Communicator
     from dectool.history import History
     from dectool.topology import Schedule
@@ -60,6 +63,9 @@ class Program:
         indexes_by_rank: Whether arrays of one item per rank are batched, for ``a[comm.rank]``.
         checked: Whether a user's code on "stacked" is guarded against mixing the ranks.
         channel: The function that alters messages, if any.
+        device: The device of the problem, unless that is the CPU.
+        measurement: What the ranks measure themselves, if the steps run on the device too.
+        mentions_gpus: Whether rank 0 logs that its GPUs are idle.
     """
 
     algorithm: Algorithm
@@ -78,6 +84,9 @@ class Program:
     indexes_by_rank: bool = False
     checked: bool = True
     channel: UsersChannel | None = None
+    device: SolveDevice | None = None
+    measurement: Measurement | None = None
+    mentions_gpus: bool = False
     instances: Instances = field(init=False)
     generators: OwnGenerators = field(init=False)
 
@@ -96,6 +105,17 @@ class Program:
 
     def __call__(self, comm: Communicator) -> None:
         """Run one rank, or all ranks on "stacked"."""
+        if self.mentions_gpus and comm.rank == 0:
+            mention_idle_gpus()
+        device = None if self.device is None else self.device.open()
+        if device is None or self.measurement is None:
+            self._run(comm, None)
+            return
+        with device.as_current():
+            self._run(comm, device)
+
+    def _run(self, comm: Communicator, device: ArrayDevice | None) -> None:
+        """Run the steps on a device, or on the host."""
         algorithm, stacked = self.instances.of(comm.rank), bool(np.ndim(comm.rank))
         batched = stacked and self.checked and not is_vectorized(algorithm)
         is_guarded = stacked and not self.has_rank_axis
@@ -129,7 +149,11 @@ class Program:
             return call(k, "step", state)
 
         save = partial(save_streams, comm._clock, np.size(comm.rank), draws)
-        reporter = Reporter(self, comm, grad, batched, save)
+        reporter: Any = Reporter(self, comm, grad, batched, save)
+        wrap: Callable[[Any], Any] = batch_state if batched else _unchanged
+        if device is not None and self.measurement is not None:
+            reporter = DeviceReporter(reporter, device, self.measurement)
+            wrap = device.upload_state
 
         def observe(k: int, state: State) -> None:
             if is_guarded and (kind := draws.name_used()):
@@ -137,7 +161,6 @@ class Program:
             reporter.report(k, state)
 
         comm.topology = self.schedule.at(self.first)
-        wrap = batch_state if batched else _unchanged
         if self.resume is None:
             state = call(0, "init", wrap(np.array(self.start[comm.rank])))
         else:
@@ -150,6 +173,8 @@ class Program:
             self.take_steps(comm, step, observe, state)
         else:
             by_time(comm, step, observe, state, self.duration)
+        if device is not None:
+            reporter.finish()
 
     @property
     def first(self) -> int:

@@ -27,6 +27,9 @@ from dectool.problems import Problem
 
 _Array = np.ndarray[Any, Any]
 
+_LONG_RUN = 60.0
+"""Time [s] after which rank 0 warns of CPU fallbacks itself, instead of the caller at the end."""
+
 
 @final
 @dataclass(eq=False, repr=False)
@@ -45,6 +48,7 @@ class HistoryRecorder:
         resume: History that the run resumes.
         checkpoint: File and interval of checkpoints.
         interval: Time between records [s], if the run has a duration.
+        live: Whether it needs each record during the run.
     """
 
     problem: Problem
@@ -58,14 +62,14 @@ class HistoryRecorder:
     resume: History | None
     checkpoint: Checkpoint | None
     interval: float | None
+    live: bool
 
     def __post_init__(self) -> None:
         problem, resume = self.problem, self.resume
         self.about = dict(self.about)
         self._streams = SideStreams((self.metrics, problem), self.about["seed"], problem.size)
         self._of_state = {name for name, one in self.metrics.items() if _takes_state(one)}
-        # Ranks would otherwise keep the states of all records until the end.
-        self.live = self.stop is not None or self.checkpoint is not None or bool(self._of_state)
+        self._warned: set[str] = set()
         self._new: list[dict[str, float]] = []
         self._columns: dict[str, _Array] = {}
         self._offset = dict.fromkeys(("time", "bytes", "messages", "gradients"), 0.0)
@@ -104,12 +108,13 @@ class HistoryRecorder:
             return False  # a run that "stacked" could not finish repeats its first steps
         step = observation.step
         reports, alive = _reports(observation)
-        x = reports[0].state["x"]
-        x = x if observation.stacked else gather([one.state["x"] for one in reports], alive)
-        X = np.ascontiguousarray(x, np.float64)
-        judged = self.among if alive is None else self._find_survivors(alive)
-        rows = X[:0] if judged is None else judged.rows(X)
-        is_finite = bool(np.isfinite(rows).all())
+        summary = reports[0].summary
+        if summary is not None and self._status != "completed":
+            # The run has ended at a record without the state, which the ranks send now.
+            self._last = observation
+            if self._status == "stopped":
+                self._write_checkpoint(step)
+            return True
         record: dict[str, float] = {
             "step": step,
             "time": self._time_of(observation),
@@ -117,29 +122,57 @@ class HistoryRecorder:
             "messages": observation.messages + int(self._offset["messages"]),
             "gradients": self._count_gradients(observation, reports, alive),
         }
-        self._meter.add(record, X, judged)
-        if self.metrics and is_finite and judged is not None:
-            record |= self._streams.call(partial(self._measure_own, observation, x, judged.mask))
+        judged = self.among if alive is None else self._find_survivors(alive)
+        if summary is None:
+            norm, nonfinite = self._measure(_gather_iterates(observation), judged, record)
+        else:
+            record |= summary.columns
+            norm, nonfinite = summary.norm, summary.nonfinite
+        if self.metrics and nonfinite is None and judged is not None:
+            record |= self._streams.call(partial(self._measure_own, observation, judged.mask))
         elif self.metrics:
             record |= dict.fromkeys(self.metrics, math.nan)
         self._new.append(record)
         self._last = observation
         self.advance(step)
-        if not is_finite:
-            assert judged is not None
+        if summary is not None and observation.time > _LONG_RUN:
+            self._warn_of_fallbacks()
+        if nonfinite is not None:
             # The last finite checkpoint stays, as this state cannot be resumed.
-            rank = judged.rows(self.problem.ranks)[np.argmin(np.isfinite(rows).all(axis=1))]
-            self._status, self._where = "diverged", f"x of rank {rank} at step {step} is not finite"
+            self._status = "diverged"
+            self._where = f"x of rank {nonfinite} at step {step} is not finite"
             return True
         if not self.optimum and 2 * step <= self.steps:
-            self._early = max(self._early, _norm(rows))
+            self._early = max(self._early, norm)
         if self.stop is not None:
             self._meter.flush()
             self._status = "stopped" if self.stop(record) else self._status
-        if step == self.steps and self._status != "stopped" and (where := self._diverged(rows)):
+        if step == self.steps and self._status != "stopped" and (where := self._diverged(norm)):
             self._status, self._where = "diverged", where
-        self._write_checkpoint(step)
+        if reports[0].is_whole or self._status != "stopped":
+            self._write_checkpoint(step)
         return self._status == "stopped"
+
+    def _measure(
+        self, x: _Array, judged: Judged | None, record: dict[str, float]
+    ) -> tuple[float, int | None]:
+        """Queue a record for the default metrics; return a summary's norm and nonfinite rank."""
+        X = np.ascontiguousarray(x, np.float64)
+        self._meter.add(record, X, judged)
+        if judged is None:
+            return 0.0, None
+        rows = judged.rows(X)
+        if np.isfinite(rows).all():
+            return math.nan if self.optimum else _norm(rows), None
+        return math.nan, judged.rows(self.problem.ranks)[np.argmin(np.isfinite(rows).all(axis=1))]
+
+    def _warn_of_fallbacks(self) -> None:
+        """Warn once of each line that has needed the host on any rank."""
+        for report in () if self._last is None else _reports(self._last)[0]:
+            for message in report.fallbacks:
+                if message not in self._warned:
+                    self._warned.add(message)
+                    warnings.warn(message, RuntimeWarning, stacklevel=4)
 
     def _find_survivors(self, alive: _Array) -> Judged | None:
         """Return the ranks to measure while some are lost; ``None`` if none of them is left."""
@@ -151,22 +184,22 @@ class HistoryRecorder:
             self._survivors[ranks] = judged_by(self.problem, ranks)
         return self._survivors.get(ranks)
 
-    def _measure_own(
-        self, observation: Observation, x: _Array, mask: _Array | None
-    ) -> dict[str, float]:
+    def _measure_own(self, observation: Observation, mask: _Array | None) -> dict[str, float]:
         state = _gather_state(observation) if self._of_state else {}
         of_iterates: dict[str, Any] = {
             name: partial(_call_with_state, function, state) if name in self._of_state else function
             for name, function in self.metrics.items()
         }
-        return measure_own(of_iterates, x.reshape(-1, *self.problem.shape), mask)
+        return measure_own(
+            of_iterates, _gather_iterates(observation).reshape(-1, *self.problem.shape), mask
+        )
 
-    def _diverged(self, rows: _Array) -> str | None:
-        """Describe the end of a run with these last iterates, if it has diverged."""
+    def _diverged(self, norm: float) -> str | None:
+        """Describe the end of a run whose last iterates have this norm, if it has diverged."""
         columns = self._complete_columns()
         if self.optimum:
             return find_far_away(columns, self.among.problem, self.problem.smooth._variance)
-        return find_growth(columns, self._first, self._early, _norm(rows))
+        return find_growth(columns, self._first, self._early, norm)
 
     def _count_gradients(
         self, observation: Observation, reports: list[Report], alive: _Array | None
@@ -201,7 +234,8 @@ class HistoryRecorder:
                 encode(value, name, {})
 
     def history(self) -> History:
-        """Return the history; warn if the run has diverged."""
+        """Return the history; warn if the run has diverged, or has fallen back to the CPU."""
+        self._warn_of_fallbacks()
         if self._status == "diverged":
             warnings.warn(
                 f"{self.about['algorithm']} diverged: {self._where}; use a smaller lr",
@@ -213,9 +247,9 @@ class HistoryRecorder:
     def interrupted(self) -> History | None:
         """Return the history up to an interrupt, which may have come in the middle of a record.
 
-        It is ``None`` if this process has taken no record.
+        It is ``None`` if this process has taken no record, or the iterates are still on GPUs.
         """
-        if self._last is None:
+        if self._last is None or "x" not in _reports(self._last)[0][0].state:
             return None
         step = self._last.step
         self._meter.drop_after(step)
@@ -274,6 +308,14 @@ class HistoryRecorder:
             pairs = zip(streams or [UNUSED] * len(draws), draws, strict=True)
             streams = [{**saved, "draws": number} for saved, number in pairs]
         return state, draws[0] if alive is None else max(draws), streams
+
+
+def _gather_iterates(observation: Observation) -> Any:
+    """Return x of all ranks, (n, dim)."""
+    if observation.stacked:
+        return observation.values.state["x"]
+    reports, alive = _reports(observation)
+    return gather([report.state["x"] for report in reports], alive)
 
 
 def _gather_state(observation: Observation) -> dict[str, Any]:

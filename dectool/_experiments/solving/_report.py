@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, final
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
 from dectool._experiments.solving._batched import Batched, NotVectorized, stacked
+from dectool._experiments.solving._device_meter import DeviceMeter, Measurement, Summary
 from dectool._experiments.solving._vectorize import gather_state
 from dectool._utils._origin import is_builtin
 from dectool.algorithms._states import map_leaves, snapshot
-from dectool.communicator import Window
+from dectool.communicator import StopRun, Window
 from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
+    from dectool._device_arrays._device import ArrayDevice
     from dectool._experiments.solving._program import Program
     from dectool.algorithms import State
+    from dectool.backends.mpi.operations._clock import MPIClock
     from dectool.communicator import Communicator
     from dectool.problems import Oracle
 
@@ -37,6 +41,8 @@ class Report(NamedTuple):
         aliases: For a field of the state that is the same array as an earlier one, that one's name.
         windows: The fields that hold windows, which ``state`` has only by name.
         is_whole: Whether ``state`` is a copy of the whole state, with its streams and aliases.
+        fallbacks: The warnings of CPU fallbacks so far, if the run has a device.
+        summary: The default metrics, if the ranks compute them; ``state`` may then lack x.
     """
 
     state: Mapping[str, Any]
@@ -46,6 +52,8 @@ class Report(NamedTuple):
     aliases: dict[str, str]
     windows: list[str]
     is_whole: bool
+    fallbacks: Sequence[str] = ()
+    summary: Summary | None = None
 
 
 @final
@@ -76,8 +84,8 @@ class Reporter:
 
         The whole state is copied only if the run may be resumed from it, or a metric reads it.
         """
-        program, grad = self.program, self.grad
-        x = self._iterate(state)
+        program = self.program
+        x = self.copy_iterate(state)
         keep = step % program.keep_every == 0 or step == program.steps
         windows: list[str] = []
         if keep or program.reports_state:
@@ -89,15 +97,24 @@ class Reporter:
         else:  # the run may end here as diverged, and its history then has these
             values = _select_small(self._gathered(state), _SMALL * x.size)
         values["x"] = x
+        self.comm._clock.observe(step, self.describe(state, values, windows, keep))
+
+    def describe(
+        self, state: State, values: dict[str, Any], windows: list[str], keep: bool
+    ) -> Report:
+        """Return the report of some values of a state; with ``keep``, they are all of it."""
+        program, grad = self.program, self.grad
         streams = self.save_streams() if keep else []
         aliases = _find_aliases(state) if keep and not is_builtin(type(program.algorithm)) else {}
-        report = Report(values, grad.number, grad.evaluations, streams, aliases, windows, keep)
-        self.comm._clock.observe(step, report)
+        fallbacks = () if program.device is None else program.device.fallbacks
+        return Report(
+            values, grad.number, grad.evaluations, streams, aliases, windows, keep, fallbacks
+        )
 
     def _gathered(self, state: State) -> dict[str, Any]:
         return dict(gather_state(dict(state), self.comm.size) if self.batched else state)
 
-    def _iterate(self, state: Any) -> np.ndarray[Any, Any]:
+    def copy_iterate(self, state: Any) -> np.ndarray[Any, Any]:
         """Return a copy of x.
 
         Raises:
@@ -110,7 +127,7 @@ class Reporter:
         own = state["x"]
         if self.batched:
             own = stacked(own) if type(own) is Batched else gather_state(own, self.comm.size)
-        x = np.array(own)
+        x = own.copy() if is_device_array(own) else np.array(own)
         if x.shape != self._shape:
             shape, right = x.shape[1:] if self.batched else x.shape, self._shape[-1:]
             wrong = f"returned x of shape {shape}, but each rank's x must have shape {right}"
@@ -118,6 +135,66 @@ class Reporter:
                 raise NotVectorized(wrong, "")
             raise ArgumentError(f"{self.program.algorithm.name} {wrong}")
         return x
+
+
+@final
+class DeviceReporter:
+    """Reports the metrics of a rank whose state is on a GPU, and the state only where it is needed.
+
+    Args:
+        reporter: The rank's reporter.
+        device: Its device.
+        measurement: What the ranks measure.
+    """
+
+    def __init__(self, reporter: Reporter, device: ArrayDevice, measurement: Measurement) -> None:
+        program, comm = reporter.program, reporter.comm
+        previous = None if program.resume is None else program.resume.state["x"][comm.rank]
+        self._reporter = reporter
+        self._device = device
+        self._measurement = measurement
+        self._meter = DeviceMeter(comm, device, program.problem, measurement, previous)
+        self._clock = cast("MPIClock", comm._clock)
+        self._deferred: list[tuple[Any, Summary, dict[str, Any]]] = []
+
+    def report(self, step: int, state: State) -> None:
+        """Report the state after a number of steps."""
+        program = self._reporter.program
+        x = self._reporter.copy_iterate(state)
+        self._device.synchronize()  # the time of the record includes the GPU's work
+        summary = Summary()
+        if not self._measurement.is_deferred:
+            self._meter.measure(x, summary)
+        is_checkpoint = program.keep_every < program.steps and step % program.keep_every == 0
+        keep = is_checkpoint or step == program.steps
+        try:
+            self._observe(step, state, x, summary, keep)
+        except StopRun:
+            if not keep:  # the history ends here, so it needs the state after all
+                self._observe(step, state, x, summary, keep=True)
+            raise
+
+    def _observe(self, step: int, state: State, x: Any, summary: Summary, keep: bool) -> None:
+        values: dict[str, Any] = {}
+        windows: list[str] = []
+        with self._clock.paused():
+            if keep or self._reporter.program.reports_state:
+                values, windows = _name_windows({**state, "x": x})
+                values = snapshot(map_arrays(to_host, values))
+            elif self._measurement.needs_iterates:
+                values["x"] = to_host(x)
+            if self._measurement.is_deferred:
+                self._deferred.append((to_host(x), summary, values))
+        report = self._reporter.describe(state, values, windows, keep)
+        self._clock.observe(step, report._replace(summary=summary))
+
+    def finish(self) -> None:
+        """Complete the deferred reports, which stay in this process until the program returns."""
+        for x, summary, values in self._deferred:
+            self._meter.measure(x, summary)
+            if summary.nonfinite is not None:  # the history ends here
+                values["x"] = x
+                return
 
 
 def _select_small(values: dict[str, Any], most: int) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import math
 import os
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +22,7 @@ from dectool._experiments.solving._checkpoint import (
     nodes_of,
     warn_of_changes,
 )
+from dectool._experiments.solving._device import check_device
 from dectool._experiments.solving._interrupt import KeepRecords
 from dectool._experiments.solving._no_problem import stand_in
 from dectool._experiments.solving._oracle import check_oracle
@@ -36,12 +37,16 @@ from dectool.fault_report import FaultReport
 from dectool.history import History
 from dectool.metrics import KNOWN, NEED_OPTIMUM, Metrics, _takes_state, check_known, check_metrics
 from dectool.problems import Problem
+from dectool.problems._differentiable import is_tensor
 from dectool.problems._oracle import check_batch_size
 from dectool.problems._overrides import overrides
 from dectool.problems._samplers import check_sampler
+from dectool.problems.objectives._on_device import evaluate_on
 from dectool.topology import Schedule, Topology, as_schedule, ring
 
 if TYPE_CHECKING:
+    import torch
+
     from dectool.algorithms import Algorithm
     from dectool.sim import ComputeModel, Fault, NetworkModel
 
@@ -60,6 +65,7 @@ def solve(
     steps: int | None = None,
     duration: float | None = None,
     backend: str | BaseCluster | None = None,
+    device: str | torch.device | None = None,
     network: NetworkModel | None = None,
     compute: ComputeModel | None = None,
     faults: Sequence[Fault] | FaultReport = (),
@@ -104,6 +110,10 @@ def solve(
             Default: "stacked", or "sim" if ``network`` is a :class:`dectool.sim.Fabric`. If your
             algorithm does something that "stacked" cannot do for all ranks at once, it runs on
             "sim", and a warning names the line; see :doc:`/custom_algorithms`.
+        device: "cpu" (default) or "cuda", which needs PyTorch. On "mpi", each rank keeps its shard,
+            state and messages on its own GPU. The other backends compute the gradients and the
+            objective there, and the steps on the CPU. Results agree with the CPU's up to rounding;
+            see :doc:`/gpus`.
         network: Model of the interconnect; default: messages arrive instantly. Not supported by
             "mpi", which uses the real network.
         compute: Model of the time per gradient or proximal evaluation; default: zero.
@@ -150,7 +160,8 @@ def solve(
         progress: Whether to show a progress bar; default: on a terminal and in a notebook.
         resume: A history of the same algorithm and problem to resume from, or the path of a saved
             history or checkpoint. The iterates are bitwise identical to those of an uninterrupted
-            run, on any backend. All clocks continue from the last record.
+            run, on any backend, and agree up to rounding on another device. All clocks continue
+            from the last record.
         checkpoint: A file to which state and records are written during the run, so that a killed
             run can be resumed; for a directory, ``checkpoint.npz`` inside it. The file is replaced
             atomically and loads like any history, with status "unfinished" until the run ends. A
@@ -173,8 +184,8 @@ def solve(
         or 1000-fold without coming to rest.
 
     Raises:
-        ArgumentError: An argument is invalid or conflicts with another, or the problem lacks an
-            oracle that the algorithm requires.
+        ArgumentError: An argument is invalid or conflicts with another, the problem lacks an
+            oracle that the algorithm requires, or the device is missing or cannot evaluate it.
         TopologyError: The topology violates an assumption of the algorithm.
         UnsupportedOperation: The algorithm is asynchronous and cannot run on "stacked", or cannot
             be resumed.
@@ -213,6 +224,7 @@ def solve(
         ('stopped', 1.0)
     """
     from dectool._experiments.solving._channel import check_channel
+    from dectool._experiments.solving._device_meter import Measurement
     from dectool._experiments.solving._execute import execute
     from dectool._experiments.solving._program import Program
     from dectool._experiments.solving._recorder import HistoryRecorder
@@ -243,6 +255,8 @@ def solve(
     if check:
         check_needs(algorithm.name, algorithm.needs, schedule)
     check_oracle(algorithm, problem, batch_size, check)
+    backend_name = backend.backend if isinstance(backend, BaseCluster) else backend
+    gpu = check_device(device, problem, backend_name)
     start = starting_points(problem, x0) if history is None else history.x0
     optimum = find_optimum(judged.problem, optimum, stop if isinstance(stop, Mapping) else ())
     flat = start.reshape(problem.size, problem.dim)
@@ -252,7 +266,8 @@ def solve(
         "problem": problem.name,
         "topology": schedule.name,
         "size": problem.size,
-        "backend": backend.backend if isinstance(backend, BaseCluster) else backend,
+        "backend": backend_name,
+        "device": "cpu" if gpu is None else gpu.name,
         "network": repr(network),
         "compute": repr(compute),
         "seed": _plain(seed),
@@ -276,8 +291,19 @@ def solve(
             "detection": detection,
             "missing": missing,
         }
-    # The state of a record is needed if the run may end there, or is saved.
-    keep_every = 1 if rule is not None else target.every if target is not None else steps or 1
+    reports_state = any(map(_takes_state, metrics.values()))
+    # With reports_state, ranks would otherwise keep the states of all records until the end.
+    is_live = rule is not None or target is not None or reports_state
+    keep_every = target.every if target is not None else steps or 1
+    measurement = None
+    if gpu is not None:
+        problem = evaluate_on(gpu.open, problem)
+        judged = judged._replace(problem=evaluate_on(gpu.open, judged.problem))
+    if gpu is not None and gpu.runs_steps:
+        is_live |= algorithm.waits and not algorithm.asynchronous
+        measurement = Measurement(judged, optimum, not is_live, needs_iterates=bool(metrics))
+    elif rule is not None:  # the run may end at any record, and then needs its state
+        keep_every = 1
     program = Program(
         algorithm,
         problem,
@@ -291,8 +317,11 @@ def solve(
         keep_every,
         limit,
         seed=seed,
-        reports_state=any(map(_takes_state, metrics.values())),
+        reports_state=reports_state,
         channel=users_channel,
+        device=gpu,
+        measurement=measurement,
+        mentions_gpus=device is None and backend_name == "mpi",
     )
     run = partial(
         start_run,
@@ -325,6 +354,7 @@ def solve(
             resume=history,
             checkpoint=target,
             interval=None if limit is None else limit.interval,
+            live=is_live,
         )
         recorder.advance = advance
         recorders.append(recorder)
@@ -333,12 +363,13 @@ def solve(
     # An overflow is reported once, as a divergence.
     quiet = np.errstate(over="ignore", invalid="ignore")
     bar = progress_bar(progress, algorithm.name, steps, "steps" if limit is None else "records")
-    with UsersTraceback(), KeepRecords(recorders), bar as advance, quiet:
-        outcome = execute(program, backend, run, new_recorder)
-    # On a real backend the recorder was in the process of rank 0, which sends it back.
-    assert isinstance(outcome.observer, HistoryRecorder)
-    outcome.observer.faults = outcome.faults
-    return outcome.observer.history()
+    with nullcontext() if gpu is None else closing(gpu):
+        with UsersTraceback(), KeepRecords(recorders), bar as advance, quiet:
+            outcome = execute(program, backend, run, new_recorder)
+        # On a real backend the recorder was in the process of rank 0, which sends it back.
+        assert isinstance(outcome.observer, HistoryRecorder)
+        outcome.observer.faults = outcome.faults
+        return outcome.observer.history()
 
 
 def _check_faulty(resume: Any, checkpoint: Any) -> None:
@@ -460,6 +491,8 @@ def starting_points(problem: Problem, x0: Any) -> np.ndarray[Any, Any]:
             x0 = problem.initial(np.arange(problem.size))
     if x0 is None:
         return np.asarray(problem.initial(np.arange(problem.size)))
+    if is_tensor(x0):
+        x0 = x0.numpy(force=True)
     points = np.array(x0, dtype=np.float64 if np.asarray(x0).dtype.kind in "iub" else None)
     shape = (problem.size, *problem.shape)
     if points.shape == problem.shape:

@@ -17,6 +17,7 @@ from typing import Any
 from dectool._experiments.solving._among import check_among, judged_by
 from dectool._experiments.solving._channel import UsersChannel
 from dectool._experiments.solving._checkpoint import check_checkpoint
+from dectool._experiments.solving._device import MissingDeviceError, check_device
 from dectool._experiments.solving._solve import (
     check_limits,
     check_numbers,
@@ -73,6 +74,7 @@ def compare_algorithms(
     problems = {(n, seed): _problem(problem, n, seed) for n in sizes for seed in seeds}
     first = problems[sizes[0], seeds[0]]
     limits = _check_options(first, tolerance, sweep, options)
+    check_device(options.get("device"), first, backend)
     options["faults"] = checked_faults(options["faults"], backend)
     sampler = check_sampler(options.pop("sampler")) if "sampler" in options else None
 
@@ -111,6 +113,8 @@ def compare_algorithms(
     timed = "duration" in options
     length = {"duration": float(options["duration"])} if timed else {"steps": int(options["steps"])}
     about = {"problem": first.name, "backend": backend, **length, "tolerance": limits}
+    if "device" in options:
+        about["device"] = options["device"]
     if "among" in options:
         about["among"] = given(sizes[0], seeds[0])["among"]
     return Comparison(runs, about)
@@ -242,6 +246,8 @@ def _solve(
             # The status column has it.
             warnings.filterwarnings("ignore", ".* diverged", RuntimeWarning)
             history = solve(copy.copy(algorithm), problem, progress=False, **options)
+    except MissingDeviceError:  # a fact of the machine, which must not be stored as a result
+        raise
     except DectoolError as error:
         return {"status": "refused", "error": str(error)}
     except Exception as error:

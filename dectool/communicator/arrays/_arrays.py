@@ -10,13 +10,16 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._device_arrays._placement import current_device, is_device_array
 from dectool.communicator.arrays._devices import (
     MOVED,
     ON_DEVICE,
+    STEP_ORIGINS,
     OnDevice,
     device_arrays,
     lives_on_device,
@@ -113,6 +116,8 @@ def open_resident(x: Any, lead: int = 0) -> tuple[Any, Leaf]:
             f"got an array of shape {tuple(getattr(x, 'shape', ()))}, but it must start with "
             f"{_AXES[lead]}: add a leading axis with one row per participating rank or edge"
         )
+    if is_device_array(x):
+        return _open_device_array(x, "generic" if x.is_scalar else "numpy", lead)
     if isinstance(x, np.ndarray):
         buffer, leaf = _open_numpy(x, "numpy", lead)
         if lives_on_device(x):  # the checking device
@@ -139,6 +144,40 @@ def open_resident(x: Any, lead: int = 0) -> tuple[Any, Leaf]:
         f"got {type(x).__name__}, which is not an array; pass a NumPy array, a PyTorch tensor, a "
         "number, or a list, tuple or dict of these"
     )
+
+
+def open_in_step(resident: Collection[str], x: Any, lead: int) -> tuple[Any, Leaf]:
+    """Do :func:`open_resident`, but move host values of these dtypes to the step's device.
+
+    All ranks must send from the same kind of memory, even if one passes ``np.zeros(d)``.
+    """
+    device = current_device.get()
+    assert device is not None
+    if not is_device_array(x):
+        if isinstance(x, (np.generic, int, float)) and np.asarray(x).dtype.name in resident:
+            kind = "generic" if isinstance(x, np.generic) else "scalar"
+            return _open_device_array(device.wrap(device.tensor(x)), kind, 0)
+        if isinstance(x, np.ndarray) and x.dtype.name in resident:
+            x = device.upload(x)
+    return open_resident(x, lead)
+
+
+def _open_device_array(x: Any, kind: str, lead: int) -> tuple[Any, Leaf]:
+    tensor = x.read()
+    buffer, leaf = (_open_on_device if lives_on_device(tensor) else open_resident)(tensor, lead)
+    return buffer, Leaf(kind + ON_DEVICE, leaf.dtype, leaf.shape)
+
+
+def _close_in_step(buffer: Any, leaf: Leaf, lead_shape: tuple[int, ...]) -> Any:
+    """Do :func:`close_array` for one of the ``STEP_ORIGINS``."""
+    kind = STEP_ORIGINS[leaf.origin]
+    device = current_device.get()
+    if device is None:
+        return close_array(of_host(buffer), leaf._replace(origin=kind), lead_shape)
+    shape = (*lead_shape, *leaf.shape)
+    flat = buffer.flat if isinstance(buffer, OnDevice) else device.upload(buffer).read()
+    array = device.wrap(flat.reshape(shape), is_scalar=kind != "numpy" and not shape)
+    return array.item() if kind == "scalar" and not shape else array
 
 
 def _open_on_device(x: Any, lead: int) -> tuple[Any, Leaf]:
@@ -220,6 +259,8 @@ def close_array(buffer: Any, leaf: Leaf, lead_shape: tuple[int, ...] = ()) -> An
     if isinstance(buffer, Phantom):
         torch = _torch()
         return torch.empty(shape, dtype=getattr(torch, leaf.dtype), device="meta")
+    if leaf.origin in STEP_ORIGINS:
+        return _close_in_step(buffer, leaf, lead_shape)
     if isinstance(buffer, OnDevice):
         return buffer.flat.reshape(shape)
     if leaf.origin.endswith(ON_DEVICE):

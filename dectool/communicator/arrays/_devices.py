@@ -13,10 +13,17 @@ from typing import Any, TypeGuard, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import note_fallback
 from dectool.errors import UnsupportedOperation
 
 ON_DEVICE = " on a device"
 """End of the origin of such arrays; before it stands their library, "torch" or "array"."""
+
+STEP_ORIGINS = {kind + ON_DEVICE: kind for kind in ("numpy", "generic", "scalar")}
+"""Origins of the values of a step that runs on a device, each with its origin on the host.
+
+Their memory is PyTorch's. They return to the step as device arrays, and elsewhere as NumPy's.
+"""
 
 SUMMED = frozenset({"float64", "float32", "float16", "bfloat16", "complex128", "complex64"})
 """Dtypes that devices can sum."""
@@ -230,6 +237,7 @@ class OnDevice:
 
     def host(self) -> _Array:
         """Return the values as a buffer of the host."""
+        note_fallback("this communication or compression")
         arrays = device_arrays()
         return arrays.fetch(self if math.prod(self.shape[:-1]) == 1 else self.copy())
 
@@ -265,7 +273,8 @@ def on_device(values: _Array, dtype: str, origin: str) -> Any:
     """Return a buffer where arrays of an origin live: on a device, or the values themselves."""
     if _installed is None or not origin.endswith(ON_DEVICE):
         return values
-    made = _installed.empty(values.shape, dtype, origin.removesuffix(ON_DEVICE))
+    library = "torch" if origin in STEP_ORIGINS else origin.removesuffix(ON_DEVICE)
+    made = _installed.empty(values.shape, dtype, library)
     _installed.copy(made, values)
     return made
 

@@ -5,12 +5,14 @@ A single array is a layout with one leaf, and is not copied.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from dectool import kernels
+from dectool._device_arrays._placement import current_device
 from dectool.communicator.arrays import _tree
 from dectool.communicator.arrays._arrays import (
     Buffer as Buffer,
@@ -19,6 +21,7 @@ from dectool.communicator.arrays._arrays import (
     close_array,
     columns,
     is_array,
+    open_in_step,
     open_resident,
 )
 from dectool.communicator.arrays._bucket import Bucket, bucket_of, dense_layout
@@ -71,7 +74,10 @@ def pack(
     Raises:
         ArgumentTypeError: The container holds something that is not an array.
     """
-    if type(x) is np.ndarray:
+    opener: Callable[[Any, int], Any] = open_resident
+    if resident and current_device.get() is not None:
+        opener = partial(open_in_step, resident)
+    elif type(x) is np.ndarray:
         shape = x.shape
         known = _FAST.get((x.dtype, shape, lead))
         # ``carray``: contiguous, aligned and writeable in one check; read-only arrays are rare.
@@ -84,7 +90,7 @@ def pack(
             _FAST[x.dtype, shape, lead] = layout
         return (_to_host_unless_resident(buffer, resident),), layout
     if is_array(x):
-        buffer, leaf = open_resident(x, lead)
+        buffer, leaf = opener(x, lead)
         return (_to_host_unless_resident(buffer, resident),), _single(leaf)
     if isinstance(x, Bucket):
         buffer = x.opened(lead)
@@ -92,7 +98,7 @@ def pack(
             buffer = _to_host_unless_resident(device_arrays().opened(buffer.flat, lead), resident)
         return (buffer,), x.layout
     leaves: list[tuple[Buffer, Leaf]] = []
-    structure = _tree.flatten(x, leaves, lead, open_resident)
+    structure = _tree.flatten(x, leaves, lead, opener)
     layout = Layout(tuple(leaf for _, leaf in leaves), structure)
     parts = [part for part, _ in leaves]
     if resident and not all(dtype in resident for dtype in layout.dtypes):

@@ -7,6 +7,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import is_device_array
 from dectool.communicator.arrays._arrays import BFLOAT16, Buffer, Leaf, open_resident
 from dectool.communicator.arrays._devices import ON_DEVICE
 from dectool.errors import ArgumentError, ContractError
@@ -58,6 +59,8 @@ def open_spec(x: Any, lead: int) -> tuple[Buffer | None, Leaf, tuple[int, ...]]:
         if len(x.shape) < lead:
             raise ContractError(f"{x} has fewer than the {lead} required leading axes")
         return None, Leaf(x.origin, x.dtype, tuple(x.shape[lead:])), tuple(x.shape[:lead])
+    if is_device_array(x):  # operations write to buckets, which a host mirror would not notice
+        x = np.array(x)
     buffer, leaf = open_resident(x, lead)
     if leaf.origin in ("generic", "scalar"):
         leaf = leaf._replace(origin="numpy")

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard, cast
 
 import numpy as np
 
+from dectool._device_arrays._placement import current_device
 from dectool.communicator.arrays._arrays import Phantom
 from dectool.communicator.arrays._devices import device_arrays
 from dectool.communicator.arrays._joined import find_joined
@@ -63,7 +64,7 @@ def compressed_allreduce(
         is_flat and _casts.applies(buffers, layout, compressor)
     ):
         buffers = Scratch(own(buffers))
-    if algorithm == "auto" and _is_cast(compressor, layout) and ops.has_native_collectives(buffers):
+    if algorithm == "auto" and _is_cast(compressor, layout) and _may_use_nccl(ops, buffers):
         return _allreduce_in_half(ops, buffers, layout, op, compressor.dtype)
     if is_flat:
         return ops.coded_allreduce(buffers, layout, op, compressor, calls)
@@ -77,6 +78,14 @@ def compressed_allreduce(
             data, layout, shards, op, compressor, calls
         ),
     )
+
+
+def _may_use_nccl(ops: Operations, buffers: Sequence[Buffer]) -> bool:
+    """Return whether to use NCCL's collectives, which changes the error of the compression.
+
+    The step of an algorithm must give the CPU's result, up to rounding.
+    """
+    return current_device.get() is None and ops.has_native_collectives(buffers)
 
 
 def _is_cast(compressor: Compressor, layout: Layout) -> TypeGuard[Cast]:
@@ -108,7 +117,7 @@ def between_nodes(
 ) -> Sequence[Buffer]:
     """Reduce within each node, let ``reduce`` replace the shards in place, and gather them."""
     assert ops.placement is not None
-    if ops.has_native_collectives(buffers) and len(set(map(len, ops.placement.members))) == 1:
+    if _may_use_nccl(ops, buffers) and len(set(map(len, ops.placement.members))) == 1:
         return _between_nodes_of_gpus(ops, buffers, layout, op, reduce)
     grid = grid_of(ops.placement)
     cuts, dtypes = cuts_of(grid, buffers), sum_dtypes(layout.dtypes)

@@ -1,4 +1,4 @@
-"""The warning for a strategy whose compressor or algorithm exists only for the CPU.
+"""The warning for a strategy whose compressor exists only for the CPU.
 
 Invariant: such a strategy still trains correctly, so this module only warns.
 """
@@ -10,7 +10,6 @@ import warnings
 from dectool.communicator.arrays._devices import resident_with
 from dectool.compression import BlockTopK, get
 from dectool.optim._replica import Replica
-from dectool.optim.strategies._from_algorithm import LINEAR, ByAlgorithm
 from dectool.optim.strategies.atc import ATC
 from dectool.optim.strategies.awc import AWC
 from dectool.optim.strategies.choco import CHOCO
@@ -28,8 +27,8 @@ _KERNELS = {
 def warn_of_host_copies(strategy: object, r: Replica) -> None:
     """Warn, on rank 0, if every exchange copies a model from its GPU to the host and back.
 
-    That happens if the strategy's algorithm or compressor has no GPU implementation for the model's
-    dtypes. The warning names the alternatives that have one.
+    That happens if the strategy's compressor has no GPU implementation for the model's dtypes.
+    The warning names the alternatives that have one.
     """
     if r.comm.rank or not r.on_device:
         return
@@ -37,23 +36,20 @@ def warn_of_host_copies(strategy: object, r: Replica) -> None:
     strategy = getattr(strategy, "between", strategy)
     compressor = vars(strategy).get("compressor")
     gossips = isinstance(strategy, (ATC, AWC, CHOCO))
-    # Only LINEAR algorithms run on a GPU. Gossip strategies have their own BlockTopK for it.
-    if isinstance(strategy, ByAlgorithm) and type(strategy.algorithm) not in LINEAR:
-        what = strategy.name
-        fix = "a strategy of dectool.optim"
-    elif compressor is None or (type(compressor) is BlockTopK and gossips):
+    # Gossip strategies have their own BlockTopK for GPUs.
+    if compressor is None or (type(compressor) is BlockTopK and gossips):
         return
     # The model's dtypes that this compressor handles only on the CPU.
-    elif cpu_only := sorted({bucket.dtype for bucket in r.x} - set(resident_with(compressor))):
-        what = f"the compressor {compressor.name}" + (
-            f" for {cpu_only[0]}" if resident_with(compressor) else ""
-        )
-        gpu_dtypes = {name: resident_with(get(spec)) for name, spec in _KERNELS.items()}
-        names = [name for name, dtypes in gpu_dtypes.items() if set(cpu_only) <= set(dtypes)]
-        # Join the names as "a, b or c".
-        fix = " or ".join(filter(None, [", ".join(names[:-1]), *names[-1:]])) or "no compressor"
-    else:
+    cpu_only = sorted({bucket.dtype for bucket in r.x} - set(resident_with(compressor)))
+    if not cpu_only:
         return
+    what = f"the compressor {compressor.name}"
+    if resident_with(compressor):
+        what += f" for {cpu_only[0]}"
+    gpu_dtypes = {name: resident_with(get(spec)) for name, spec in _KERNELS.items()}
+    names = [name for name, dtypes in gpu_dtypes.items() if set(cpu_only) <= set(dtypes)]
+    # Join the names as "a, b or c".
+    fix = " or ".join(filter(None, [", ".join(names[:-1]), *names[-1:]])) or "no compressor"
     warnings.warn(
         f"{what} runs on the CPU, so each exchange copies the model from the GPU and back; to stay "
         f"on the GPU, use {fix}",

@@ -11,6 +11,7 @@ from __future__ import annotations
 import abc
 import contextlib
 import contextvars
+import copy
 import warnings
 import weakref
 from typing import Any, ClassVar, NamedTuple, cast, final
@@ -19,34 +20,27 @@ import greenlet
 import numpy as np
 import torch
 
-from dectool import algorithms
-from dectool._io._containers import map_items
+from dectool._device_arrays._placement import current_device, map_arrays, to_host
 from dectool._utils._greenlets import create_greenlet
 from dectool.algorithms import Algorithm, Needs, State
 from dectool.algorithms._algorithm import Gradient
 from dectool.algorithms.asynchronous.model_average import EVERYBODY
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
-from dectool.errors import ArgumentTypeError, UnsupportedOperation
+from dectool.errors import ArgumentTypeError, DectoolError, UnsupportedOperation
 from dectool.optim._params import _flat
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy
 from dectool.optim._traits import ASYNCHRONY, GOSSIP, OTHER, Traits
-
-LINEAR = (
-    algorithms.DGD,
-    algorithms.ATC,
-    algorithms.EXTRA,
-    algorithms.ExactDiffusion,
-    algorithms.NIDS,
-    algorithms.D2,
-    algorithms.DIGing,
-    algorithms.ATCGradientTracking,
-    algorithms.PushPull,
-    algorithms.DmSGD,
-    algorithms.DecentLaM,
+from dectool.optim.strategies._vectors import (
+    _as_in_model,
+    _point,
+    from_stored,
+    has_moved,
+    to_buckets,
+    to_stored,
+    use_arrays,
 )
-"""Algorithms that only add, scale and average their vectors, which can therefore stay on a GPU."""
 
 
 class OfAlgorithm(Strategy[State]):
@@ -65,8 +59,7 @@ class OfAlgorithm(Strategy[State]):
         """Those that follow from what the algorithm declares."""
         algorithm = self.algorithm
         if not algorithm.asynchronous:
-            # LINEAR algorithms only add, scale and average their vectors, which counts as gossip.
-            changes = GOSSIP if type(algorithm) in LINEAR else OTHER
+            changes = GOSSIP if algorithm.is_gossip else OTHER
             return Traits(changes, shards=algorithm.shards, needs_whole=algorithm.needs_whole)
         # An algorithm that needs all ranks as neighbors ignores the topology. `tile=1` tells the
         # planner that messages do not depend on the shapes of the tensors.
@@ -106,6 +99,7 @@ class OfAlgorithm(Strategy[State]):
 
     def init(self, r: Replica) -> State:
         """Start the algorithm, and run it until it first asks for a gradient."""
+        use_arrays(r)
         return AlgorithmCoroutine(self.algorithm, r).start()
 
     def step(self, r: Replica, s: State) -> State:
@@ -119,7 +113,8 @@ class OfAlgorithm(Strategy[State]):
 
         If the model has been changed since, such as by loading a checkpoint, return the model.
         """
-        return _point(r) if s.dialogue.moved else cast("Buckets", s.dialogue.iterate)
+        x = _point(r) if s.dialogue.moved else s.dialogue.iterate
+        return cast("Buckets", x) if r.array_device is None else to_buckets(r, x)
 
     def resized(self, r: Replica, s: State) -> State:
         """Restart the algorithm from this rank's model."""
@@ -128,69 +123,16 @@ class OfAlgorithm(Strategy[State]):
     def saved(self, r: Replica, s: State) -> dict[str, Any]:
         """Return the last state, and the gradients passed to the algorithm since."""
         past: ReplayState = s.dialogue.past
-        return {**past._asdict(), "state": None if past.state is None else dict(past.state)}
+        saved = {**past._asdict(), "state": None if past.state is None else dict(past.state)}
+        return saved if r.array_device is None else to_stored(r, saved)
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> State:
         """Run the algorithm from the stored state to where it waited for a gradient."""
-        saved = _without_padding(saved)
+        use_arrays(r)
+        saved = from_stored(r, saved)
         state = saved["state"]
         past = ReplayState(**{**saved, "state": None if state is None else State(**state)})
-        # Keep the saved form of the vectors, Buckets or NumPy, even on another kind of device.
-        r.in_buckets = isinstance(past.start if past.state is None else past.state.x, Buckets)
         return AlgorithmCoroutine(self.algorithm, r, past).start()
-
-
-def _point(r: Replica, x: Buckets | None = None) -> Any:
-    """Return the model, or ``x``, in at least float32: as a NumPy vector (d,) where possible.
-
-    That is the form in which algorithms compute, without padding. The result is ``Buckets`` instead
-    if it is to stay on a GPU (``r.in_buckets``), or has meta tensors or several dtypes. It may
-    share memory with the model.
-    """
-    x = _flat.widen(r.x if x is None else x)
-    if r.in_buckets or r.trained[0].is_meta or len({bucket.dtype for bucket in x}) > 1:
-        return _flat.dense(x)
-    parts = [_flat.read(bucket).cpu().numpy() for bucket in x]
-    return parts[0] if len(parts) == 1 else np.concatenate(parts)
-
-
-def _as_in_model(r: Replica, point: Any) -> Any:
-    """Return a point with the rounding that a half-precision model applies to it.
-
-    ``point`` and the result are in the form of :func:`_point`. Subtracting the model from the
-    result gives the optimizer's step without the rounding error.
-    """
-    if not _flat.is_half(r.x):
-        return point
-    # Bring the point into the layout of the model, one flat tensor per dtype, to round it there.
-    if isinstance(point, Buckets):
-        flats: Any = point.flats
-    else:
-        flats = torch.tensor(point, device="cpu").split_with_sizes([*map(_flat.numel, r.x)])
-    return _point(r, _flat.round_like(_flat.pad(flats, r.x), r.x))
-
-
-def has_moved(r: Replica, point: Any) -> bool:
-    """Return whether the model differs in any bit from a point.
-
-    ``point`` is first rounded to the model's dtype. Bytes are compared, so NaN equals itself.
-    """
-    model = _point(r)
-    point = _as_in_model(r, point)
-    if isinstance(model, Buckets):
-        return any(
-            not a.is_meta and not torch.equal(a.view(torch.uint8), b.view(torch.uint8))
-            for a, b in zip(point.flats, model.flats, strict=True)
-        )
-    point = np.ascontiguousarray(point, model.dtype)
-    return not np.array_equal(point.view(np.uint8), model.view(np.uint8))
-
-
-def _without_padding(value: Any) -> Any:
-    """Return a saved state with arrays like those of :func:`_point`."""
-    if isinstance(value, Buckets):
-        return _flat.dense(value)
-    return map_items(_without_padding, value)
 
 
 @final
@@ -218,11 +160,6 @@ class ByAlgorithm(OfAlgorithm):
     def name(self) -> str:
         """Name of the algorithm."""
         return self.algorithm.name
-
-    def init(self, r: Replica) -> State:
-        """Start the algorithm; with vectors of the host, unless it is one of :data:`LINEAR`."""
-        r.in_buckets = r.in_buckets and type(self.algorithm) in LINEAR
-        return super().init(r)
 
     def __repr__(self) -> str:
         return repr(self.algorithm)
@@ -315,6 +252,8 @@ class AlgorithmCoroutine:
         self._resumes = past is not None
         # The gradients given since the start of the step, which a checkpoint saves.
         self._answers: list[Any] = []
+        # Copies of these that the algorithm cannot change, while its step may have to be repeated.
+        self._kept_answers: list[Any] | None = None
         # The point of the last gradient that was answered; compared with the iterate by identity.
         self._answered = begun.state.x if begun.state and begun.at_iterate else None
         # The point at which the algorithm waits for a gradient.
@@ -396,6 +335,7 @@ class AlgorithmCoroutine:
         An algorithm that is written for NumPy vectors fails with one of these errors when it gets
         the model as ``Buckets``.
         """
+        current_device.set(self._replica.array_device)  # in the greenlet's own context
         try:
             self._run_steps()
         except (AttributeError, IndexError, TypeError, ValueError) as error:
@@ -409,21 +349,61 @@ class AlgorithmCoroutine:
 
     def _run_steps(self) -> None:
         """Run the algorithm's steps forever; each request for a gradient suspends it."""
+        if self._replica.array_device is not None:
+            if self._state is None:
+                self._advance_or_leave_device()
+            self._advance_or_leave_device()
+        while True:
+            self._advance()
+
+    def _advance(self) -> None:
+        """Run the algorithm's ``init``, or else its next step."""
         comm = self._replica.comm
-        algorithm = self._algorithm
         # The constructor has rejected algorithms that need more than gradients.
         gradient = cast(Gradient, self)
-        state = self._state
-        if state is None:
-            state = algorithm.at(0).init(comm, self._start.copy(), gradient)
-        while True:
-            # A checkpoint replays from the start of this step, so earlier answers can be dropped.
-            self._state = state
-            self._start = None
-            self._answers = []
+        if self._start is not None:
+            self._state = self._algorithm.at(0).init(comm, self._start.copy(), gradient)
+        else:
+            assert self._state is not None
             self._replica.select_graph(self._step)
-            state = algorithm.at(self._step).step(comm, state, gradient)
+            self._state = self._algorithm.at(self._step).step(comm, self._state, gradient)
             self._step += 1
+        # A checkpoint replays from the start of the next step, so earlier answers can be dropped.
+        self._start = None
+        self._answers = []
+
+    def _advance_or_leave_device(self) -> None:
+        """Do :meth:`_advance`; repeat it on the host if some code rejects a device array.
+
+        Code such as ``torch.from_numpy`` bypasses NumPy's dispatch; a mistake raises again on the
+        host. Only the first step is guarded, since that takes a copy of the state.
+        """
+        r = self._replica
+        state = map_arrays(lambda array: array.copy(), self._state)
+        generators = copy.deepcopy(r.comm._clock._generators)
+        self._kept_answers = []
+        try:
+            self._advance()
+        except Exception as error:
+            if r.array_device is None or isinstance(error, (DectoolError, RuntimeError)):
+                raise
+            # Messages would be paired wrongly unless all ranks repeat theirs.
+            r.comm.subgroup(f"ranks whose algorithm rejects a device array in {r.k}").barrier()
+            device = r.array_device
+            r.array_device = None
+            current_device.set(None)
+            r.comm._clock._generators.clear()
+            r.comm._clock._generators.update(generators)
+            answers = self._kept_answers + self._replayed_answers
+            self._replayed_answers = map_arrays(to_host, answers)
+            self._state = map_arrays(to_host, state)
+            self._start = to_host(self._start)
+            self.asked = to_host(self.asked)
+            self._answers = []
+            self._advance()
+            device.note_fallback(f"all of {self._algorithm.name} ({error})")
+        finally:
+            self._kept_answers = None
 
     @property
     def step(self) -> int:
@@ -459,6 +439,8 @@ class AlgorithmCoroutine:
             # Switch to the training loop; answer() switches back with the gradient.
             gradient = self._greenlet.parent.switch()
         self._answers.append(gradient)
+        if self._kept_answers is not None:
+            self._kept_answers.append(gradient.copy())
         # The loop may have selected the graph of another step meanwhile.
         self._replica.select_graph(self._step)
         return gradient

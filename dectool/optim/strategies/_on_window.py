@@ -17,6 +17,8 @@ from dectool.optim._replica import Replica
 from dectool.optim.strategies._from_algorithm import (
     OfAlgorithm,
     ReplayState,
+)
+from dectool.optim.strategies._vectors import (
     _as_in_model,
     _point,
     _without_padding,

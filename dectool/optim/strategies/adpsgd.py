@@ -12,8 +12,8 @@ from dectool.communicator import Window
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_AT_START
 from dectool.optim._traits import Traits
-from dectool.optim.strategies._from_algorithm import _point
 from dectool.optim.strategies._on_window import OnWindow
+from dectool.optim.strategies._vectors import _point
 
 
 @final

@@ -35,6 +35,9 @@ class NoProblem(Problem):
     def _metrics(self, X: FloatArray) -> dict[str, Any]:
         return {"objective": np.full(X.shape[1], np.nan)}
 
+    def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
+        return {"objective": np.nan}
+
     def _solve(self) -> NoReturn:
         raise ArgumentError(
             "optimum=True, but solve has no problem to minimize; omit optimum, and record the "

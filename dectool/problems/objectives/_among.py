@@ -88,6 +88,9 @@ class Among(Problem):
     def __repr__(self) -> str:
         return f"Among({self._whole!r}, {self._chosen.tolist()})"
 
+    def _explain_cpu_only(self) -> str:
+        return super()._explain_cpu_only() or self._whole._explain_cpu_only()
+
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
         return values_of(self._whole, X, self._chosen[rows])
 
@@ -110,6 +113,12 @@ class Among(Problem):
         if self._whole._is_costly:
             return {**self._whole._metrics(X), "objective": float(self._objective(X)[0, 0])}
         return super()._metrics(X)
+
+    def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
+        terms = self._whole._local_metrics(X, int(self._chosen[rank]))
+        if "accuracy" in terms:  # it refers to the samples of the omitted ranks too
+            terms["accuracy"] = self._whole._metrics(X)["accuracy"]
+        return terms
 
     def _starts(self, rows: Rows) -> FloatArray:
         return self._whole._starts(self._chosen[rows])

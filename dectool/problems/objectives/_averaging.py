@@ -53,8 +53,8 @@ class Averaging(Problem):
         return total
 
     def _grads(self, X: FloatArray, rows: Rows) -> FloatArray:
-        (v,) = self._v.at(X.dtype)
-        return X - v[rows][:, None]
+        (v,) = self._v.take(rows, X)
+        return X - v[:, None]
 
     def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
         return np.broadcast_to(np.eye(self.dim, dtype=X.dtype), (*X.shape, self.dim)).copy()
@@ -66,8 +66,8 @@ class Averaging(Problem):
         near: NDArray[np.float64],
         rows: Rows,
     ) -> NDArray[np.float64]:
-        (v,) = self._v.at(np.float64)
-        return np.asarray((Y + v[rows][:, None]) / (1.0 + weight)[:, None, None])
+        (v,) = self._v.take(rows, Y)
+        return (Y + v[:, None]) / (1.0 + weight)[:, None, None]
 
     def _starts(self, rows: Rows) -> NDArray[np.float64]:
         (v,) = self._v.at(np.float64)
@@ -81,7 +81,7 @@ class Averaging(Problem):
         return np.asarray(v.mean(axis=0), dtype=np.float64)
 
     def _gradient(self, X: FloatArray) -> FloatArray:
-        return X - self._center(X.dtype)
+        return X - np.asarray(self._center(X.dtype), like=X)
 
     def _gap(self, X: FloatArray) -> FloatArray:
         away = self._gradient(X)

@@ -7,7 +7,7 @@ distances to the optimum refer to the regularized objective.
 from __future__ import annotations
 
 import math
-from typing import final
+from typing import Any, final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -106,6 +106,9 @@ class Composite(Problem):
     def __repr__(self) -> str:
         return f"Composite({self._smooth!r}, {self._regularizer!r})"
 
+    def _explain_cpu_only(self) -> str:
+        return super()._explain_cpu_only() or self._smooth._explain_cpu_only()
+
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
         return np.asarray(values_of(self._smooth, X, rows) + self._regularizer.value(X))
 
@@ -137,10 +140,18 @@ class Composite(Problem):
     def _objective(self, X: FloatArray) -> FloatArray:
         return np.asarray(objective_of(self._smooth, X) + self._regularizer.value(X))
 
+    def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
+        terms = self._smooth._local_metrics(X, rank)
+        penalty = np.sum(self._regularizer.value(X))
+        return {**terms, "objective": terms["objective"] + penalty}
+
     def _gradient(self, X: FloatArray) -> FloatArray:
+        return np.asarray(self._map_gradient(X, gradient_of(self._smooth, X)))
+
+    def _map_gradient(self, X: FloatArray, gradient: FloatArray) -> Any:
+        """Return the gradient mapping at X, given the gradient of the smooth part."""
         L = (self.L if self._has_curvature else 0.0) or 1.0
-        forward = X - gradient_of(self._smooth, X) / L
-        return np.asarray(L * (X - self._regularizer.prox(forward, 1.0 / L)))
+        return L * (X - self._regularizer.prox(X - gradient / L, 1.0 / L))
 
     def _solve(self) -> NDArray[np.float64]:
         """Return the minimizer, by accelerated proximal gradient descent with restarts."""

@@ -181,49 +181,54 @@ class DataProblem(FiniteSum):
     def _bend(self) -> float:
         """Return the largest second derivative of the loss in the scores A x."""
 
+    def _explain_cpu_only(self) -> str:
+        if self.sparse:
+            return f"{self.name} has sparse features; pass them as a dense array, A.toarray()"
+        return super()._explain_cpu_only()
+
     def _prepare(self, features: Any, labels: NDArray[Any]) -> tuple[Features, FloatArray]:
         A = features_of(features)
         return self._encode(A.with_ones() if self._bias else A, labels)
 
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
-        return self._regularized_loss(X, self._shards.take(rows, X.dtype))
+        return self._regularized_loss(X, self._shards.take(rows, X))
 
     def _grads(self, X: FloatArray, rows: Rows) -> FloatArray:
-        return self._regularized_grad(X, self._shards.take(rows, X.dtype))
+        return self._regularized_grad(X, self._shards.take(rows, X))
 
     def _batch_values(self, X: FloatArray, rows: Rows, chosen: IndexArray) -> FloatArray:
-        return self._regularized_loss(X, self._shards.draw(self._ranks[rows], chosen, X.dtype))
+        return self._regularized_loss(X, self._shards.draw(self._ranks[rows], chosen, X))
 
     def _batch_grads(self, X: FloatArray, rows: Rows, chosen: IndexArray) -> FloatArray:
-        return self._regularized_grad(X, self._shards.draw(self._ranks[rows], chosen, X.dtype))
+        return self._regularized_grad(X, self._shards.draw(self._ranks[rows], chosen, X))
 
     def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
-        return self._regularized_hessian(X, self._shards.take(rows, X.dtype))
+        return self._regularized_hessian(X, self._shards.take(rows, X))
 
     def _products(self, X: FloatArray, V: FloatArray, rows: Rows) -> FloatArray:
         """Return the local Hessians at X times V, all of shape (k, batch, dim)."""
-        return self._loss_product(X, V, self._shards.take(rows, X.dtype)) + self._l2 * V
+        return self._loss_product(X, V, self._shards.take(rows, X)) + self._l2 * V
 
     def _objective(self, X: FloatArray) -> FloatArray:
-        return self._regularized_loss(X, self._pool(X.dtype))
+        return self._regularized_loss(X, self._shards.pool(X))
 
     def _gradient(self, X: FloatArray) -> FloatArray:
-        return self._regularized_grad(X, self._pool(X.dtype))
+        return self._regularized_grad(X, self._shards.pool(X))
 
     def _value_and_gradient(self, X: FloatArray) -> tuple[FloatArray, FloatArray]:
         if not is_builtin(type(self)) or {"value", "grad"} & vars(self).keys():
             return super()._value_and_gradient(X)
         # Records dominate the time of a stochastic method, so both share one pass for the scores.
-        pool = self._pool(X.dtype)
+        pool = self._shards.pool(X)
         s = pool._replace(A=cast(Features, ScoredOnce(pool.A)))
         return self._regularized_loss(X, s), self._regularized_grad(X, s)
 
     @property
     def _local(self) -> Samples:
-        return self._shards.take(slice(None), np.float64)
+        return self._shards.take(slice(None), np.empty(0))
 
     def _pool(self, dtype: DTypeLike) -> Samples:
-        return self._shards.pool(dtype)
+        return self._shards.pool(np.empty(0, dtype))
 
     def _regularized_loss(self, X: FloatArray, s: Samples) -> FloatArray:
         result = self._loss(X, s)

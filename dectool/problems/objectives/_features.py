@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 from scipy import sparse
 
+from dectool._device_arrays._placement import rows_on
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._optimum import TOLERANCE
 from dectool.topology.spectra._lanczos import lanczos
@@ -98,8 +99,8 @@ class Features(ABC):
         """
 
     @abstractmethod
-    def of_ranks(self, rows: Rows) -> Self:
-        """Return the rows of some ranks; a view if ``rows`` is a slice."""
+    def of_ranks(self, rows: Rows, like: FloatArray | None = None) -> Self:
+        """Return the rows of some ranks, on the device of ``like``; a view for a slice."""
 
     @abstractmethod
     def pooled(self) -> Self:
@@ -135,14 +136,14 @@ class Dense(Features):
     def times(self, X: FloatArray) -> FloatArray:
         """See `Features.times`."""
         if X.ndim == 3:
-            return np.asarray(np.matmul(self._rows[:, None], X[..., None])[..., 0])
-        return np.asarray(np.matmul(self._rows[:, None], X))
+            return (self._rows[:, None] @ X[..., None])[..., 0]
+        return self._rows[:, None] @ X
 
     def back(self, R: FloatArray) -> FloatArray:
         """See `Features.back`."""
         if R.ndim == 3:
-            return np.asarray(np.matmul(R[..., None, :], self._rows[:, None])[..., 0, :])
-        return np.asarray(np.matmul(self._rows[:, None].swapaxes(-1, -2), R))
+            return (R[..., None, :] @ self._rows[:, None])[..., 0, :]
+        return self._rows[:, None].swapaxes(-1, -2) @ R
 
     def gram(self, W: FloatArray) -> FloatArray:
         """See `Features.gram`."""
@@ -196,9 +197,9 @@ class Dense(Features):
         rows[place] = self._rows[0, order]
         return Dense(rows.reshape(n, m, d))
 
-    def of_ranks(self, rows: Rows) -> Dense:
+    def of_ranks(self, rows: Rows, like: FloatArray | None = None) -> Dense:
         """See `Features.of_ranks`."""
-        return Dense(self._rows[rows])
+        return Dense(rows_on(like, self._rows, rows))
 
     def pooled(self) -> Dense:
         """See `Features.pooled`."""
@@ -337,7 +338,7 @@ class Sparse(Features):
         indptr = np.cumsum(counts, dtype=counts.dtype)
         return Sparse(_csr(rows.data, rows.indices, indptr, (n * m, self.shape[2])), n)
 
-    def of_ranks(self, rows: Rows) -> Sparse:
+    def of_ranks(self, rows: Rows, like: FloatArray | None = None) -> Sparse:
         """See `Features.of_ranks`."""
         k, m, _ = self.shape
         if isinstance(rows, slice):

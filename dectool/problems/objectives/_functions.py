@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from numbers import Number
 from typing import Any, cast, final
 
@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 from scipy import sparse
 
+from dectool._device_arrays._placement import is_device_array, zeros_on
 from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows, real_array
@@ -128,7 +129,7 @@ class FromFunctions(FiniteSum):
                     f"data[{int(np.argmin(self._shard_sizes))}] has no samples; each rank needs at "
                     "least one"
                 )
-        self._loss.check(shape, self._arguments(0, np.dtype(np.float64)))
+        self._loss.check(shape, self._arguments(0, np.empty(0)))
 
     def __repr__(self) -> str:
         return f"from_functions({self.name}, n={self.size}, shape={self.shape})"
@@ -145,6 +146,11 @@ class FromFunctions(FiniteSum):
     @property
     def _has_curvature(self) -> bool:
         return self._constants is not None
+
+    def _explain_cpu_only(self) -> str:
+        if not self._loss.takes_tensors and any(map(sparse.issparse, _leaves(self._shards[0]))):
+            return f"the data of {self.name} is sparse; pass it as dense arrays, A.toarray()"
+        return super()._explain_cpu_only()
 
     def _curvature(self) -> Curvature:
         assert self._constants is not None
@@ -206,26 +212,41 @@ class FromFunctions(FiniteSum):
         shape: tuple[int, ...],
     ) -> FloatArray:
         r"""Return a function's results (k, batch, \*shape), on whole shards or chosen samples."""
-        found = np.empty((*X.shape[:2], *shape), X.dtype)
+        found = zeros_on(X, (*X.shape[:2], *shape))
         points, places = X.reshape(*X.shape[:2], *self._shape), range(X.shape[1])
         for j, rank in enumerate(self._ranks[rows].tolist()):
-            arguments = self._arguments(rank, X.dtype, None if chosen is None else chosen[j])
+            arguments = self._arguments(rank, X, None if chosen is None else chosen[j])
             for place in places:
                 found[j, place] = function(points[j, place], arguments).reshape(shape)
         return found
 
-    def _arguments(self, rank: int, dtype: np.dtype[Any], chosen: Any = None) -> Sequence[Any]:
-        """Return the arguments after x."""
-        shards = self._shards
-        if self._loss.takes_tensors:
+    def _arguments(self, rank: int, like: Any, chosen: Any = None) -> Sequence[Any]:
+        """Return the arguments after x, for a point with the dtype and the device of ``like``."""
+        shard = self._shards[rank]
+        dtype = like.dtype
+        takes_tensors = self._loss.takes_tensors
+        if is_device_array(like):
+            device = like.owner
+            move = partial(to_tensor, dtype=dtype, device=like.device)
+            upload = partial(_map, move if takes_tensors else device.upload, shard)
+            shard = device.cached(self, (rank, dtype if takes_tensors else None), upload)
+        elif takes_tensors:
             if dtype not in self._tensors:
-                self._tensors[dtype] = [_map(lambda a: to_tensor(a, dtype), s) for s in shards]
-            shards = self._tensors[dtype]
-        shard = shards[rank]
+                self._tensors[dtype] = [
+                    _map(partial(to_tensor, dtype=dtype), s) for s in self._shards
+                ]
+            shard = self._tensors[dtype][rank]
         if chosen is not None:
             chosen = np.array(chosen)  # PyTorch warns of read-only indices
-            shard = _map(lambda leaf: leaf if _length(leaf) is None else leaf[chosen], shard)
+            shard = _map(partial(_select_samples, chosen, like), shard)
         return shard if self._unpacks else (shard,)
+
+
+def _select_samples(chosen: IndexArray, like: Any, leaf: Any) -> Any:
+    if _length(leaf) is None:
+        return leaf
+    # PyTorch would wait for the device while it uploads the indices.
+    return leaf[like.owner.tensor(chosen) if is_device_array(like) and is_tensor(leaf) else chosen]
 
 
 def _check_shards(data: Any, n: int | None, partition: Partition, seed: int) -> list[Any]:
@@ -255,6 +276,8 @@ def _as_array(leaf: Any) -> Any:
     """Return a leaf in a form whose rows can be selected by an index array."""
     if sparse.issparse(leaf):
         return cast(Any, leaf).tocsr()
+    if is_tensor(leaf):  # a run moves each shard to the device of its rank
+        return leaf.cpu()
     return np.asarray(leaf) if isinstance(leaf, list) or hasattr(leaf, "iloc") else leaf
 
 

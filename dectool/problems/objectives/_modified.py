@@ -67,6 +67,9 @@ class _Modified(FiniteSum):
     def _has_curvature(self) -> bool:
         return self._base._has_curvature
 
+    def _explain_cpu_only(self) -> str:
+        return super()._explain_cpu_only() or self._base._explain_cpu_only()
+
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
         return values_of(self._base, X, rows)
 
@@ -120,8 +123,8 @@ class Noisy(_Modified):
     def _estimates(self, X: FloatArray, rows: Rows, draw: Draw) -> FloatArray:
         purpose = f"noise {self._noises}"  # nested problems have independent noise
         xi = [draw.generator(j, purpose).standard_normal(self.dim) for j in range(len(X))]
-        noise = (self._std[rows] * xi).astype(X.dtype)
-        return np.asarray(self._base._estimates(X, rows, draw) + noise[:, None])
+        noise = np.asarray(self._std[rows] * xi, X.dtype, like=X)
+        return self._base._estimates(X, rows, draw) + noise[:, None]
 
     def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
         return hessians_of(self._base, X, rows)
@@ -131,6 +134,9 @@ class Noisy(_Modified):
 
     def _metrics(self, X: FloatArray) -> dict[str, Any]:
         return self._base._metrics(X)
+
+    def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
+        return self._base._local_metrics(X, rank)
 
     def _gap(self, X: FloatArray) -> FloatArray | None:
         return None if self._base._redefined else self._base._gap(X)
@@ -179,14 +185,14 @@ class Penalized(_Modified):
         if self._own is None:
             return self._weight * (X * X / (1.0 + X * X)).sum(axis=-1)
         found = [self._own.value(x) for x in X.reshape(-1, *self._shape)]
-        return self._weight * np.array(found, X.dtype).reshape(X.shape[:2])
+        return self._weight * np.array(found, X.dtype, like=X).reshape(X.shape[:2])
 
     def _slope(self, X: FloatArray) -> Any:
         """Return the gradient of the weighted penalty (k, batch, dim)."""
         if self._own is None:
             return 2.0 * self._weight * X / np.square(1.0 + X * X)
         found = [self._own.gradient(x) for x in X.reshape(-1, *self._shape)]
-        return self._weight * np.array(found, X.dtype).reshape(X.shape)
+        return self._weight * np.array(found, X.dtype, like=X).reshape(X.shape)
 
     def _values(self, X: FloatArray, rows: Rows) -> Any:
         return super()._values(X, rows) + self._penalty(X)
@@ -224,6 +230,12 @@ class Penalized(_Modified):
             return super()._metrics(X)
         found = self._base._metrics(X)
         return {**found, "objective": found["objective"] + float(self._penalty(X)[0, 0])}
+
+    def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
+        if not self._is_costly:
+            return super()._local_metrics(X, rank)
+        terms = self._base._local_metrics(X, rank)
+        return {**terms, "objective": terms["objective"] + self._penalty(X)[0, 0]}
 
     def _curvature(self) -> Curvature:
         # The second derivative of x^2 / (1 + x^2) lies in [-1/2, 2].

@@ -105,8 +105,8 @@ class Quadratic(Problem):
         return self._value_of(X, self._data, rows)
 
     def _grads(self, X: FloatArray, rows: Rows) -> FloatArray:
-        H, b = self._data.at(X.dtype)
-        return self._times(H[rows], X) - b[rows][:, None]
+        H, b = self._data.take(rows, X)
+        return self._times(H, X) - b[:, None]
 
     def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
         H = self._data.at(X.dtype)[0][rows]
@@ -118,12 +118,12 @@ class Quadratic(Problem):
         return self._value_of(X, self._mean, slice(None))
 
     def _gradient(self, X: FloatArray) -> FloatArray:
-        H, b = self._mean.at(X.dtype)
+        H, b = self._mean.take(slice(None), X)
         return self._times(H, X) - b[:, None]
 
     def _gap(self, X: FloatArray) -> FloatArray:
-        away = X - self.optimum.reshape(-1).astype(X.dtype)
-        H, _ = self._mean.at(X.dtype)
+        away = X - np.asarray(self.optimum.reshape(-1), X.dtype, like=X)
+        H, _ = self._mean.take(slice(None), X)
         total: FloatArray = 0.5 * (away * self._times(H, away)).sum(axis=-1)
         return total
 
@@ -147,9 +147,9 @@ class Quadratic(Problem):
     ) -> NDArray[np.float64]:
         if not self._diagonal:
             return spectral_inverse(self, self._spectra, Y, weight, rows)
-        H, b = self._data.at(np.float64)
-        check_positive(self, H[rows], weight, rows)
-        return np.asarray((Y + b[rows][:, None]) / (H[rows] + weight[:, None])[:, None])
+        check_positive(self, self._data.at(np.float64)[0][rows], weight, rows)
+        H, b = self._data.take(rows, Y)
+        return (Y + b[:, None]) / (H + weight[:, None])[:, None]
 
     @cached_property
     def _spectra(self) -> Spectra:
@@ -175,8 +175,8 @@ class Quadratic(Problem):
         return product
 
     def _value_of(self, X: FloatArray, data: Casts, rows: Rows) -> FloatArray:
-        H, b = data.at(X.dtype)
-        total: FloatArray = ((0.5 * self._times(H[rows], X) - b[rows][:, None]) * X).sum(axis=-1)
+        H, b = data.take(rows, X)
+        total: FloatArray = ((0.5 * self._times(H, X) - b[:, None]) * X).sum(axis=-1)
         return total
 
     def _mean_spectrum(self) -> NDArray[np.float64]:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from numpy.typing import DTypeLike
 
+from dectool._device_arrays._placement import find_span, is_device_array, rows_on, zeros_on
 from dectool.problems._arrays import Casts, FloatArray, IndexArray, Rows
 from dectool.problems.objectives._features import Features
 
@@ -57,22 +58,28 @@ class Shards:
         # Feature rows have astype, all that Casts needs of an array.
         self._data = Casts(cast(Any, rows), targets, weights, scale)
 
-    def take(self, rows: Rows, dtype: DTypeLike) -> Samples:
-        """Return the samples of some ranks; a view if ``rows`` is a slice."""
-        A, t, w, _ = self._at(dtype)
-        return Samples(A.of_ranks(rows), t[rows], w[rows])
+    def take(self, rows: Rows, like: FloatArray) -> Samples:
+        """Return the samples of some ranks; a view if ``rows`` is a slice.
 
-    def pool(self, dtype: DTypeLike) -> Samples:
+        Here and below, the result has the dtype of ``like``, and is on its device.
+        """
+        A, t, w, _ = self._at(like.dtype)
+        return Samples(A.of_ranks(rows, like), rows_on(like, t, rows), rows_on(like, w, rows))
+
+    def pool(self, like: FloatArray) -> Samples:
         """Return all samples as those of a single rank whose loss is the mean over ranks."""
-        A, t, w, _ = self._at(dtype)
+        A, t, w = self.take(slice(None), like)
         n, m = w.shape
         return Samples(A.pooled(), t.reshape(1, n * m, *t.shape[2:]), w.reshape(1, n * m) / n)
 
-    def draw(self, rows: IndexArray, chosen: IndexArray, dtype: DTypeLike) -> Samples:
+    def draw(self, rows: IndexArray, chosen: IndexArray, like: FloatArray) -> Samples:
         """Return the chosen samples (k, b) of k ranks, weighted to estimate the whole shard."""
-        A, t, _, scale = self._at(dtype)
-        weight = np.empty(chosen.shape, t.dtype)
+        A, t, _, scale = self._at(like.dtype)
+        weight = zeros_on(like, chosen.shape)
         weight[...] = (scale[rows] / chosen.shape[1])[:, None]
+        if is_device_array(like):
+            span, rows = find_span(rows, len(scale))
+            A, t, _ = self.take(span, like)
         return Samples(A.take_samples(rows, chosen), t[rows[:, None], chosen], weight)
 
     def _at(self, dtype: DTypeLike) -> tuple[Features, FloatArray, FloatArray, FloatArray]:

@@ -23,6 +23,7 @@ import torch
 from numpy.typing import NDArray
 from torch.func import functional_call, grad, vmap
 
+from dectool._device_arrays._placement import is_device_array
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray
 from dectool.problems.torch._record import trace
@@ -81,6 +82,21 @@ class Copies:
         """Return the state without the traced graphs; each process traces its own."""
         return {**self.__dict__, "_recorded": {}}
 
+    def on_device_of(self, X: Any) -> Copies:
+        """Return this function for points like X, with buffers and frozen weights on its device."""
+        if not is_device_array(X):
+            return self
+
+        def move() -> Copies:
+            moved = copy.copy(self)
+            moved._model = copy.deepcopy(self._model).to(X.device)
+            if isinstance(self._loss, torch.nn.Module):  # it may have class weights
+                moved._loss = copy.deepcopy(self._loss).to(X.device)
+            return moved
+
+        copies: Copies = X.owner.cached(self, "model", move)
+        return copies
+
     def gradients(
         self,
         X: FloatArray,
@@ -102,14 +118,14 @@ class Copies:
             A new array (k, dim) in the dtype of the model.
         """
         k, dim = X.shape
-        result = np.empty((k, dim), self.dtype)
+        result = np.empty((k, dim), self.dtype, like=X)
         together = -(-k // -(-result.nbytes // _REUSED))
         for first in range(0, k, together):
             rows = slice(first, first + together)
-            samples = [_gather_samples(part, chosen[rows]) for part in (inputs, targets)]
+            samples = gather_samples((inputs, targets), chosen[rows], X)
             if weights is not None:
-                samples.append(torch.from_numpy(weights[rows].astype(self.dtype)))
-            into = self._unflatten(torch.from_numpy(result[rows])).values()
+                samples.append(_to_tensor(weights[rows].astype(self.dtype), X))
+            into = self._unflatten(_to_tensor(result[rows], X)).values()
             with _limit_threads(chosen[rows].size * dim):
                 self._write(tuple(into), *self._parts(X[rows]), *samples)
         return result
@@ -130,7 +146,7 @@ class Copies:
             weights: Weight of each sample's loss, (m,); default: 1 / m.
         """
         m = len(inputs)
-        factors = torch.from_numpy(np.full(m, 1.0 / m) if weights is None else weights)
+        factors = _to_tensor(np.full(m, 1.0 / m) if weights is None else weights, x)
         parameters = self._unflatten(self._tensor(x))
         total, right = 0.0, 0.0
         with torch.no_grad(), _limit_threads(min(m, _SAMPLES) * x.size):
@@ -255,6 +271,8 @@ class Copies:
         return self._unflatten(self._tensor(X)).values()
 
     def _tensor(self, X: FloatArray) -> torch.Tensor:
+        if is_device_array(X):
+            return _to_tensor(X.astype(self.dtype, copy=False), X).contiguous()
         # torch.from_numpy warns about read-only arrays.
         return torch.from_numpy(np.require(X, self.dtype, ["C", "W"]))
 
@@ -285,6 +303,12 @@ def _count_correct(outputs: torch.Tensor, targets: torch.Tensor) -> float:
     return float(right.double().mean()) * len(targets)
 
 
-def _gather_samples(part: torch.Tensor, chosen: IndexArray) -> torch.Tensor:
-    rows = part.index_select(0, torch.from_numpy(chosen.reshape(-1)))
-    return rows.view(*chosen.shape, *part.shape[1:])
+def gather_samples(parts: Iterable[torch.Tensor], chosen: IndexArray, like: Any) -> list[Any]:
+    """Return the chosen rows of tensors that are on the device of ``like``."""
+    index = _to_tensor(chosen.reshape(-1), like)
+    return [part.index_select(0, index).view(*chosen.shape, *part.shape[1:]) for part in parts]
+
+
+def _to_tensor(array: Any, like: Any) -> torch.Tensor:
+    """Return an array as a tensor on the device of ``like``, without a copy if it is there."""
+    return like.owner.upload(array).read() if is_device_array(like) else torch.from_numpy(array)

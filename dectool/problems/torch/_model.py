@@ -12,11 +12,11 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 
 
 def check_and_copy_model(model: Any) -> torch.nn.Module:
-    """Return a copy of a model whose loss depends only on its parameters and the samples.
+    """Return a CPU copy of a model whose loss depends only on its parameters and the samples.
 
     Raises:
         ArgumentError: A layer is stochastic or keeps batch statistics, no parameter is trainable,
-            or the parameters are not on the CPU or do not share one dtype.
+            or the parameters are on neither the CPU nor a GPU, or do not share one dtype.
         ArgumentTypeError: ``model`` is not a ``torch.nn.Module``.
     """
     if not isinstance(model, torch.nn.Module):
@@ -34,14 +34,14 @@ def check_and_copy_model(model: Any) -> torch.nn.Module:
     for name, p in trained:
         if isinstance(p, torch.nn.parameter.UninitializedParameter):
             raise ArgumentError(f"model: {name} is uninitialized; run one forward pass first")
-        if p.device.type != "cpu":
+        if p.device.type not in ("cpu", "cuda"):
             raise ArgumentError(f"model: {name} is on {p.device}; pass model.cpu()")
         if p.dtype not in (torch.float32, torch.float64) or p.dtype != trained[0][1].dtype:
             raise ArgumentError(
                 f"model: {name} is {p.dtype}; all parameters must be float32, or all float64: "
                 "pass model.float()"
             )
-    return copy.deepcopy(model)
+    return copy.deepcopy(model).cpu()
 
 
 def check_classes(outputs: torch.Tensor, targets: torch.Tensor) -> None:

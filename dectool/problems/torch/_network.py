@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, final
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from dectool._device_arrays._placement import find_span, is_device_array
 from dectool._utils._optional import require
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     import torch
+
+_Samples = tuple[Any, Any]
+"""Tensors of inputs and of targets."""
 
 _BLOCK = 256
 """Maximum number of samples per rank in one chunk of a full-shard gradient."""
@@ -209,7 +213,7 @@ class Network(FiniteSum):
         return call._replace(dtype=np.dtype(np.float64)).answer(np.array([shares]), ())
 
     def _batch_values(self, X: FloatArray, rows: Rows, chosen: IndexArray) -> FloatArray:
-        return self._shard_values(X, self._order[self._first[rows, None] + chosen])
+        return self._shard_values(X, rows, chosen)
 
     def _batch_grads(self, X: FloatArray, rows: Rows, chosen: IndexArray) -> FloatArray:
         return self._shard_gradients(X, self._ranks[rows], chosen)
@@ -230,12 +234,12 @@ class Network(FiniteSum):
             weights: Weight of each sample's loss, (k, b); default: 1 / b.
         """
         k, batch, dim = X.shape
-        chosen = self._order[self._first[rows, None] + places]
+        samples, chosen = self._locate(X, rows, self._first[rows, None] + places)
         if batch > 1:
             chosen = np.repeat(chosen, batch, axis=0)
             weights = None if weights is None else np.repeat(weights, batch, axis=0)
         flat = X.reshape(k * batch, dim)
-        slopes = self._copies.gradients(flat, self._inputs, self._targets, chosen, weights)
+        slopes = self._copies.on_device_of(X).gradients(flat, *samples, chosen, weights)
         return slopes.reshape(X.shape)
 
     def _grads(self, X: FloatArray, rows: Rows) -> FloatArray:
@@ -255,15 +259,19 @@ class Network(FiniteSum):
         return total
 
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
-        own = [self._order[self._first[rank] :][: self._counts[rank]] for rank in self._ranks[rows]]
-        return self._shard_values(X, own)
+        return self._shard_values(X, rows, map(np.arange, self._counts[rows]))
 
-    def _shard_values(self, X: FloatArray, indices: Iterable[IndexArray]) -> FloatArray:
-        found = []
-        for points, own in zip(X, indices, strict=True):
-            samples = self._inputs[own], self._targets[own]
-            found.append([self._copies.evaluate(x, *samples)[0] for x in points])
-        return np.array(found)
+    def _shard_values(self, X: FloatArray, rows: Rows, places: Iterable[IndexArray]) -> FloatArray:
+        """Return the values (k, batch) on the samples at the given positions in the shards."""
+        from dectool.problems.torch._copies import gather_samples
+
+        copies = self._copies.on_device_of(X)
+        ranks = self._ranks[rows]
+        values = []
+        for points, rank, own in zip(X, ranks, places, strict=True):
+            samples = gather_samples(*self._locate(X, ranks, self._first[rank] + own), X)
+            values.append([copies.evaluate(x, *samples)[0] for x in points])
+        return np.array(values)
 
     def _objective(self, X: FloatArray) -> FloatArray:
         return np.array([[self._evaluate_global(x)[0] for x in X[0]]])
@@ -273,16 +281,54 @@ class Network(FiniteSum):
         if overrides(self, "value") or overrides(self, "objective"):
             objective = float(self.objective(X.reshape(self._shape)))
         if self._test is not None:
-            accuracy = self._copies.evaluate(X[0, 0], *self._test)[1]
+            accuracy = self._evaluate_test(X[0, 0], slice(None))
         if math.isnan(accuracy):
             return {"objective": objective}
         return {"objective": objective, "accuracy": accuracy}
 
     def _evaluate_global(self, x: FloatArray) -> tuple[float, float]:
         """Return the mean of the local values, and the accuracy on the samples of all ranks."""
-        weights = np.empty(self._order.size)
-        weights[self._order] = np.repeat(1.0 / (self.size * self._counts), self._counts)
-        return self._copies.evaluate(x, self._inputs, self._targets, weights)
+        samples, order = self._locate(x, self._ranks, np.arange(self._order.size))
+        weights = np.empty(order.size)
+        weights[order] = np.repeat(1.0 / (self.size * self._counts), self._counts)
+        return self._copies.on_device_of(x).evaluate(x, *samples, weights)
+
+    def _evaluate_test(self, x: Any, part: slice) -> float:
+        """Return the accuracy on a part of the test set."""
+        assert self._test is not None
+        inputs, targets = _place_samples(self._test, part, ("test", part.start), x)
+        return self._copies.on_device_of(x).evaluate(x, inputs, targets)[1]
+
+    def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
+        x = X[0, 0]
+        samples, _ = self._locate(X, self._ranks[[rank]], self._first[[rank]])
+        objective, accuracy = self._copies.on_device_of(X).evaluate(x, *samples)
+        fraction = self._counts[rank] / self._order.size
+        if self._test is not None:
+            total = len(self._test[0])
+            fraction = len(range(rank, total, self.size)) / total
+            accuracy = self._evaluate_test(x, slice(rank, None, self.size)) if fraction else 0.0
+        if math.isnan(accuracy):
+            return {"objective": objective}
+        return {"objective": objective, "accuracy": self.size * fraction * accuracy}
+
+    def _locate(
+        self, like: Any, ranks: IndexArray, positions: IndexArray
+    ) -> tuple[_Samples, IndexArray]:
+        """Return samples on the device of ``like``, and the indices of some among them.
+
+        Args:
+            like: A point.
+            ranks: The ranks whose shards are needed; a device gets only these.
+            positions: Positions of samples in the concatenation of all shards.
+        """
+        samples = self._inputs, self._targets
+        if not is_device_array(like):
+            return samples, self._order[positions]
+        span, _ = find_span(ranks, self.size)
+        first = self._first[span.start]
+        shards = self._order[first : first + self._counts[span].sum()]
+        return _place_samples(samples, shards, (span.start, span.stop), like), positions - first
 
     def _starts(self, rows: Rows) -> FloatArray:
         return np.tile(self._copies.start, (self._ranks[rows].size, 1))
@@ -315,3 +361,16 @@ class Network(FiniteSum):
                 f'{tuple(self._targets.shape)}; use "shuffled", or pass one index array per rank'
             )
         return self._targets.numpy() if by_label(partition) else np.zeros(len(self._targets))
+
+
+def _place_samples(samples: _Samples, index: Any, key: Any, like: Any) -> _Samples:
+    """Return some of the samples on the device of ``like``, which keeps them under a key."""
+    inputs, targets = samples
+    if not is_device_array(like):
+        return inputs[index], targets[index]
+
+    def upload() -> _Samples:
+        return inputs[index].to(like.device), targets[index].to(like.device)
+
+    placed: _Samples = like.owner.cached(inputs, key, upload)
+    return placed

@@ -51,6 +51,7 @@ CUresult cuLaunchKernel(CUfunction function, unsigned blocks, unsigned, unsigned
     last_stream = identify(stream);
     for (const auto &kernel : kernels) {
         if (strcmp(kernel.name, name)) continue;
+        increment("launches");
         launch(kernel.run, arguments, blocks, threads);
         return CUDA_SUCCESS;
     }

@@ -6,6 +6,7 @@ A process imports this before its first CUDA operator, and only with the stub pr
 from __future__ import annotations
 
 import ctypes
+import time
 import warnings
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ import torch
 
 _stub = ctypes.CDLL("libcuda.so.1")
 _stub.stub_count.restype = ctypes.c_long
+_stub.stub_add.argtypes = [ctypes.c_char_p, ctypes.c_long]
 _stub.stub_wait.argtypes = [ctypes.c_void_p]
 _stub.stub_access.argtypes = [
     *(ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_char_p)
@@ -25,7 +27,7 @@ _NATIVE = {
 }
 """Operators whose CUDA implementation launches no kernel, and so runs as it is."""
 
-_SYNCHRONIZING = {"equal", "nonzero", "masked_select"}
+_SYNCHRONIZING = {"equal", "nonzero", "masked_select", "_linalg_svd", "_linalg_eigh"}
 """Operators for whose result the host waits."""
 
 
@@ -37,6 +39,8 @@ class Counters(NamedTuple):
         waits: Times that the host has waited for a GPU.
         nccl_calls: Collectives, sends and receives.
         skipped_kernels: Launches of CUDA kernels that this module has not replaced.
+        launches: Operators, kernels and copies on a GPU, without those of NCCL.
+        host_bytes: Bytes copied between the host and a GPU, in either direction.
         contexts: The visible GPUs on which the process has a context.
     """
 
@@ -44,6 +48,8 @@ class Counters(NamedTuple):
     waits: int
     nccl_calls: int
     skipped_kernels: int
+    launches: int
+    host_bytes: int
     contexts: list[int]
 
 
@@ -78,6 +84,9 @@ def _access(x: torch.Tensor, what: str, *, writes: bool) -> torch.Tensor:
 
 def _copy(to: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) -> torch.Tensor:
     _access(to, "copy_", writes=True).copy_(_access(source, "copy_", writes=False))
+    _stub.stub_add(b"launches", 1)
+    if to.is_cuda != source.is_cuda:
+        _stub.stub_add(b"host bytes", to.nbytes)
     if to.is_cuda != source.is_cuda and not non_blocking:
         _stub.stub_wait(_get_stream((to if to.is_cuda else source).device))
     return to
@@ -100,6 +109,7 @@ class _Call:
         if len(self._devices) > 1 and "_foreach_copy" not in self._what:
             raise RuntimeError(f"{self._what}: expected one device, but got {self._devices}")
         device = next(one for one in self._devices if one.type == "cuda")
+        _stub.stub_add(b"launches", 1)
         if op.overloadpacket.__name__ in _SYNCHRONIZING:
             _stub.stub_wait(_get_stream(device))
         # The dispatcher unwraps a number that stands for a tensor, which needs another overload.
@@ -137,14 +147,30 @@ class _Call:
         return x
 
 
+emulation_seconds = 0.0
+"""CPU time of the operators so far, which on a GPU the host would not spend."""
+
+
+def _timed(kernel):
+    def call(*args, **named):
+        global emulation_seconds
+        start = time.thread_time()
+        result = kernel(*args, **named)
+        emulation_seconds += time.thread_time() - start
+        return result
+
+    return call
+
+
 def _replace_kernels(library: torch.library.Library) -> None:
-    library.impl("copy_", _copy, "CUDA")
+    library.impl("copy_", _timed(_copy), "CUDA")
     for name in torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"):
         packet, _, overload = name.removeprefix("aten::").partition(".")
         if name.startswith("aten::") and packet not in {*_NATIVE, "copy_"}:
             op = getattr(getattr(torch.ops.aten, packet), overload or "default")
             if not op.is_view:
-                library.impl(op, lambda *args, _op=op, **named: _Call(_op).run(args, named), "CUDA")
+                kernel = _timed(lambda *args, _op=op, **named: _Call(_op).run(args, named))
+                library.impl(op, kernel, "CUDA")
 
 
 _library = torch.library.Library("aten", "IMPL")

@@ -151,6 +151,11 @@ long stub_count(const char *counter) {
     return process.counters[counter];
 }
 
+void stub_add(const char *counter, long amount) {
+    LOCK;
+    process.counters[counter] += amount;
+}
+
 void stub_access(Stream stream, const void *at, size_t size, int writes, const char *what) {
     LOCK;
     has_submitted = true;
@@ -310,6 +315,8 @@ cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, cudaMemcpyK
                             cudaStream_t stream) {
     if (find_device(from) >= 0) note_access(stream, from, size, false, "cudaMemcpyAsync");
     if (find_device(to) >= 0) note_access(stream, to, size, true, "cudaMemcpyAsync");
+    stub_add("launches", 1);
+    if ((find_device(from) >= 0) != (find_device(to) >= 0)) stub_add("host bytes", size);
     memmove(to, from, size);
     return cudaSuccess;
 }
@@ -321,6 +328,7 @@ cudaError_t cudaMemcpy(void *to, const void *from, size_t size, cudaMemcpyKind k
 
 cudaError_t cudaMemsetAsync(void *to, int value, size_t size, cudaStream_t stream) {
     note_access(stream, to, size, true, "cudaMemsetAsync");
+    stub_add("launches", 1);
     memset(to, value, size);
     return cudaSuccess;
 }

@@ -1,0 +1,124 @@
+"""The argument ``device`` of a solve: its checks, and the GPU that it means in each process."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from functools import cache
+from typing import TYPE_CHECKING, Any, final
+
+from dectool._utils._optional import require
+from dectool.errors import ArgumentError
+from dectool.problems import Problem
+from dectool.problems.objectives._absent import NoProblem
+
+if TYPE_CHECKING:
+    from dectool._device_arrays._device import ArrayDevice
+
+
+@final
+class MissingDeviceError(ArgumentError):
+    """A process does not have the GPU that a run asks for."""
+
+
+@final
+class SolveDevice:
+    """The device of a run, which each process opens at its first use.
+
+    Attributes:
+        name: Such as "cuda".
+        runs_steps: Whether the steps run there too, and not only the problem.
+        fallbacks: A warning for each line of code that has needed the host in this process.
+    """
+
+    def __init__(self, name: str, runs_steps: bool) -> None:
+        self.name = name
+        self.runs_steps = runs_steps
+        self.fallbacks: list[str] = []
+        self._opened: ArrayDevice | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return SolveDevice, (self.name, self.runs_steps)
+
+    def open(self) -> ArrayDevice:
+        """Return the device of this process.
+
+        Raises:
+            MissingDeviceError: There is none.
+            MissingDependencyError: PyTorch is not installed.
+        """
+        if self._opened is None:
+            place = _find_gpu(self.name)
+            from dectool._device_arrays._device import ArrayDevice
+
+            self._opened = ArrayDevice(place, self.fallbacks.append)
+        return self._opened
+
+    def close(self) -> None:
+        """Free the problem's data on the device."""
+        if self._opened is not None:
+            self._opened.clear_cache()
+
+
+def check_device(device: Any, problem: Problem, backend: str) -> SolveDevice | None:
+    """Return the device of a run, or ``None`` for the CPU; the ranks check that it exists.
+
+    Raises:
+        ArgumentError: It is not the name of a device, or the problem cannot use one.
+    """
+    name = "cpu" if device is None else str(device)
+    if not re.fullmatch(r"(cpu|cuda)(:\d+)?", name):
+        raise ArgumentError(
+            f"device={device!r} is not supported; expected 'cpu', 'cuda' (also for AMD GPUs), or a "
+            "GPU such as 'cuda:1'"
+        )
+    if name.startswith("cpu"):
+        return None
+    if reason := problem._explain_cpu_only():
+        raise ArgumentError(f"device={name!r}, but {reason}, or omit device")
+    if isinstance(problem, NoProblem) and backend != "mpi":
+        raise ArgumentError(
+            f"device={name!r}, but there is no problem, which is all that backend={backend!r} "
+            "evaluates on a device; use backend='mpi' to run the steps there, or omit device"
+        )
+    return SolveDevice(name, runs_steps=backend == "mpi")
+
+
+def _find_gpu(name: str) -> Any:
+    """Return the ``torch.device`` of this process."""
+    from dectool.backends.devices._choice import read_local_rank
+
+    torch = require("torch", extra="torch", purpose=f"device={name!r}")
+    if os.environ.get("DECTOOL_DEVICE", "cuda") != "cuda":  # a mock, whose arrays are CPU tensors
+        return torch.device("cpu")
+    if not torch.cuda.is_available():
+        why = "finds no GPU; run on a machine with one, and check it with `dectool doctor`"
+        if not torch.backends.cuda.is_built():
+            why = "is built without CUDA; install a CUDA build of PyTorch"
+        raise MissingDeviceError(
+            f"device={name!r}, but PyTorch {torch.__version__} {why}, or omit device"
+        )
+    count = torch.cuda.device_count()
+    index = torch.device(name).index
+    if index is None:
+        # A rank that still sees all GPUs of its node may not have selected its own.
+        index = torch.cuda.current_device() or (read_local_rank() or 0) % count
+    if index >= count:
+        raise MissingDeviceError(
+            f"device={name!r}, but the last GPU of this process is 'cuda:{count - 1}'; pass "
+            "device='cuda', which gives each process its own"
+        )
+    return torch.device("cuda", index)
+
+
+@cache  # once per process
+def mention_idle_gpus() -> None:
+    """Log that a run on the CPU could use the GPUs that this process sees, if there are any."""
+    from dectool.backends.devices._visibility import visible
+
+    if visible(os.environ):
+        logging.getLogger("dectool").warning(
+            "solve computes on CPUs, although its ranks have GPUs; pass device='cuda' (--device "
+            "cuda) to use them, or device='cpu' to hide this note"
+        )

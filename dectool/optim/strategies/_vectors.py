@@ -1,0 +1,126 @@
+"""The model as the vector that an algorithm computes with, and the stored form of such vectors."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+import numpy as np
+import torch
+
+from dectool._device_arrays._device import ArrayDevice
+from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
+from dectool._io._containers import map_items
+from dectool.communicator.arrays._buckets import Buckets
+from dectool.optim._params import _flat
+from dectool.optim._replica import Replica
+
+
+def use_arrays(r: Replica) -> None:
+    """Let :func:`_point` return one array, which is a device array if the model is on a GPU."""
+    r.in_buckets = False
+    r.array_device = None
+    if r.on_device and not r.trained[0].is_cpu and _is_one_vector(r):
+        warn = (lambda message: None) if r.comm.rank else _warn
+        r.array_device = ArrayDevice(r.trained[0].device, warn)
+
+
+def _warn(message: str) -> None:
+    warnings.warn(message, RuntimeWarning, stacklevel=1)  # the message names the user's line
+
+
+def _is_one_vector(r: Replica) -> bool:
+    """Return whether the model has values, and one dtype once half precision is widened."""
+    return not r.trained[0].is_meta and len(_list_dtypes(r)) == 1
+
+
+def _list_dtypes(r: Replica) -> set[str]:
+    return {"float32" if "float16" in bucket.dtype else bucket.dtype for bucket in r.x}
+
+
+def _point(r: Replica, x: Buckets | None = None) -> Any:
+    """Return the model, or ``x``, in at least float32: as a vector (d,) where possible.
+
+    That is the form in which algorithms compute, without padding: a device array if there is an
+    ``r.array_device``, and else NumPy's. The result is ``Buckets`` instead with ``r.in_buckets``,
+    meta tensors or several dtypes. It may share memory with the model.
+    """
+    x = _flat.widen(r.x if x is None else x)
+    if r.in_buckets or not _is_one_vector(r):
+        return _flat.dense(x)
+    if r.array_device is not None:
+        flats = [*map(_flat.read, x)]
+        return r.array_device.wrap(flats[0] if len(flats) == 1 else torch.cat(flats))
+    parts = [_flat.read(bucket).cpu().numpy() for bucket in x]
+    return parts[0] if len(parts) == 1 else np.concatenate(parts)
+
+
+def _as_in_model(r: Replica, point: Any) -> Any:
+    """Return a point with the rounding that a half-precision model applies to it.
+
+    ``point`` and the result are in the form of :func:`_point`. Subtracting the model from the
+    result gives the optimizer's step without the rounding error.
+    """
+    if not _flat.is_half(r.x):
+        return point
+    # Bring the point into the layout of the model, one flat tensor per dtype, to round it there.
+    if isinstance(point, Buckets):
+        flats: Any = point.flats
+    elif is_device_array(point):
+        flats = to_buckets(r, point).flats
+    else:
+        flats = torch.tensor(point, device="cpu").split_with_sizes([*map(_flat.numel, r.x)])
+    return _point(r, _flat.round_like(_flat.pad(flats, r.x), r.x))
+
+
+def has_moved(r: Replica, point: Any) -> bool:
+    """Return whether the model differs in any bit from a point.
+
+    ``point`` is first rounded to the model's dtype. Bytes are compared, so NaN equals itself.
+    """
+    model = _point(r)
+    point = _as_in_model(r, point)
+    if isinstance(model, Buckets):
+        return any(
+            not a.is_meta and not torch.equal(a.view(torch.uint8), b.view(torch.uint8))
+            for a, b in zip(point.flats, model.flats, strict=True)
+        )
+    if r.array_device is not None:
+        values = r.array_device.upload(point).astype(model.dtype).ravel().read()
+        return not torch.equal(values.view(torch.uint8), model.read().view(torch.uint8))
+    point = np.ascontiguousarray(point, model.dtype)
+    return not np.array_equal(point.view(np.uint8), model.view(np.uint8))
+
+
+def _without_padding(value: Any) -> Any:
+    """Return a saved state with arrays like those of :func:`_point`."""
+    if isinstance(value, Buckets):
+        return _flat.dense(value)
+    return map_items(_without_padding, value)
+
+
+def to_buckets(r: Replica, vector: Any) -> Buckets:
+    """Return a vector (d,) on the device as one buffer for each of the model's, without padding."""
+    assert r.array_device is not None
+    values = r.array_device.upload(vector).read().reshape(-1)
+    return _flat.as_buckets(values.split_with_sizes([*map(_flat.numel, r.x)]))
+
+
+def to_stored(r: Replica, value: Any) -> Any:
+    """Return a state without device arrays: ``Buckets`` for those like the model, else NumPy's."""
+    shape = (sum(map(_flat.numel, r.x)),)
+
+    def convert(array: Any) -> Any:
+        is_like_model = array.shape == shape and {array.dtype.name} == _list_dtypes(r)
+        return to_buckets(r, array) if is_device_array(array) and is_like_model else to_host(array)
+
+    return map_arrays(convert, value)
+
+
+def from_stored(r: Replica, value: Any) -> Any:
+    """Return a state that was saved on any device with vectors like those of :func:`_point`."""
+    if isinstance(value, Buckets):
+        return _point(r, value).copy()
+    if isinstance(value, np.ndarray):
+        return value if r.array_device is None else r.array_device.upload_state(value)
+    return map_items(lambda item: from_stored(r, item), value)

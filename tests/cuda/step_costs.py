@@ -1,0 +1,65 @@
+"""What a step of ``solve`` costs on the stub, between two records."""
+
+import time
+
+import numpy as np
+
+from dectool._experiments.solving import _pace, _program
+
+COSTS = ("launches", "waits", "host bytes", "host ms")
+WARMUP = 4
+
+_steps = []
+
+
+def _read():
+    from tests.cuda.stub import kernels
+
+    counters = kernels.read_counters()
+    seconds = time.thread_time() - kernels.emulation_seconds
+    return np.array([counters.launches, counters.waits, counters.host_bytes, 1e3 * seconds])
+
+
+def metered(step):
+    """Return a function that takes a step, and keeps its costs."""
+
+    def call(*args):
+        before = _read()
+        result = step(*args)
+        _steps.append(_read() - before)
+        return result
+
+    return call
+
+
+def _by_steps(comm, step, *args, **named):
+    _pace.by_steps(comm, metered(step), *args, **named)
+
+
+def _count_faults():
+    from tests.cuda.stub import kernels
+
+    counters = kernels.read_counters()
+    return counters.races + counters.skipped_kernels
+
+
+def _start(comm):
+    _steps.clear()
+    _program.by_steps = _by_steps
+    return _count_faults()
+
+
+def _stop(comm):
+    _program.by_steps = _pace.by_steps
+    return _count_faults(), np.mean(_steps[WARMUP:] or np.zeros((1, len(COSTS))), axis=0)
+
+
+def measure(cluster, run):
+    """Return the result of a run without races, and each cost per step, of the dearest rank."""
+    faults_before = cluster.run(_start).values
+    result = run()
+    faults, costs = zip(*cluster.run(_stop).values, strict=True)
+    assert list(faults) == list(faults_before)
+    costs = dict(zip(COSTS, np.max(costs, axis=0).tolist(), strict=True))
+    assert costs["launches"] > 0
+    return result, costs

@@ -1,0 +1,36 @@
+"""The steps of the manual from a notebook to GPUs; the example compares each with the CPU."""
+
+import os
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+import torch
+
+import dectool
+from examples import solve_on_gpus
+from tests.devices import programs, solves
+
+EXAMPLE = [sys.executable, "-m", solve_on_gpus.__name__]
+RANKS = max(2, torch.cuda.device_count())
+COMMANDS = {"one GPU": EXAMPLE, "one node": [*EXAMPLE, "--backend", "mpi", "-n", str(RANKS)]}
+if tasks := os.environ.get("SLURM_NTASKS"):
+    COMMANDS["Slurm"] = ["srun", "--kill-on-bad-exit=1", *EXAMPLE, "--backend", "mpi", "-n", tasks]
+
+
+@pytest.mark.parametrize("step", COMMANDS)
+def test_the_example(step):
+    assert "cuda: loss" in subprocess.check_output(COMMANDS[step], text=True)
+
+
+@pytest.mark.parametrize("name", solves.CASES)
+def test_every_kind_of_problem(name):
+    solves.check_case(name, "stacked")
+
+
+def test_the_same_class_as_a_strategy():
+    mine = solve_on_gpus.Tracking(lr=1.0)
+    real = dectool.run(programs.train, n=RANKS, backend="mpi", args=("cuda", mine))
+    expected = dectool.run(programs.train, n=RANKS, args=("cpu", mine))
+    np.testing.assert_allclose(real.values, expected.values, rtol=2e-3, atol=2e-4)
