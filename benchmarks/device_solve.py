@@ -59,7 +59,7 @@ def create_solve(name: str) -> partial[dectool.History]:
     kind = algorithms.ALGORITHMS[name]
     settings = {"lr": 0.05, "warmup": 2}
     if kind.asynchronous:
-        settings["rate"] = 50.0  # of Poisson clocks [1/s]
+        settings |= {"rate": 50.0, "interval": 0.02}  # one tick of a Poisson clock per step
     algorithm = kind(**{k: v for k, v in settings.items() if k in kind.__dataclass_fields__})
     rng = np.random.default_rng(0)
     A = rng.normal(size=(64 * RANKS, 16))
@@ -162,7 +162,7 @@ def main() -> None:
     for name, row in cells.items():
         table.add_row(name, *row)
     Console(width=110).print(table)
-    show("Gradient tracking, per step", rows, notes=["Host time excludes the stub's operators."])
+    show("Gradient tracking, per step", rows, notes=["Host time excludes the stub's kernels."])
     sys.exit(any("WRONG" in cell for row in cells.values() for cell in row))
 
 

@@ -55,6 +55,7 @@ PACKAGES = (
     Package("numpy", "numpy", None, "arrays"),
     Package("scipy", "scipy.sparse", None, "mixing matrices"),
     Package("networkx", "networkx", None, "graphs"),
+    Package("array-api-compat", "array_api_compat", None, "NumPy code on GPUs"),
     Package("simpy", "simpy", None, "simulation"),
     Package("greenlet", "greenlet", None, "simulation"),
     Package("cloudpickle", "cloudpickle", None, "programs in other processes"),

@@ -16,7 +16,7 @@ def _read():
     from tests.cuda.stub import kernels
 
     counters = kernels.read_counters()
-    seconds = time.thread_time() - kernels.emulation_seconds
+    seconds = time.thread_time() - kernels.read_emulation_time()
     return np.array([counters.launches, counters.waits, counters.host_bytes, 1e3 * seconds])
 
 

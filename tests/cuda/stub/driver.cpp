@@ -5,6 +5,7 @@
 #include <cuda.h>
 
 #include <cstdio>
+#include <ctime>
 #include <mutex>
 #include <set>
 #include <string>
@@ -52,7 +53,11 @@ CUresult cuLaunchKernel(CUfunction function, unsigned blocks, unsigned, unsigned
     for (const auto &kernel : kernels) {
         if (strcmp(kernel.name, name)) continue;
         increment("launches");
+        timespec start, end;
+        clock_gettime(CLOCK_THREAD_CPUTIME_ID, &start);
         launch(kernel.run, arguments, blocks, threads);
+        clock_gettime(CLOCK_THREAD_CPUTIME_ID, &end);
+        stub_add("kernel ns", (end.tv_sec - start.tv_sec) * 1000000000L + end.tv_nsec - start.tv_nsec);
         return CUDA_SUCCESS;
     }
     fprintf(stderr, "CUDA stub: skipped the kernel %s\n", name);

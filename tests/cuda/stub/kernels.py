@@ -147,16 +147,20 @@ class _Call:
         return x
 
 
-emulation_seconds = 0.0
-"""CPU time of the operators so far, which on a GPU the host would not spend."""
+_operator_seconds = 0.0
+
+
+def read_emulation_time() -> float:
+    """Return the CPU time of operators and kernels so far [s], which a GPU would not need."""
+    return _operator_seconds + 1e-9 * _stub.stub_count(b"kernel ns")
 
 
 def _timed(kernel):
     def call(*args, **named):
-        global emulation_seconds
+        global _operator_seconds
         start = time.thread_time()
         result = kernel(*args, **named)
-        emulation_seconds += time.thread_time() - start
+        _operator_seconds += time.thread_time() - start
         return result
 
     return call

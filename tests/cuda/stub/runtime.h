@@ -29,3 +29,6 @@ extern "C" void stub_access(uintptr_t stream, const void *at, size_t size, int w
 
 // Increments a counter that `stub_count` reports.
 void increment(const char *counter);
+
+// Adds to such a counter.
+extern "C" void stub_add(const char *counter, long amount);
