@@ -20,9 +20,10 @@ BIN := $(VENV)/bin
 TESTS ?=
 # ONLY="not processes" selects tests by a marker expression.
 ONLY ?=
-# The seed that draws from the expensive tests: the commit's hash, or 0 without git.
-# SAMPLE=7 draws other cases, and SAMPLE=all runs every case.
-SAMPLE ?= $(shell git rev-parse --verify --short=8 HEAD 2> /dev/null || echo 0)
+# The seed of the sample of large test matrices. SAMPLE=7 draws other cases, and SAMPLE=all runs all.
+SAMPLE ?= 0
+# SHARD=2/3 runs the second of three disjoint parts of the cases.
+SHARD ?= 1/1
 UNSAMPLED = $(filter all,$(SAMPLE))
 # NIGHTLY=1 includes the tests marked nightly or large.
 NIGHTLY ?=
@@ -32,10 +33,10 @@ INSTALL_NVRTC := $(PIP) --only-binary :all: nvidia-cuda-nvrtc-cu12 2> /dev/null 
   || echo "no wheel of nvidia-cuda-nvrtc-cu12 installs here: the tests that compile for CUDA are skipped"
 # Makes garbage collection rare, also in subprocesses. Benchmarks and test-all run without it.
 STARTUP := PYTHONPATH=$(CURDIR)/tests/startup
-# $(call tests,NAME,MARKERS) runs pytest and records durations in build/tests/NAME.xml.
+# $(call tests,NAME,MARKERS) runs pytest and writes its report to build/tests/NAME.xml.
 # Tests run on all cores, where BLAS threads would only compete with each other.
 tests = $(STARTUP) OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(if $(UNSAMPLED),DECTOOL_TEST_CRASHES=all) \
-  $(BIN)/python -m pytest --sample=$(SAMPLE) --durations=15 --junitxml=build/tests/$(1).xml \
+  $(BIN)/python -m pytest --sample=$(SAMPLE) --shard=$(SHARD) --durations=15 --junitxml=build/tests/$(1).xml \
   -m "$(2)$(if $(NIGHTLY),, and not nightly and not large)$(if $(ONLY), and ($(ONLY)))"
 PARALLEL := -n auto --maxprocesses 8 --dist loadfile
 # A subset may have no test in a tier, which pytest reports with exit status 5.
@@ -73,7 +74,7 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo test test-slow test-all test-parallel test-timed test-manual test-cuda durations bytecode etcd resolve oldest oldest-torch lint docs bench gpu clean
+.PHONY: help demo test test-slow test-all test-parallel test-timed test-manual test-cuda bytecode etcd resolve oldest oldest-torch lint docs bench gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
@@ -87,14 +88,14 @@ demo: $(VENV)/.demo  ## proved, predicted and measured rates of algorithms, then
 test: $(VENV)/.dev  ## the fast tests of every package, and one run on each real backend
 	$(call tests,fast,not slow) $(PARALLEL) $(SUBSET)
 
-test-slow: $(VENV)/.dev  ## the remaining tests, with a sample of the expensive ones
+test-slow: $(VENV)/.dev  ## the slow tests, with a fixed sample of large matrices
 	$(call tests,slow,slow and not timed) $(PARALLEL) $(SUBSET)
 	$(TIMED)
 
 test-all: SAMPLE = all
 test-all: NIGHTLY = 1
 test-all: STARTUP =
-test-all: test-parallel test-timed  ## both tiers with every case, and the nightly tests
+test-all: test-parallel test-timed  ## the fast, slow and nightly tests, with every case
 
 # Both tiers in one session, which collects the tests and starts the MPI processes once.
 test-parallel: $(VENV)/.dev
@@ -104,7 +105,7 @@ test-timed: $(VENV)/.dev
 	$(TIMED)
 
 # Checks the outputs of the manual's build, instead of running the same code again. The notebooks
-# are tests of the slow tier, so the build executes them only if nothing is sampled.
+# have tests of their own, so the build executes them only if nothing is sampled.
 test-manual: SPHINX = $(if $(UNSAMPLED),,-D nb_execution_mode=off)
 test-manual: $(VENV)/.dev docs
 	DECTOOL_BUILT_MANUAL=$(CURDIR)/docs/_build $(call tests,manual,manual) $(call marked,manual)
@@ -112,9 +113,6 @@ test-manual: $(VENV)/.dev docs
 test-cuda: BIN = $(CUDA)/bin
 test-cuda: $(CUDA)/.tests  ## the GPU path on PyTorch's newest CUDA build and CuPy, over a stub; needs no GPU
 	$(call tests,cuda,not gpu) $(or $(TESTS),$(CUDA_TESTS))
-
-durations: $(VENV)/.dev  ## record how long the last runs' tests took, for the budget of each tier
-	$(BIN)/python -m tests.durations $(wildcard build/tests/*.xml)
 
 # Caches the bytecode of the largest dependencies. Otherwise each pytest worker and Sphinx, which
 # start together, compile the same modules.

@@ -4,7 +4,7 @@
 targets install with the pins, and each extra without them. A local CPU build of PyTorch has none of
 the CUDA build's requirements, so installing on one machine proves little about the others.
 
-A hexadecimal seed in the variable ``SAMPLE`` chooses one platform and Python for the single extras.
+A number in the variable ``SAMPLE`` chooses one platform and Python for the single extras.
 """
 
 import itertools
@@ -47,7 +47,7 @@ def list_installations(constraints: Path, seed: str) -> Iterator[Installation]:
     for index, (platform, python) in enumerate(machines):
         for extras in TARGETS:
             yield Installation(platform, python, extras, constraints)
-        if seed != "all" and index != int(seed, 16) % len(machines):
+        if seed != "all" and index != int(seed) % len(machines):
             continue
         for extra in PROJECT["optional-dependencies"]:
             if not extra.startswith("cuda"):

@@ -35,7 +35,11 @@ def import_module(comm: dectool.Communicator, name: str) -> None:
     importlib.import_module(name)
 
 
+def choose_timeout(check: dectool.testing.Check) -> float:
+    """Return the timeout of a conformance check [s], which is short if it provokes a deadlock."""
+    return 5.0 if check.name == "ranks_that_disagree_are_told_so" else TIMEOUT
+
+
 def run_check(check: dectool.testing.Check, cluster: dectool.Cluster) -> None:
-    """Run a conformance check; the one that provokes a deadlock gets a short timeout."""
-    deadlocks = check.name == "ranks_that_disagree_are_told_so"
-    check(dectool.testing.ClusterRunner(cluster, 5.0 if deadlocks else TIMEOUT))
+    """Run a conformance check."""
+    check(dectool.testing.ClusterRunner(cluster, choose_timeout(check)))

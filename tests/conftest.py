@@ -38,10 +38,8 @@ _CLUSTERS = frozenset({"cluster", "processes", "gpus", "servers"})
 """The fixtures that start such processes."""
 
 
-_IMPLY_SLOW = ("timed", "nightly", "rotating", "large")
-_SLOW_MODULE = re.compile(
-    r"^pytestmark = [^#\n]*\bmark\.(slow|timed|nightly|rotating)\b", re.MULTILINE
-)
+_IMPLY_SLOW = ("timed", "nightly", "large")
+_SLOW_MODULE = re.compile(r"^pytestmark = [^#\n]*\bmark\.(slow|timed|nightly)\b", re.MULTILINE)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -78,14 +76,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if path := getattr(config, "workerinput", {}).get("process_tests"):
         groups = {item.nodeid: group for item in items if (group := _process_group(item))}
         Path(path).write_text(json.dumps(groups), encoding="utf-8")
-    for item in items:
-        markers = {marker.name for marker in item.iter_markers()}
-        if "guarantee" in markers and (skipping := markers & {"rotating", "nightly", "large"}):
-            text = f"a test of a guarantee runs for every commit; remove {skipping.pop()!r} from it"
-            # pytest-xdist shows a worker's failed report, but not its exception.
-            config.hook.pytest_collectreport(
-                report=pytest.CollectReport(item.nodeid, "failed", text, [])
-            )
 
 
 def _process_group(item: pytest.Item | None) -> str | None:

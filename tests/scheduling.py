@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import math
-from collections import Counter
 from functools import cached_property
 from pathlib import Path
 
 from xdist.scheduler import LoadFileScheduling
 
-from tests.durations import read_durations
+_EARLY = ("tests/integrations/", "tests/optim/", "tests/docs/", "tests/test_")
+"""The places with the slowest files."""
 
 
 class ByFileOrProcesses(LoadFileScheduling):
@@ -27,17 +26,11 @@ class ByFileOrProcesses(LoadFileScheduling):
         path = Path(self.nodes[0].workerinput["process_tests"])
         return json.loads(path.read_text(encoding="utf-8"))
 
-    @cached_property
-    def _seconds(self) -> dict[str, float]:
-        seconds: Counter[str] = Counter()
-        for (tier, file), duration in read_durations().items():
-            seconds[file] += duration * tier.startswith(("fast", "slow"))
-        return {**seconds, **dict.fromkeys(self._groups.values(), math.inf)}
-
     def _split_scope(self, nodeid: str) -> str:
         return self._groups.get(nodeid) or super()._split_scope(nodeid)
 
     def _assign_work_unit(self, node: object) -> None:
-        slowest = max(self.workqueue, key=lambda scope: self._seconds.get(scope, 0.0))
-        self.workqueue.move_to_end(slowest, last=False)
+        groups = set(self._groups.values())
+        first = max(self.workqueue, key=lambda scope: (scope in groups, scope.startswith(_EARLY)))
+        self.workqueue.move_to_end(first, last=False)
         super()._assign_work_unit(node)

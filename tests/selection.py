@@ -15,14 +15,8 @@ from importlib import metadata
 
 import pytest
 
-TURNS = 10
-"""A run has one of this many consecutive cases marked ``rotating``."""
-
 SLOW_DOCTESTS = ("dectool/algorithms/", "dectool/theory/claims/")
 """Their examples solve problems, and take two thirds of the time of all doctests."""
-
-_tiers_by_file: dict[str, set[str]] = defaultdict(set)
-"""The tiers in which each collected file has tests, whether they run or not."""
 
 
 def has_gpu() -> bool:
@@ -66,15 +60,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--sample",
         default="all",
         metavar="SEED",
-        help="run only some cases of tests marked 'sample' or 'rotating', chosen by this "
-        "number or commit hash (default: all)",
+        help="run only some cases of tests marked 'sample', chosen by this number (default: all)",
     )
+    parser.addoption("--shard", default="1/1", metavar="K/N", help="run one of N disjoint parts")
+    parser.addoption("--reverse", action="store_true", help="run the files in reverse order")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     seed = config.getoption("sample")
-    if not re.fullmatch("all|[0-9a-fA-F]+", seed):
-        raise pytest.UsageError(f"--sample={seed} must be 'all', a number or a commit's hash")
+    if not re.fullmatch(r"all|\d+", seed):
+        raise pytest.UsageError(f"--sample={seed} must be 'all' or a number")
+    shard = re.fullmatch(r"(\d+)/(\d+)", config.getoption("shard"))
+    if not (shard and 1 <= int(shard[1]) <= int(shard[2])):
+        raise pytest.UsageError(f"--shard={config.getoption('shard')} must be K/N, with K in 1..N")
     # pytest-xdist would run no test at all, with the status of an empty selection.
     for argument in config.args:
         if not (config.invocation_params.dir / argument.partition("::")[0]).exists():
@@ -111,12 +109,6 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.line(f"not on this machine, so deselected: {', '.join(unavailable())}")
 
 
-def pytest_deselected(items: Sequence[pytest.Item]) -> None:
-    for item in items:
-        if isinstance(item, pytest.Item):
-            _tiers_by_file[name_file(item)].add(name_tier(item))
-
-
 @pytest.hookimpl(trylast=True)  # after -m and -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     seed = config.getoption("sample")
@@ -132,28 +124,18 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             dropped.add(item)
         elif seed != "all":
             drawn.append(item)
-    if drawn:
-        dropped |= find_unsampled(drawn, seed)
-        sampled = [item for item in drawn if item not in dropped]
-        dropped |= find_out_of_turn(drawn, seed)
-        label_for_budgets(config, sampled, dropped)
+    dropped |= find_unsampled(drawn, seed)
+    dropped |= {item for item in items if not is_in_shard(item, config.getoption("shard"))}
     if dropped:
         config.hook.pytest_deselected(items=[item for item in items if item in dropped])
         items[:] = [item for item in items if item not in dropped]
+    if config.getoption("reverse"):
+        positions = {item.path: index for index, item in enumerate(items)}
+        items.sort(key=lambda item: -positions[item.path])
 
 
 def name_function(item: pytest.Item) -> str:
     return item.name.partition("[")[0]
-
-
-def name_file(item: pytest.Item) -> str:
-    """Return the path of a test's file; all doctests count as the file ``dectool``."""
-    return "dectool" if isinstance(item, pytest.DoctestItem) else item.nodeid.partition("::")[0]
-
-
-def name_tier(item: pytest.Item) -> str:
-    tier = next((name for name in ("timed", "slow") if item.get_closest_marker(name)), "fast")
-    return f"{tier}-rotating" if item.get_closest_marker("rotating") else tier
 
 
 def find_unsampled(items: Sequence[pytest.Item], seed: str) -> set[pytest.Item]:
@@ -173,51 +155,10 @@ def find_unsampled(items: Sequence[pytest.Item], seed: str) -> set[pytest.Item]:
     return unsampled
 
 
-def find_out_of_turn(items: Sequence[pytest.Item], seed: str) -> set[pytest.Item]:
-    """Return the cases marked ``rotating`` that belong to the turns of other seeds.
-
-    The cases of a file take turns in order. Neighbors cost about the same, so all turns do too,
-    which independent draws would not ensure. A sampled test takes one turn with all its cases.
-    """
-    turn = int(seed, 10 if seed.isdecimal() else 16) % TURNS
-    positions: dict[str, dict[str, int]] = defaultdict(dict)
-    out_of_turn = set()
-    for item in items:
-        if item.get_closest_marker("rotating"):
-            file = name_file(item)
-            unit = (
-                item.nodeid.partition("[")[0] if item.get_closest_marker("sample") else item.nodeid
-            )
-            position = positions[file].setdefault(unit, len(positions[file]))
-            if (zlib.crc32(file.encode()) + position) % TURNS != turn:
-                out_of_turn.add(item)
-    return out_of_turn
-
-
-def label_for_budgets(
-    config: pytest.Config, items: Sequence[pytest.Item], out_of_turn: set[pytest.Item]
-) -> None:
-    """Add what ``tests/durations.py`` reads to the report of each case that CI would run too.
-
-    The weights turn the durations of a file's rotating cases into an estimate for the mean turn.
-    """
-    groups = defaultdict(list)
-    for item in items:
-        _tiers_by_file[name_file(item)].add(name_tier(item))
-        # A part of a file would be recorded as all of it.
-        is_whole = not config.option.keyword and (
-            name_file(item) != "dectool" or "dectool" in config.args
-        )
-        if is_whole and not (
-            item.get_closest_marker("nightly") or item.get_closest_marker("large")
-        ):
-            groups[name_file(item), name_tier(item)].append(item)
-    for (file, tier), cases in groups.items():
-        running = [case for case in cases if case not in out_of_turn]
-        for case in running:
-            weight = len(cases) / len(running) / TURNS if tier.endswith("rotating") else 1.0
-            case.user_properties += [("file", file), ("tier", tier), ("weight", weight)]
-            case.user_properties.append(("tiers", " ".join(sorted(_tiers_by_file[file]))))
+def is_in_shard(item: pytest.Item, shard: str) -> bool:
+    """Return whether a case is in shard "K/N"; its id decides, so all machines agree."""
+    index, count = map(int, shard.split("/"))
+    return zlib.crc32(item.nodeid.encode()) % count == index - 1
 
 
 def is_display_only(item: pytest.Item) -> bool:

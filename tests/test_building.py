@@ -61,7 +61,7 @@ def test_sources_compile_with_either_interface(source: Path, macro: tuple[str, .
     subprocess.run(command, check=True)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @needs_compiler
 @pytest.mark.parametrize("library", ["glibc", "musl"])
 def test_vectors_are_chosen_when_loaded_by_glibc_alone(library: str, tmp_path: Path) -> None:

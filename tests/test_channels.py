@@ -80,7 +80,7 @@ def test_costs_are_those_of_the_honest_messages_and_senders_keep_their_arrays(un
     np.testing.assert_array_equal(under_bias.x, X)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_simulated_processes_equal_the_simulator() -> None:
     assert_as_simulated("sim-processes")
 

@@ -14,8 +14,6 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.sim import AlphaBeta, Constant, Exponential
 from tests.solving import ALL, BACKENDS, logistic, same_bits, same_records, solve
 
-pytestmark = pytest.mark.guarantee
-
 
 def steps_of(path):
     return dectool.History.load(path).step

@@ -57,7 +57,7 @@ def sweep():
 # -- rows ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_every_combination_in_order(sweep):
     assert len(sweep) == 4 * 2 * 2 * 2
     expected = [
@@ -170,7 +170,7 @@ def test_names_of_lists():
 # -- processes -------------------------------------------------------------------------------------
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_processes_change_nothing(sweep, tmp_path):
     options = {
         "topologies": {"ring": RING, "one peer": topology.one_peer_exponential(8)},
@@ -210,7 +210,7 @@ def test_an_error_in_a_run_says_which():
     assert "in the run of DGD on ring of 8, ideal, none, seed=0" in caught.value.__notes__
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_local_functions_go_to_other_processes():
     scheduled = {"DGD": algorithms.DGD(lr=lambda k: 0.1 / (k + 1))}
     one, two = (compare(scheduled, seeds=[0, 1], processes=n) for n in (1, 2))
@@ -229,7 +229,7 @@ def test_what_cannot_be_sent_is_named():
     assert "processes=1" in str(caught.value)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["script.py", "-"])
 def test_what_a_script_defines_needs_no_module_and_no_main_guard(tmp_path, place):
     text = """
@@ -403,7 +403,6 @@ def test_repr(sweep):
 # -- files -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.guarantee
 def test_round_trip(sweep, tmp_path):
     path = sweep.save(tmp_path / "sweep.json")
     loaded = Comparison.load(path)
@@ -446,7 +445,6 @@ def test_binary_file(tmp_path):
         Comparison.load(path)
 
 
-@pytest.mark.guarantee
 def test_later_format(tmp_path):
     path = tmp_path / "later.json"
     path.write_text('{"format": 3}')

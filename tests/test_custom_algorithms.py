@@ -152,7 +152,7 @@ def test_a_state_of_containers_changes_in_place_and_resumes(backend, tmp_path):
     check_state_in_place(backend, tmp_path)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_same_on_processes_with_an_own_problem_and_metric(tmp_path):
     own = problems.from_functions(
@@ -303,7 +303,6 @@ def test_a_state_that_cannot_be_saved_is_reported_before_the_first_step(tmp_path
         solve(Opaque(1.0, np.sign), checkpoint=tmp_path, checkpoint_every=5)
 
 
-@pytest.mark.guarantee
 @pytest.mark.parametrize("batch_size", [None, 3])
 def test_a_history_of_format_1_resumes_and_counts_on(batch_size, tmp_path):
     problem = problems.LeastSquares(np.cos(np.arange(42.0)).reshape(21, 2), np.arange(21), n=N)

@@ -71,7 +71,7 @@ def test_bad_metrics(metrics, match):
         solve(metrics=metrics)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_figures_show_own_metrics_on_a_scale_that_suits_them():
     problem = logistic()
     metrics = {**METRICS, "squared": lambda X: np.sum((X - problem.optimum) ** 2)}

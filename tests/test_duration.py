@@ -56,7 +56,7 @@ def test_a_step_is_in_the_record_of_its_end_whatever_its_length(length):
     assert history["distance"].tolist() == plain["distance"].tolist()
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_it_approaches_the_optimum_in_time_not_in_steps():
     """Ranks of random pace: the gap shrinks with the seconds."""
     history = solve(
@@ -104,7 +104,7 @@ def test_what_does_not_go_together_is_refused(options, kind, words):
         solve(**options)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.processes
 def test_real_seconds():

@@ -16,7 +16,6 @@ pytest.importorskip("matplotlib", reason="needs the extra plot")
 pytest.importorskip("sklearn", reason="needs the extra data")
 
 
-@pytest.mark.rotating
 def test_it_draws_a_figure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from examples import compression as example
 

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.rotating]
+pytestmark = pytest.mark.slow
 
 pytest.importorskip("cvxpy", reason="needs the extra opt")
 pytest.importorskip("matplotlib", reason="needs the extra plot")

@@ -14,7 +14,6 @@ pytestmark = pytest.mark.slow
 pytest.importorskip("matplotlib", reason="needs the extra plot")
 
 
-@pytest.mark.rotating
 def test_it_draws_a_figure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -27,7 +26,6 @@ def test_it_draws_a_figure(
     assert "asynchronous" in capsys.readouterr().out
 
 
-@pytest.mark.rotating
 def test_measured_and_predicted() -> None:
     from examples import stragglers as example
 

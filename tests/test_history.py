@@ -13,8 +13,6 @@ from dectool import History, algorithms, problems, topology
 from dectool.errors import ArgumentError, DataError, MissingDependencyError
 from dectool.metrics import COLUMNS, measure
 
-pytestmark = pytest.mark.guarantee
-
 
 def quadratic(n=8):
     h = np.array([1.0, 2, 3, 4, 1, 2, 3, 4])[:n, None]

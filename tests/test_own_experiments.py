@@ -81,7 +81,7 @@ def test_a_run_without_a_problem_resumes(tmp_path):
         solve(Rule(gossip), resume=file)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_a_run_without_a_problem_shows_its_consensus_error():
     history = dectool.solve(Rule(gossip), x0=START, steps=5)
     assert history.plot().lines[0].get_ydata().tolist() == history["consensus_error"].tolist()
@@ -270,7 +270,7 @@ def test_iterates_at_rest_on_a_slope_have_not_diverged():
     assert dectool.solve(rule, lagrangian(), steps=4, x0=[0.01, 0]).status == "completed"
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_notes_on_diverged_runs_name_the_swept_value():
     options = {"topologies": [RING], "steps": 200, "processes": 1, "sweep": {"lr": [0.1, 900.0]}}
     page = dectool.compare([algorithms.DGD(0.1)], quadratic(), **options)._repr_html_()

@@ -93,7 +93,7 @@ def test_bare_import_is_refused(folder):
     assert f"ImportError: import dectool.{folder}, not {folder}" in result.stderr
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["root", "elsewhere"])
 def test_linked_packages_import_from_anywhere(place, tmp_path):
     code = "import dectool.backends, dectool.sim; print(dectool.sim.__name__)"

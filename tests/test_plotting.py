@@ -295,7 +295,7 @@ def test_no_two_curves_look_alike(many, ax):
     assert len(set(looks(ax))) == len(ax.lines)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_histories_on_the_same_axes_look_different(history, ax):
     for _ in range(9):
         history.plot(ax=ax)
@@ -491,7 +491,7 @@ def test_a_trace_shows_work_and_messages(ax):
     assert texts == ["compute", "communication", "waiting", "message"]
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_pdf_files_embed_truetype(history):
     before = mpl.rcParams["pdf.fonttype"]
     with plotting.style():

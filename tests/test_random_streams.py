@@ -93,7 +93,7 @@ def test_streams_are_independent_by_rank_and_seed_and_equal_on_both_simulators(g
     same_bits(runs[1], solve(method, seed=1, backend="sim"))
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("generator", GENERATORS | TORCH)
@@ -145,7 +145,7 @@ def test_generators_that_no_seed_reaches_are_reported_and_left_as_they_are(backe
     assert len(set(check_unseeded("entropy", backend))) == N
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.processes
 def test_processes_report_them_too(cluster):
     for name in ("by rank", "by step"):
@@ -205,7 +205,7 @@ def test_a_random_schedule_follows_the_seed_and_resumes(draw):
     same_bits(track(draw, seed=1, resume=half), history)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("draw", [draw_globally, np.random.default_rng(0).random])
 def test_all_processes_see_the_same_draw_of_a_schedule(draw, cluster):

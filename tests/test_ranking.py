@@ -114,7 +114,7 @@ def test_simulated_and_real_runs_share_a_table_and_a_file(tmp_path):
         STUDY + STUDY
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_figures_and_report(tmp_path):
     pyplot = pytest.importorskip("matplotlib.pyplot")
     axes = STUDY.plot()

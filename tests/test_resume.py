@@ -11,8 +11,6 @@ from dectool.errors import ArgumentError, ArgumentTypeError, DataError
 from dectool.sim import AlphaBeta, Constant
 from tests.solving import ALL, BACKENDS, TRACKING, logistic, same_bits, same_records, solve
 
-pytestmark = pytest.mark.guarantee
-
 
 @pytest.mark.slow
 @pytest.mark.sample

@@ -124,7 +124,7 @@ def test_a_run_timed_again_equals_the_full_simulation(name, turn, monkeypatch):
     check_retiming(case.strategy, train, settings, COMPUTES[:: -1 if turn else 1])
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [None, "cast:float16", "topk:0.1"])
 def test_half_precision_and_compression_are_timed_again(compressor):
     def train(comm, strategy):
@@ -236,7 +236,7 @@ def test_a_run_whose_values_may_depend_on_time_trains_again(reason, trainings):
     assert re.search(f"Trained again.* since .*{reason}", str(comparison.about["assumptions"]))
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_asynchronous_strategies_have_no_log(name):
     case = CASES[name]
@@ -305,7 +305,7 @@ def test_the_winner_changes_exactly_where_the_verdict_says(trainings, tmp_path):
     assert "(estimated from the same runs)" in saved.ranking(target=0.6).verdict
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_the_report_draws_speedup_against_bandwidth(tmp_path):
     pytest.importorskip("matplotlib")
     comparison = study([SLOW], strategies=["ddp", "localsgd:4"], target=3.0)

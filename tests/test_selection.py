@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.selection import TURNS, choose_cases, pytest_make_parametrize_id
+from tests.selection import choose_cases, pytest_make_parametrize_id
 
 PROJECT = '''
 import pytest
@@ -28,20 +28,6 @@ def test_server(): ...
 @pytest.mark.parametrize("x", range(50))
 def test_matrix(x): ...
 '''
-
-ROTATING = """
-import pytest
-
-@pytest.mark.rotating
-@pytest.mark.sample
-@pytest.mark.parametrize("x", range(3))
-@pytest.mark.parametrize("y", range(3))
-def test_sampled_too(x, y): ...
-
-@pytest.mark.rotating
-@pytest.mark.parametrize("x", range(19))
-def test_expensive(x): ...
-"""
 
 
 def collect(folder, *arguments):
@@ -70,7 +56,7 @@ def test_ids_contain_no_file_contents_or_paths():
         assert pytest_make_parametrize_id(value, "text") is None
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_the_seed_decides_and_a_named_test_runs(tmp_path):
     (tmp_path / "test_a.py").write_text(PROJECT)
     select = functools.partial(collect, tmp_path)
@@ -84,13 +70,22 @@ def test_the_seed_decides_and_a_named_test_runs(tmp_path):
 
 
 @pytest.mark.slow
-def test_consecutive_seeds_run_each_rotating_case_once(tmp_path):
-    (tmp_path / "test_a.py").write_text(ROTATING)
-    turns = [collect(tmp_path, f"--sample={seed}") for seed in range(5, 5 + TURNS)]
-    single = [name for turn in turns for name in turn if "test_expensive" in name]
-    assert sorted(single) == sorted(collect(tmp_path, "test_a.py::test_expensive"))
-    assert sum(any("test_sampled_too" in name for name in turn) for turn in turns) == 1
-    assert sum(len(turn) == 2 for turn in turns) == TURNS - 1
+def test_shards_have_each_case_once_and_files_can_be_reversed(tmp_path):
+    for name in ("test_a.py", "test_b.py"):
+        (tmp_path / name).write_text(PROJECT)
+    everything = collect(tmp_path)
+    shards = [collect(tmp_path, f"--shard={k}/3") for k in (1, 2, 3)]
+    assert all(shards)
+    assert sorted(itertools.chain(*shards)) == sorted(everything)
+    assert collect(tmp_path, "--reverse") == everything[50:] + everything[:50]
+
+
+@pytest.mark.slow
+def test_the_nightly_workflow_runs_every_part():
+    root = Path(__file__).parent.parent
+    parts = subprocess.check_output(["bash", root / ".ci/run", "--parts"], text=True).split()
+    workflow = (root / ".github/workflows/nightly.yml").read_text(encoding="utf-8")
+    assert workflow.partition("part: [")[2].partition("]")[0].replace(",", "").split() == parts
 
 
 @pytest.mark.nightly

@@ -237,7 +237,7 @@ def test_progress_bar_reaches_the_end(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
+@pytest.mark.sample
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("name", ["DGD", "EXTRA", "ATCGradientTracking"])
 def test_divergence(backend, name):

@@ -24,8 +24,6 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 torch = pytest.importorskip("torch")
 from dectool import optim  # noqa: E402
 
-pytestmark = pytest.mark.guarantee
-
 LINK = {"n": 2, "network": sim.AlphaBeta(bandwidth=4000), "compute": sim.Constant(0.5)}
 compare = functools.partial(dectool.compare, processes=1)
 

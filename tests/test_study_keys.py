@@ -16,8 +16,6 @@ from dectool import algorithms, problems, sim, topology
 from dectool._experiments.studies import _earlier_runs, _execution, _storage
 from dectool._experiments.studies._fingerprint import Hasher, fingerprint
 
-pytestmark = pytest.mark.guarantee
-
 SOURCE = """
 import dataclasses, enum, functools, math, types, typing
 RATES = types.MappingProxyType({"a": 0.5})

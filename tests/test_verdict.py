@@ -82,7 +82,7 @@ def test_the_verdict_and_its_command_name_the_swept_values(option):
     )
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_the_verdict_comes_first_everywhere(tmp_path):
     pytest.importorskip("matplotlib", reason="needs the extra plot")
     report = STUDY.to_html(tmp_path / "report.html").read_text()
@@ -295,7 +295,7 @@ def test_there_is_no_speedup_if_the_baseline_did_not_learn(noise):
     assert all(math.isnan(one.speedup) for one in ranking)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize(("own", "theirs"), [(1, 1), (3, 3), (9, 3)])
 def test_a_strategy_is_rarely_better_than_itself(own, theirs):
     """The seeds differ in the level and the speed of their curves, and evaluations are noisy."""

@@ -1,5 +1,5 @@
 name: make
-description: Run make or another command as root, and upload the durations of the tests.
+description: Run make or another command as root, and upload the reports of the tests.
 
 inputs:
   name:
@@ -30,6 +30,6 @@ runs:
     - if: always()
       uses: actions/upload-artifact@v4
       with:
-        name: durations-${{ inputs.name }}
+        name: reports-${{ inputs.name }}
         path: build/tests/*.xml
         if-no-files-found: ignore

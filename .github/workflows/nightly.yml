@@ -1,4 +1,4 @@
-# Every case of every test, and the other supported versions with a new sample each night.
+# Every case of every test, and the other supported versions with the fixed sample.
 # All jobs include the tests marked nightly.
 name: Nightly
 
@@ -13,14 +13,19 @@ permissions:
 jobs:
   all:
     runs-on: ubuntu-latest
-    timeout-minutes: 240
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [checks, manual, cuda-1, cuda-2, timed, tests-1, tests-2, tests-3, tests-4, tests-5,
+               tests-6, tests-7, tests-8, tests-9, tests-10, tests-11, tests-12]
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/make
         with:
-          name: all
+          name: ${{ matrix.part }}
           command: .ci/run
-          arguments: --all
+          arguments: --all ${{ matrix.part }}
 
   check:
     name: ${{ matrix.name }}
@@ -33,6 +38,7 @@ jobs:
           - { name: python-3.12, python: "3.12" }
           - { name: python-3.13, python: "3.13" }
           - { name: python-3.14, python: "3.14" }
+          - { name: reversed, make: test PARALLEL=--reverse }
           - { name: open-mpi, make: test test-slow MPI=openmpi }
           # Without the frameworks: transformers requires a newer PyTorch.
           - name: oldest-torch
@@ -46,4 +52,3 @@ jobs:
           arguments: etcd ${{ matrix.make || 'test test-slow' }}
         env:
           NIGHTLY: 1
-          SAMPLE: ${{ github.run_number }}

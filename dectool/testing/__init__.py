@@ -35,6 +35,7 @@ from dectool.testing import (
     _neighborhood as _neighborhood,
     _nodes as _nodes,
     _requests as _requests,
+    _solving as _solving,
     _views as _views,
     _windows as _windows,
 )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import traceback
 import unittest
 from collections.abc import Callable
 from typing import final
@@ -45,7 +47,14 @@ class Check:
         missing = self.needs.intersection(runner.unsupported)
         # Infinities are part of the data; their warnings would hide others.
         with np.errstate(all="ignore"):
-            self._run(runner, missing)
+            try:
+                self._run(runner, missing)
+            except NotImplementedError as error:
+                if isinstance(error, UnsupportedOperation):
+                    raise
+                raise AssertionError(
+                    f"the backend does not implement {_find_raiser(error)}"
+                ) from error
 
     def _run(self, runner: Runner, missing: frozenset[str]) -> None:
         if not missing:
@@ -59,6 +68,12 @@ class Check:
             f"the runner lists {', '.join(sorted(missing))} as unsupported, but {self.name} "
             "passes: take the names off the list"
         )
+
+
+def _find_raiser(error: Exception) -> str:
+    """Return the name of the function that has raised an error, in whichever process."""
+    text = getattr(error, "full_traceback", None) or "".join(traceback.format_exception(error))
+    return str(re.findall(r", line \d+, in (\S+)", text)[-1])
 
 
 ALL: list[Check] = []

@@ -33,7 +33,7 @@ def test_bounded_staleness_in_step_is_gradient_descent(bound):
     assert found.x.tobytes() == expected.x.tobytes()
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_bounded_staleness_has_the_limit_of_gradient_descent():
     """Published limit of DGD on this problem; values that are late are the same in the end."""
     h = solve(
@@ -91,7 +91,7 @@ def test_model_averages_in_step_are_descent_on_the_complete_graph(kind):
     np.testing.assert_allclose(found.x, expected.x, rtol=1e-13)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("horizon", [float("inf"), 60.0])
 def test_newest_models_have_the_limit_of_the_complete_graph(horizon):
@@ -149,7 +149,7 @@ def test_steps_between_averages():
         assert began == list(range(4, len(each), 4))
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_a_slow_rank_does_not_slow_the_others_down():
     """Everybody steps at its own pace, and all agree to within the step size."""
     for kind in (AsynchronousModelAverage, NewestModelAverage, ADPSGD):
@@ -160,7 +160,7 @@ def test_a_slow_rank_does_not_slow_the_others_down():
         assert np.ptp(last(states)) < 0.8
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("algorithm", "leans"),
@@ -187,7 +187,7 @@ def test_who_leans_toward_the_objectives_of_fast_ranks(algorithm, leans):
     assert expected < 0.3 or not leans
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_the_newest_models_of_ranks_that_are_left():
     """A dead rank blocks nobody, and counts no more when its model is too old."""
     h = solve(
@@ -203,7 +203,7 @@ def test_the_newest_models_of_ranks_that_are_left():
     np.testing.assert_allclose(h.x[left, 0], limit, atol=1e-10)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_a_dead_rank_ends_the_averages_of_all_but_not_their_steps():
     h = solve(
         AsynchronousModelAverage(0.1),

@@ -32,7 +32,7 @@ def averaged(comm, algorithm, values, steps, window):
     return state.x, win.value, win.weight
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.timed
 def test_push_sum_of_sleeping_ranks(cluster):
     """The true average, and no mass is lost, with one of four ranks ten times slower."""
@@ -49,7 +49,7 @@ def test_push_sum_of_sleeping_ranks(cluster):
     assert sum(w for _, _, w in found) == pytest.approx(N, abs=1e-12)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.parametrize("algorithm", [algorithms.ADPSGD(0.1), algorithms.SwarmSGD(0.1)])
 def test_pairs_keep_the_sum(algorithm, cluster):
     """Atomic averages under the mutexes: what is added here is taken there."""
@@ -78,7 +78,7 @@ def solve(algorithm, cluster, steps, graph, problem=None):
     )
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.timed
 def test_limits_do_not_depend_on_delays(cluster):
     """Those of DGD where values that no longer change are all that counts; or the optimum."""
@@ -95,7 +95,7 @@ def test_limits_do_not_depend_on_delays(cluster):
     np.testing.assert_allclose(relayed.x, q.optimum[0], atol=1e-6)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_meetings_give_the_bits_of_the_simulator(cluster):
     """The order of events is the same, so what ranks make of them is, too."""
     problem = problems.Averaging(VALUES)

@@ -87,7 +87,7 @@ def test_two_steps_with_momentum_by_hand(backend):
     np.testing.assert_array_equal(np.reshape(result.values, (2, 4)), expected)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_momentum_leaves_the_end_of_adapt_then_combine():
     """Where nothing is clipped: at rest, m is the gradient."""
     descent = ClippedGossipSGD(lr=0.05, radius=INFINITE, beta=0.9)
@@ -104,7 +104,7 @@ def test_radius_may_be_a_function_of_the_step():
     assert (moved <= np.sqrt(6) / np.arange(1, 4)).all()
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 @settings(max_examples=examples(30), deadline=None, derandomize=True)
 @given(attack=st.tuples(ANYTHING, ANYTHING), radius=st.floats(0.1, 10.0))

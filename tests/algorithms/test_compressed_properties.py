@@ -119,7 +119,7 @@ def test_the_mean_with_feedback_loses_nothing(compressor, size, backend):
 # -- rates ------------------------------------------------------------------------------------
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("compressor", ["topk:8", "topk:20", "randomk:0.5", "identity"])
 def test_choco_gossip_converges_as_proved(compressor):
@@ -193,7 +193,7 @@ def test_exact_ones_reach_the_optimum(name, parameters, steps, within):
     assert history.status == "stopped"
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -208,7 +208,7 @@ def test_difference_compression_has_exactly_the_bias_of_dgd(algorithm):
     assert distance(algorithm, 1500) == pytest.approx(dgd, abs=1e-10)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_difference_compression_diverges_where_the_variance_is_too_large():
     # The theory asks for (1 - rho)^2 / (4 |I - W|^2) = 0.0054, and this has 23.
     with warnings.catch_warnings():
@@ -217,7 +217,7 @@ def test_difference_compression_diverges_where_the_variance_is_too_large():
     assert history.status == "diverged" or history.last["distance"] > 1e3
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_extrapolation_compression_averages_errors_out():
     # Errors of fixed size: that of an estimate falls as 1/t.
     dgd = run(algorithms.DGD(lr=0.02), 2000).x
@@ -238,7 +238,7 @@ SHRINKING = {
 }
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", SHRINKING)
 def test_inexact_ones_come_nearer_with_a_smaller_step(name):
@@ -255,7 +255,7 @@ def test_quantized_gradients_that_vanish_at_the_optimum_reach_it():
     assert distance(algorithms.QSGD(lr=0.05, compressor="qsgd:4"), 800, ALIKE) < 1e-10
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 8, 12])
 def test_moniqua_is_near_dgd_by_its_resolution(bits):
     dgd = run(algorithms.DGD(lr=0.02), 800).x
@@ -271,7 +271,7 @@ def test_moniqua_misreads_neighbors_that_are_too_far():
     assert np.abs(found - plain).max() > 1.0
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["OneBitAdam", "QAdam"])
 def test_adam_comes_near(name):
     def rate(k):
@@ -298,7 +298,7 @@ def test_power_gossip_averages_exactly_what_it_has_found():
     assert run(algorithm, 300, problem).last["consensus_error"] < 1e-9
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_decreasing_steps_suit_cedas():
     data = problems.breast_cancer(rows=200)
     problem = problems.LogisticRegression.from_data(data, n=8, l2=0.1, bias=True)

@@ -61,7 +61,7 @@ def test_iterates_are_means_of_values_with_a_delay(name):
         np.testing.assert_allclose(X[t][:, 0], expected, atol=1e-14)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_the_optimum_is_reached_whatever_the_data():
     h = dectool.solve(
         algorithms.RelaySGD(lr=0.1), quadratic(), topology=topology.path(8), steps=1500

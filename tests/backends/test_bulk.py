@@ -106,7 +106,7 @@ class Counter:
         self.total[start:stop] += data
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @settings(max_examples=20, deadline=None)
 @given(
     st.booleans(),

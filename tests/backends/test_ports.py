@@ -94,7 +94,7 @@ def test_a_script_on_mpi(tmp_path, monkeypatch):
 
 
 @linux
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_the_torch_transport():
     def program(comm):
         import torch
@@ -119,7 +119,7 @@ def test_tasks_of_srun(srun, monkeypatch):  # noqa: F811
 
 
 @linux
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_ranks_from_variables(tmp_path):
     if not uses_wheel():
         pytest.skip("these variables need MPICH")
@@ -135,7 +135,7 @@ def test_ranks_from_variables(tmp_path):
 
 
 @linux
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_an_elastic_run_that_others_can_join(tmp_path, monkeypatch):
     def program(comm, site):
         return report(comm), list_listeners(site)

@@ -15,9 +15,10 @@ from dectool import backends, sim, topology
 from dectool.communicator import NeighborPlan, OneRankCommunicator, Operations, Outcome
 from dectool.communicator.operations import FOR_SPEED, ByMessages
 from dectool.communicator.operations._group import GroupMember
-from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
+from dectool.errors import ArgumentError, ArgumentTypeError, BackendError, UnsupportedOperation
 from dectool.testing import CHECKS, BackendRunner
 from tests.backends import threads
+from tests.clusters import TIMEOUT
 
 
 @pytest.fixture(autouse=True)
@@ -31,16 +32,31 @@ THREADS = BackendRunner("threads", unsupported=["window"])
 
 
 @pytest.mark.slow
-@pytest.mark.sample(6)
+@pytest.mark.usefixtures("small_suite")
 @pytest.mark.parametrize(
     "check",
     CHECKS,
     ids=lambda check: check.name,
 )
-def test_a_backend_of_messages_alone_conforms(check: Any) -> None:
+def test_a_backend_of_messages_alone_conforms(check: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not check.name.startswith(("ranks_that_disagree", "sends_that_nobody")):  # deadlocks
+        monkeypatch.setattr(threads, "PATIENCE", TIMEOUT)
     # SkipTest says that the backend has refused a window, as it must.
     with np.errstate(all="ignore"), contextlib.suppress(unittest.SkipTest):
         check(THREADS)
+
+
+def test_a_missing_method_fails_the_suite_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    def observe(self: Any, step: int, value: Any) -> None:
+        raise NotImplementedError
+
+    (solves,) = (check for check in CHECKS if check.name.startswith("solve"))
+    monkeypatch.setattr(threads.ThreadClock, "observe", observe)
+    with pytest.raises(AssertionError, match="the backend does not implement observe"):
+        solves(THREADS)
+    monkeypatch.setattr(threads.ThreadClock, "observe", lambda *args: None)
+    with pytest.raises(BackendError, match=r"no records; its Clock\.observe must"):
+        solves(THREADS)
 
 
 def test_every_way_in_knows_a_registered_backend() -> None:

@@ -13,9 +13,11 @@ from dectool.communicator import (
     ByMessages,
     Clock,
     Communicator,
+    Observation,
     Outcome,
     Pending,
     Settings,
+    StopRun,
     describe_channel,
 )
 from dectool.errors import DeadlockError
@@ -30,10 +32,26 @@ def in_context(work: Callable[..., None], *args: Any) -> threading.Thread:
     return threading.Thread(target=context.run, args=(work, *args), daemon=True)
 
 
+class Records:
+    """Passes the values of all ranks at a step to the run's observer, as ``solve`` requires."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.observer: Any = settings.observer
+        self.by_rank: list[Any] = [None] * settings.size
+        self.everyone = threading.Barrier(settings.size, self.collect)
+        self.stops = False
+
+    def collect(self) -> None:
+        steps, values, times, messages, sent = zip(*self.by_rank, strict=True)
+        totals = {"time": max(times), "messages": sum(messages), "bytes": sum(sent)}
+        self.stops = self.observer.collect(Observation(steps[0], values, stacked=False, **totals))
+
+
 class Mail:
     """Messages between threads, by source, destination and channel."""
 
-    def __init__(self) -> None:
+    def __init__(self, settings: Settings) -> None:
+        self.records = Records(settings)
         self.changed = threading.Condition()
         self.queues: dict[Any, deque[Any]] = defaultdict(deque)
         self.messages: dict[int, int] = defaultdict(int)
@@ -45,6 +63,7 @@ class Mail:
         """Let nobody wait for a rank that has failed."""
         with self.changed:
             self.failed = True
+            self.records.everyone.abort()
             self.changed.notify_all()
 
     def put(self, key: Any, content: Any) -> None:
@@ -88,7 +107,14 @@ class ThreadClock(Clock):
         return self.mail.bytes[self._me]
 
     def observe(self, step: int, value: Any) -> None:
-        raise NotImplementedError
+        records, me = self.mail.records, self._me
+        records.by_rank[me] = step, value, self.now(), self.mail.messages[me], self.bytes_sent
+        try:
+            records.everyone.wait()
+        except threading.BrokenBarrierError:
+            raise Stopped(f"rank {me} waits to record step {step}") from None
+        if records.stops:
+            raise StopRun
 
 
 class ThreadOperations(ByMessages):
@@ -151,7 +177,7 @@ class ThreadOperations(ByMessages):
 
 def start(program: Callable[..., Any], args: Sequence[Any], settings: Settings) -> Outcome:
     """Run a program on a thread for each rank."""
-    mail, size = Mail(), settings.size
+    mail, size = Mail(settings), settings.size
     values: list[Any] = [None] * size
     times = [0.0] * size
     errors: list[BaseException] = []
@@ -161,6 +187,8 @@ def start(program: Callable[..., Any], args: Sequence[Any], settings: Settings) 
         operations = ThreadOperations(mail, settings, rank)
         try:
             values[rank] = program(Communicator(operations, settings), *args)
+        except StopRun:
+            pass
         except Stopped as waits:
             others.append(str(waits))
         except BaseException as error:
@@ -177,4 +205,5 @@ def start(program: Callable[..., Any], args: Sequence[Any], settings: Settings) 
         errors[0].add_note("; ".join(others))
         raise errors[0]
     lost = [key for key, queue in mail.queues.items() for _ in queue]
-    return Outcome(values, times, sum(mail.messages.values()), sum(mail.bytes.values()), None, lost)
+    totals = sum(mail.messages.values()), sum(mail.bytes.values())
+    return Outcome(values, times, *totals, unreceived=lost, observer=settings.observer)

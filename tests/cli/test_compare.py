@@ -51,7 +51,7 @@ def list_results(project):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_one_command_states_its_choices_and_a_verdict(project):
     output = call(*COMPARE, "--network", "100Mbps")
     for part in (
@@ -73,7 +73,7 @@ def test_one_command_states_its_choices_and_a_verdict(project):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_the_study_ends_after_one_run_if_ddp_hardly_waits(project):
     output = call(*COMPARE, "--network", "100Gbps", "--compute", "constant:1s")
     assert "DDP waits 0% of the time" in output
@@ -81,14 +81,14 @@ def test_the_study_ends_after_one_run_if_ddp_hardly_waits(project):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_a_script_that_leaves_the_gpu_unused_is_timed_on_the_cpu(project):
     output = call(*COMPARE, "--network", "100Gbps,latency=0", "--seeds", "1", "--", "--device=cpu")
     assert "measured on one CPU core" in output
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_ctrl_c_prints_what_is_known_and_how_to_go_on(project):
     command = [*COMPARE, "--network", "100Mbps", "--seeds", "50"]
     with subprocess.Popen(

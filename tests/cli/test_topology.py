@@ -121,7 +121,7 @@ def lawless(schedule):
     return topology.Schedule(schedule.at, size=schedule.size, period=None, name="who knows")
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_a_schedule_without_a_law_is_a_sample():
     schedule = lawless(topology.random_matching(topology.complete(8), seed=1))
     row = measure(schedule, 10)
@@ -294,7 +294,7 @@ def test_table_in_a_file(cli, tmp_path):
     assert len(lines) == 5
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["", "ring", "one_peer_exponential random_regular:3"])
 def test_picture(cli, tmp_path, names):
     target = tmp_path / "graphs.png"
@@ -363,7 +363,7 @@ def test_a_picture_of_what_keeps_no_mean():
     assert totals.texts[0].get_text() == "no mean"
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_a_sample_is_marked(cli):
     words = "topology random_matching:ring ring b_connected:ring,window=2 -n 8"
     lines = cli(words).stdout.splitlines()
@@ -441,7 +441,7 @@ def test_json(cli, tmp_path):
     assert [row["numbers"] for row in json.loads(result.stdout)] == [1000, 1000]
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["metropolis_hastings", "metropolis_hastings_boyd"])
 def test_a_narrow_terminal_shows_whole_names(cli, monkeypatch, rule):
     monkeypatch.setattr(_output, "_PIPED_WIDTH", 80)

@@ -303,7 +303,7 @@ OPERATIONS = [basics, collectives, handles, static_neighbors, dynamic_neighbors,
 INVENTORY = [*OPERATIONS, windows, push_sum, utilities, optimizers, window_optimizers]
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("n", SIZES)
 def test_inventory_in_the_simulator(n):
     assert len(run(INVENTORY, n, network=sim.AlphaBeta(latency=1e-4, bandwidth=1e9))) == n

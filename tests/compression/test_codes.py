@@ -147,7 +147,7 @@ def test_the_order_of_sums_is_as_documented():
     assert _norms.mean_abs(x[None])[0, 0] == lanes[0] / len(x)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @given(
     arrays(np.float64, 6, elements=st.floats(-1e6, 1e6)),
     arrays(np.float64, 6, elements=st.floats(-0.999, 0.999)),

@@ -174,7 +174,7 @@ def test_random_k_over_all_sets(monkeypatch, unbiased, k):
         assert c.contraction(5) == k / 5
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_every_set_of_places_is_as_likely():
     """20,000 seeds on the 10 sets of 2 of 5: chi-square with 9 degrees, below its 0.999 point."""
     sets = [tuple(_randomk.places_of(seed, 5, 2)) for seed in range(20_000)]

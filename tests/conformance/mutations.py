@@ -45,6 +45,10 @@ def deaf_to_topology(original: Any) -> Any:
     return lambda self, topology, *weights: original(self, None, *weights)
 
 
+def without_the_first_record(original: Any) -> Any:
+    return lambda self, task, step, value: step and original(self, task, step, value)
+
+
 def newest_first(patch: Patch) -> None:
     """Hold messages back until the rank receives, then send the last one first."""
     held: dict[int, list[Any]] = {}
@@ -425,6 +429,10 @@ MUTATIONS: dict[str, list[Mutation]] = {
     "wrong_splits_are_refused": [lax("check_int")],
     "ranks_that_disagree_are_told_so": [
         instead(_group, "same_layout", lambda mine, other, who: None),
+    ],
+    "solve_records_and_stops_as_in_the_simulator": [
+        instead(Engine, "observe", lambda *args: None),
+        replace(Engine, "observe", without_the_first_record),
     ],
     **COMPRESSED_MUTATIONS,
     **FUSED_MUTATIONS,

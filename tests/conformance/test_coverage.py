@@ -32,7 +32,6 @@ def used(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     return names
 
 
-@pytest.mark.rotating
 @pytest.mark.usefixtures("small_suite")
 def test_every_operation_is_checked_even_without_ml_dtypes(
     used: set[str], monkeypatch: pytest.MonkeyPatch

@@ -177,7 +177,7 @@ COSTS = {
 }
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", COSTS)
 def test_random_programs_find_wrong_costs(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

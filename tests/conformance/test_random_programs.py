@@ -53,7 +53,6 @@ def draw_compute(draw: HypothesisDraw, n: int) -> sim.ComputeModel:
     )
 
 
-@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("batch", range(5))  # Hypothesis derives its seed from the test's id
 @settings(

@@ -29,7 +29,7 @@ def test_backend_conforms(check: Check, runner: BackendRunner) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sample(9)
+@pytest.mark.sample
 @pytest.mark.parametrize("network", [SLOW, QUEUED], ids=["AlphaBeta", "LogGP"])
 @pytest.mark.parametrize("check", [c for c in CHECKS if "all_ranks" not in c.name], ids=by_name)
 def test_values_do_not_depend_on_the_network(check: Check, network: sim.NetworkModel) -> None:
@@ -37,7 +37,6 @@ def test_values_do_not_depend_on_the_network(check: Check, network: sim.NetworkM
 
 
 @pytest.mark.slow
-@pytest.mark.sample(5)
 @pytest.mark.parametrize("check", [c for c in CHECKS if "all_ranks" not in c.name], ids=by_name)
 def test_stacked_conforms_with_delays(check: Check) -> None:
     with contextlib.suppress(unittest.SkipTest):

@@ -105,7 +105,6 @@ def test_all_transports_together(cupy_gpus, program):
     assert check_bits(cupy_gpus, "mixed", program) == WAYS["mixed"]
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("way", WAYS)
 def test_operations(cupy_gpus, way):
     assert check_bits(cupy_gpus, way, programs.operations) == WAYS[way]
@@ -117,7 +116,7 @@ def test_windows(cupy_gpus, way):
     check_bits(cupy_gpus, way, programs.windows)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=lambda one: one.name)
 def test_strategies(cupy_gpus, strategy, way):

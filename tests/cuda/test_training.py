@@ -170,7 +170,6 @@ def test_offloaded_state_stays_on_the_host(gpus):
 @pytest.mark.parametrize(
     "strategy", [optim.SparseLoCo(2), optim.SparseLoCo(2, delay=1), optim.DeMo()], ids=repr
 )
-@pytest.mark.sample(1)
 def test_offloading_changes_no_bit_and_holds_no_copy_of_the_model(gpus, strategy):
     layers = 16
     width = 64

@@ -39,7 +39,7 @@ def test_the_oldest_transfer_has_a_deadline(monkeypatch):
         watchdog.check()
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.parametrize("devices", ["nccl", "native"], indirect=True)
 def test_the_timeout_covers_a_stalled_transfer(devices):
@@ -70,7 +70,7 @@ with watchdog.calling("neighbor_allreduce"):
     assert "NCCL cannot be aborted, so the rank exits" in done.stderr
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_a_rank_exits_if_its_program_does_not_notice_an_abort():
     code = """
 import threading, types

@@ -36,21 +36,21 @@ def check_bits(devices, program, *args, **how):
     assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample
 @pytest.mark.parametrize("n", [1, 2, 3, 4])
 @pytest.mark.parametrize("strategy", [BUCKETS, optim.AWC("minmax8"), optim.DiLoCo(3)], ids=repr)
 def test_one_to_four_ranks(devices, strategy, n):
     check_bits(devices, train, strategy, n=n)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.parametrize("devices", ["ipc", "mixed", "staged"], indirect=True)
 def test_other_transports(devices):
     for strategy in (BUCKETS, optim.AWC(), optim.AWC("minmax8")):
         check_bits(devices, train, strategy, 4, n=4)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -92,7 +92,6 @@ def test_a_model_of_several_pieces(devices, compressor):
     check_bits(devices, program, n=2)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [*WITHOUT_THE_HOST, optim.DiLoCo(1)], ids=repr)
 def test_the_host_never_waits_for_the_device(devices, strategy):
     def program(comm):
@@ -112,7 +111,7 @@ def test_the_host_never_waits_for_the_device(devices, strategy):
     assert devices.run(program, n=3).values == [(early, [], 0)] * 3
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.parametrize("strategy", [BUCKETS, optim.AWC()], ids=repr)
 def test_ranks_with_other_passes_than_their_neighbors(devices, strategy):
     """Fewer steps, layers that are computed anew, a forward pass alone, and changing graphs."""
@@ -162,7 +161,6 @@ def replayed(comm, strategy):
     return values(model)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", WITHOUT_THE_HOST, ids=repr)
 def test_a_graph_repeats_a_step(devices, strategy):
     real = devices.run(replayed, n=3, args=(strategy,))

@@ -54,7 +54,7 @@ def marked(page: Path) -> Any:
     if any(mpi.search(s.code) for s in SNIPPETS[page] if not s.not_run):
         marks.append(pytest.mark.processes)
     if page.name == "scripts.md":  # it runs scripts, as quickstart.md does
-        marks.append(pytest.mark.rotating)
+        marks.append(pytest.mark.nightly)
     return pytest.param(page, id=page.relative_to(ROOT).as_posix(), marks=marks)
 
 

@@ -15,7 +15,7 @@ from dectool.errors import ArgumentError, BackendError
 from dectool.optim._checkpoint import _storage
 from dectool.optim._recovery._recovery import find_recovery
 
-pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
+pytestmark = pytest.mark.slow
 
 STEPS = 14
 
@@ -89,7 +89,6 @@ def list_steps(directory):
         ("error", "range", optim.AllReduce(), "self", 9),
     ],
 )
-@pytest.mark.sample(2)
 def test_a_stopped_run_resumes_bitwise(elastic, tmp_path, fault, loop, strategy, missing, first):
     backend = elastic(max_restarts=0)
     options = {"missing": missing, "topology": dectool.topology.complete(2)}
@@ -192,6 +191,7 @@ def test_weights_that_were_swapped_after_the_step_are_not_saved(elastic, tmp_pat
     assert "has not saved step 9: the program has changed the weights" in caplog.text
 
 
+@pytest.mark.timed
 def test_a_site_without_a_checkpoint_gets_that_of_another(elastic, port, tmp_path):
     def run_sites(*folders):
         options = {"max_restarts": 0, "checkpoint_every": 0.01, "store_timeout": 10.0, "name": "r"}

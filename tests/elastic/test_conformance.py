@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 
 import dectool
-from dectool import algorithms, problems, testing, topology
+from dectool import testing, topology
 from dectool.testing import strategies
 from tests.channels import assert_as_simulated
+from tests.clusters import choose_timeout
 from tests.elastic import programs
 from tests.elastic.pool import Pool
 
@@ -29,13 +30,14 @@ def cases(pool):
     return strategies.builtin_cases(testing.BackendRunner(pool))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("check", testing.CHECKS, ids=lambda check: check.name)
-def test_the_conformance_suite_passes(pool, small_suite, check):
-    check(testing.BackendRunner(pool, timeout=5.0))
+def test_the_conformance_suite_passes(pool, elastic, small_suite, check):
+    # Records go to the launcher, which the pool replaces.
+    backend = elastic() if check.name.startswith("solve") else pool
+    check(testing.BackendRunner(backend, timeout=choose_timeout(check)))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample
 @pytest.mark.parametrize("name", strategies.builtin_cases())
 @pytest.mark.parametrize("check", strategies.CHECKS)
 def test_the_strategy_suite_passes(cases, name, check):
@@ -47,7 +49,6 @@ def test_random_programs_with_votes_equal_the_simulator(pool):
     assert testing.check_random_programs(runner, testing.SIM, 20, 0, most=4) == 20
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("missing", ["error", "self"])
 def test_training_equals_the_simulator(elastic, missing):
     hazards = {"loss", "crash", "restart", "loss of rank 0"} if missing == "self" else set()
@@ -64,18 +65,7 @@ def test_training_equals_the_simulator(elastic, missing):
         assert [name for name in chosen if ours[name].tobytes() != theirs[name].tobytes()] == []
 
 
-@pytest.mark.parametrize("stop", [None, {"consensus_error": 1e-2}])
-def test_solve_equals_the_simulator(elastic, stop):
-    arguments = algorithms.EXTRA(lr=0.04), problems.Quadratic.random(4, 2, seed=1)
-    options = {"topology": topology.ring(4), "steps": 60, "stop": stop}
-    real = dectool.solve(*arguments, backend=elastic(), **options)
-    simulated = dectool.solve(*arguments, backend="sim", **options)
-    assert real.x.tobytes() == simulated.x.tobytes()
-    for column in ("step", "bytes", "messages"):
-        np.testing.assert_array_equal(real[column], simulated[column])
-
-
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_a_channel_alters_every_operation_as_on_sim(elastic):
     assert_as_simulated(elastic())
 
@@ -91,7 +81,7 @@ def test_a_trace_has_every_message(elastic):
     assert sorted(real) == sorted(simulated)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_workers_load_no_mpi_and_forward_their_output(capsys):
     def program(comm):
         print(f"from rank {comm.rank}")

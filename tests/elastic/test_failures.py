@@ -16,7 +16,7 @@ from dectool import algorithms, optim, problems, sim, topology
 from dectool.errors import BackendError, ContractError
 from tests.elastic import programs
 
-pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
+pytestmark = pytest.mark.slow
 
 KILL = signal.SIGKILL
 IN_STEPS = {"missing": "self", "compute": sim.Constant(1.0)}
@@ -43,7 +43,6 @@ def assert_equal(values, others):
     ],
     ids=lambda strategy: strategy.name,
 )
-@pytest.mark.sample(2)
 def test_a_kill_equals_its_replay_in_the_simulator(elastic, strategy):
     real = run(elastic(max_restarts=0), programs.train, strategy, 16, {(2, 6): KILL})
     (outage,) = real.faults.outages
@@ -53,7 +52,6 @@ def test_a_kill_equals_its_replay_in_the_simulator(elastic, strategy):
 
 
 @pytest.mark.parametrize("strategy", [optim.AllReduce(), optim.DiLoCo(every=4)], ids=repr)
-@pytest.mark.sample(1)
 def test_a_rejoin_equals_its_replay_in_the_simulator(elastic, strategy, caplog):
     real = run(elastic(), programs.train, strategy, 80, {(0, 6): KILL}, True)
     assert [event.kind for event in real.faults.events] == ["crash", "restart", "rejoin"]
@@ -71,7 +69,6 @@ def test_ranks_that_gather_sparse_messages_end_equal_after_a_rejoin(elastic):
     assert_equal(real.values, real.values[:1] * 3)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [optim.AWC(), optim.ADPSGD()], ids=repr)
 def test_a_gossiping_rank_rejoins_with_a_trained_model(elastic, strategy):
     real = run(elastic(), programs.train, strategy, 80, {(1, 30): KILL}, True, "range")

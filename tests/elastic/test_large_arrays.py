@@ -56,7 +56,6 @@ def operate(comm):
     return [*map(digest, found)]
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("n", "per_node", "missing"), [(2, 1, "self"), (3, 1, "error"), (4, 2, "self")]
 )
@@ -97,7 +96,7 @@ def train(comm):
     return found, all(adopted)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.parametrize("missing", ["error", "self"])
 def test_means_become_the_gradients_with_the_bits_of_the_simulator(elastic, missing):
     options = {"n": 2, "ranks_per_node": 1, "missing": missing}

@@ -23,7 +23,7 @@ from dectool.cli._script import check_complete
 from dectool.errors import BackendError
 from tests.elastic import programs
 
-pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
+pytestmark = pytest.mark.slow
 
 
 def run(backend, program, *args, n=3, **options):

@@ -25,7 +25,7 @@ from tests.elastic.virtual.network import MemorySockets
 from tests.elastic.virtual.schedule import COMPUTE, TIMEOUT, Fault, Schedule, draw_schedule
 from tests.elastic.virtual.world import World
 
-pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
+pytestmark = pytest.mark.slow
 
 SAMPLE = range(80)
 

@@ -62,7 +62,6 @@ def list_listening(pid):
     return {row[1].split(":")[0] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in own}
 
 
-@pytest.mark.rotating
 def test_strangers_change_nothing(elastic, port, tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("DECTOOL_TOKEN", TOKEN)
     join, options = f"127.0.0.1:{port}", {"args": [tmp_path], "missing": "self"}
@@ -120,7 +119,6 @@ def test_strangers_change_nothing(elastic, port, tmp_path, monkeypatch, caplog):
     assert TOKEN not in caplog.text
 
 
-@pytest.mark.rotating
 def test_a_run_on_one_machine_opens_no_port(elastic):
     def program(comm):
         comm.barrier()
@@ -156,7 +154,7 @@ def test_without_the_store_training_goes_on_until_a_worker_is_lost(elastic, stor
         assert [*saved["model"]] == ["0.weight", "0.bias", "2.weight", "2.bias"]
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_two_sites_train_an_unchanged_script(port):
     command = [
         sys.executable,
@@ -214,7 +212,6 @@ while rank == 1 and not os.path.exists("seen"):
 """
 
 
-@pytest.mark.guarantee
 def test_the_model_is_saved_if_rank_0_never_returns(elastic, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     Path("script.py").write_text(LOSES_RANK_0)
@@ -243,7 +240,7 @@ print(f"rank {comm.rank} of {comm.size} on {comm.backend}, restarts: {comm.resta
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_init_under_torchrun_restarts_only_the_worker_that_hangs(port, tmp_path):
     (script := tmp_path / "script.py").write_text(SCRIPT)
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]

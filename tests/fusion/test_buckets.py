@@ -30,7 +30,7 @@ def arrays(specs, seed=0):
     return [(100 * rng.random(shape)).astype(dtype) for shape, dtype in specs]
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @given(
     SHAPES,
     st.one_of(st.none(), st.integers(1, 400)),

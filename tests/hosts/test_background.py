@@ -32,7 +32,7 @@ def results(comm: Any) -> list[Any]:
     return [request.wait() for request in reversed(started)]
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.usefixtures("has_streams")
 def test_the_bits_and_the_traffic_are_those_of_the_simulator(cluster: dectool.Cluster) -> None:
     real = cluster.run(results)

@@ -39,7 +39,6 @@ def averages(comm: Any) -> list[str]:
     return found
 
 
-@pytest.mark.rotating
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.parametrize("streams", ["0", "auto"])
@@ -97,7 +96,7 @@ def test_output_comes_from_all_hosts(
     assert sorted(shown.err.splitlines()) == [f"[{rank}] an error" for rank in range(4)]
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_large_arguments_and_values_pass(cluster: dectool.Cluster) -> None:
     x = np.random.default_rng(0).standard_normal(1 << 20)
 
@@ -108,7 +107,7 @@ def test_large_arguments_and_values_pass(cluster: dectool.Cluster) -> None:
         assert np.array_equal(value, x + rank)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_slots_say_where_ranks_run(lab: Lab) -> None:
     first, second = lab.addresses
     result = dectool.run(
@@ -123,7 +122,7 @@ def test_slots_say_where_ranks_run(lab: Lab) -> None:
     assert list(result.values) == [(name, os.getcwd()) for name in expected]
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_the_command_line(lab: Lab, tmp_path: Path) -> None:
     script = tmp_path / "program.py"
     script.write_text("import socket\n\ndef program(comm):\n    return socket.gethostname()\n")
@@ -143,7 +142,7 @@ def test_the_command_line(lab: Lab, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("streams", ["", "auto"])
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_the_doctor_checks_two_hosts(streams, lab, monkeypatch):
     for name, value in {**lab.variables, "DECTOOL_STREAMS": streams}.items():
         monkeypatch.setenv(name, value)
@@ -180,7 +179,7 @@ def test_streams_listen_on_one_interface_and_only_if_asked(
         assert (frames > 0) == has_streams
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_an_invalid_number_of_streams_on_one_rank_is_an_error(lab: Lab) -> None:
     def spoil(comm: Any) -> None:
         os.environ["DECTOOL_STREAMS"] = "many" if comm.rank else "auto"
@@ -191,7 +190,7 @@ def test_an_invalid_number_of_streams_on_one_rank_is_an_error(lab: Lab) -> None:
             cluster.run(spoil)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_the_store_of_a_script_listens_where_the_other_host_finds_it(
     cluster: dectool.Cluster, lab: Lab
 ) -> None:

@@ -92,7 +92,7 @@ def test_one_task_is_one_rank(slurm):
     assert (status, list_ranks(output)) == (0, ["rank 0 of 1 on node 0: 0.0"]), output
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_the_doctor_reports_once(slurm):
     status, output = slurm("srun", "-N2", "--ntasks-per-node=2", "dectool", "doctor", "--cluster")
     assert status == 0, output

@@ -49,7 +49,6 @@ def train(comm: Any, strategy: Any, change: str, given: bool) -> Any:
     return optimizer._replica.vector.copy(), early
 
 
-@pytest.mark.rotating
 @pytest.mark.sample
 @pytest.mark.parametrize("strategy", [optim.AWC(), optim.AWC("minmax8")], ids=["AWC", "8 bits"])
 @pytest.mark.parametrize(
@@ -76,7 +75,7 @@ def test_the_bits_are_those_of_the_simulator(
 
 @pytest.mark.parametrize(
     "strategy",
-    [optim.AllReduce(bucket_bytes=1 << 19), pytest.param(optim.AWC(), marks=pytest.mark.rotating)],
+    [optim.AllReduce(bucket_bytes=1 << 19), pytest.param(optim.AWC(), marks=pytest.mark.nightly)],
     ids=["AllReduce", "AWC"],
 )
 def test_a_large_model_on_either_path(
@@ -117,7 +116,7 @@ def test_a_forward_pass_after_the_last_step_is_allowed(cluster: dectool.Cluster)
     assert cluster.run(program, topology=GRAPH).values[1] > 0.0
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.usefixtures("has_streams")
 def test_gradients_leave_with_the_backward_pass(cluster: dectool.Cluster) -> None:
     strategy = optim.AllReduce(bucket_bytes=1000)  # the first weight, and the rest
@@ -145,7 +144,7 @@ def test_gradients_leave_with_the_backward_pass(cluster: dectool.Cluster) -> Non
     assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("strategy", test_pipeline.COMBINED, ids=abbreviate)
 @pytest.mark.usefixtures("has_streams")
@@ -157,7 +156,7 @@ def test_buckets_on_a_thread_match_the_simulator(cluster: dectool.Cluster, strat
     assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.usefixtures("has_streams")
 def test_skipped_steps_and_loads_with_buckets_in_flight(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> Any:
@@ -185,7 +184,7 @@ def test_a_change_after_the_forward_pass_is_no_surprise(cluster: dectool.Cluster
         cluster.run(train, topology=GRAPH, args=(optim.AWC(), "late", True))
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_devices_that_the_ranks_of_each_host_share(cluster: dectool.Cluster) -> None:
     """All three transports at once, beside the threads of messages and of windows."""
 

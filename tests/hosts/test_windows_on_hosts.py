@@ -24,7 +24,6 @@ def mixed(comm: Any) -> Any:
     return small, large[-1], lines(comm)
 
 
-@pytest.mark.rotating
 def test_the_bits_are_those_of_the_simulator(cluster: dectool.Cluster) -> None:
     """Two ranks on each of two hosts."""
     options: Any = {"topology": topology.complete(4), "seed": 3}
@@ -58,7 +57,7 @@ def test_nothing_is_lost_between_hosts(cluster: dectool.Cluster) -> None:
     assert cluster.run(guarded_counter, args=(10,), timeout=20.0).values[0] == expected
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.timed
 def test_one_rank_on_each_host(lab: Lab, capsys: pytest.CaptureFixture[str]) -> None:
     """A put is seen while its target computes; the figure is printed."""

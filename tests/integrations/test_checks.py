@@ -11,8 +11,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 SCRIPT = SCRIPTS / "checked.py"
 BACKENDS = [
     "sim",
-    pytest.param("mpi", marks=pytest.mark.rotating),
-    pytest.param("elastic", marks=pytest.mark.rotating),
+    pytest.param("mpi", marks=pytest.mark.nightly),
+    pytest.param("elastic", marks=pytest.mark.nightly),
 ]
 
 
@@ -51,7 +51,7 @@ def test_each_fault_is_named_with_its_line(backend):
     assert "not the mean; stop at the end of a round: the last one had 2 of its 4 steps" in output
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("strategy", "message"),
     [
@@ -95,7 +95,7 @@ STUDENT = """
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("frozen", "check"), [("student", []), ("student.module[0]", []), ("student", ["--check"])]
 )

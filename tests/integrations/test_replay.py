@@ -24,8 +24,6 @@ from dectool._replay._cached_forward import CachedForward
 from dectool.integrations.script._lines import is_in_source
 from tests.integrations.launch import DECTOOL, SCRIPTS, call
 
-pytestmark = pytest.mark.guarantee
-
 
 def contents(folder="."):
     """Read a tree from another process, which sees the real files."""

@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 
 from tests.integrations.launch import DECTOOL, SCRIPTS, call
 
-pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
+pytestmark = pytest.mark.slow
 
 
 def list_batches(framework, rank):

@@ -42,6 +42,6 @@ def test_every_change_has_a_row():
     assert output.partition("unlisted:")[2].splitlines()[0].split() == BY_PUBLIC_CALLS
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_every_target_exists():
     assert "missing: []" in call(sys.executable, "-m", "tests.patches")

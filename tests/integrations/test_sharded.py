@@ -42,7 +42,6 @@ for folder in sorted(pathlib.Path(sys.argv[1]).iterdir()):
 """
 
 
-@pytest.mark.guarantee
 def test_steps_are_the_scripts_and_pytorch_alone_converts_worker_0s_model(tmp_path):
     scenarios = ["save_in_every_format", "rounds_end_at_the_scripts_steps"]
     run(tmp_path, [*scenarios, "steps_inside_the_backward_pass"], "-n", 4, "--ranks-per-node", 2)
@@ -50,7 +49,6 @@ def test_steps_are_the_scripts_and_pytorch_alone_converts_worker_0s_model(tmp_pa
     assert re.findall(r"converted (\w+)", output) == ["ddp", "flattened", "fsdp1", "fsdp2"]
 
 
-@pytest.mark.guarantee
 def test_workers_train_save_and_resume_in_another_number(tmp_path):
     scenarios = ["all_workers_get_a_frozen_model", "shards_draw_their_own_numbers"]
     scenarios += ["fsdp1_agrees_with_the_wrapper", "a_worker_skips_a_step"]
@@ -63,7 +61,7 @@ def test_workers_train_save_and_resume_in_another_number(tmp_path):
     assert re.search(r"are on one node and form one.*\(workers.py, line \d+\)", output)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_streaming_diloco_reads_and_writes_the_shards_within_a_round(tmp_path):
     options = "-n", 4, "--ranks-per-node", 2
     strategy = "streaming_diloco:every=8,fragments=2,delay=2"
@@ -77,7 +75,7 @@ def train_on_shards(folder, interface, names):
     assert set(re.findall(r"(\S+): passed", output)) == set(names)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("interface", "names"),
     [
@@ -98,7 +96,7 @@ def test_every_strategy_on_shards(tmp_path, interface, part):
     train_on_shards(tmp_path, interface, [*CASES][part::8])
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "strategy",
@@ -126,7 +124,7 @@ def test_either_worker_loses_a_process_and_rejoins(tmp_path, monkeypatch, strate
             assert torch.equal(found[1], weights)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_a_check_of_the_replicas_is_explained(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     text = """

@@ -56,7 +56,7 @@ def check_resumes(folder, options, signals):
         assert (folder / "stopped" / file.name).read_text() == file.read_text(), file.name
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["diloco:every=5", "sparse_loco:every=5,keep=2"])
 def test_fsdp_continues_in_the_middle_of_a_round(tmp_path, strategy):

@@ -329,7 +329,7 @@ print(digest.hexdigest())
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @needs_c
 def test_results_do_not_depend_on_the_number_of_threads() -> None:
     digests = set()

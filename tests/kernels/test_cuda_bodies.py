@@ -136,7 +136,7 @@ def test_largest_magnitudes(cuda, dtype, size, k):
     check_codes(cuda, TopK(k), np.round(numbers(size, dtype), 1))  # with many ties
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_ties_across_more_tiles_than_threads(cuda, monkeypatch):
     monkeypatch.setattr("dectool.backends.devices._launches.THREADS", 4)
     x = np.random.default_rng(0).integers(-3, 4, 66_000).astype(np.float32)

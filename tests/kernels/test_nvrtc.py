@@ -43,7 +43,7 @@ def compiled(nvrtc: ctypes.CDLL, source: str, architecture: str) -> tuple[str, s
     return texts[0], texts[1]
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["compute_75", "sm_80", "sm_90", "sm_100"])
 def test_every_kernel_compiles_for_cuda(nvrtc: ctypes.CDLL, architecture: str) -> None:
     code, log = compiled(nvrtc, '#include "compression.h"\n', architecture)
@@ -55,7 +55,7 @@ def test_every_kernel_compiles_for_cuda(nvrtc: ctypes.CDLL, architecture: str) -
             assert f"{name}{kind}" in code
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_products_are_rounded_on_their_own(nvrtc: ctypes.CDLL) -> None:
     """In what NVRTC makes of the formulas; division has its own fused steps, inside the driver."""
     ptx, log = compiled(nvrtc, '#include "compression.h"\n', "compute_75")

@@ -74,7 +74,6 @@ def large(comm: Any, path: str) -> list[Any]:
     return kept
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("program", "args"),
     [
@@ -103,7 +102,6 @@ def reductions(comm: Any, path: str) -> tuple[list[Any], int]:
     return kept, count_frames(comm)
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("n", "path"),
     [
@@ -121,7 +119,7 @@ def test_collectives_have_the_bits_of_sim(n: int, path: str, cluster: dectool.Cl
     assert (got.messages, got.bytes) == (expected.messages, expected.bytes)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @PATHS
 def test_other_messages_pass_while_a_large_one_leaves(cluster: dectool.Cluster, path: str) -> None:
     """All packets of a message must arrive before the next message to the same rank."""
@@ -208,7 +206,7 @@ def stall(comm: Any, operation: str) -> None:
 
 
 @pytest.mark.timed
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.parametrize("operation", ["allreduce", "sendrecv"])
 def test_a_report_names_stalled_streams(operation: str, cluster: dectool.Cluster) -> None:
     with pytest.raises(DeadlockError) as raised:
@@ -219,7 +217,7 @@ def test_a_report_names_stalled_streams(operation: str, cluster: dectool.Cluster
 
 
 @pytest.mark.timed
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_the_deadlock_of_a_program_is_not_blamed_on_streams(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> None:
         apart(comm, "streams")

@@ -41,7 +41,7 @@ def leaves_work(comm: Any, folder: Path) -> None:
     threading.Thread(target=later).start()
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.parametrize("fails", [False, True], ids=["returns", "fails"])
 def test_ranks_leave_as_python_programs_leave(
     fails: bool, tmp_path: Path, capfd: pytest.CaptureFixture[str]
@@ -78,7 +78,7 @@ def next_communicator(comm: Any) -> int:
     return number
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_runs_that_fail_free_their_communicators() -> None:
     """MPICH has 2,048 of them."""
     numbers = set()
@@ -119,7 +119,7 @@ def test_no_piece_is_larger_than_messages_may_be(monkeypatch: pytest.MonkeyPatch
         assert b"".join(pieces) == data
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_ranks_that_are_bound_have_the_cores_of_all_together() -> None:
     """Each sees one core, and there are as many as ranks: nobody waits for another's."""
 
@@ -136,7 +136,7 @@ def test_ranks_that_are_bound_have_the_cores_of_all_together() -> None:
         assert cluster.run(crowded, 3).values == [(1, True)] * 3
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_a_job_is_not_copied_for_each_rank() -> None:
     """On rank 0, which sends it to 7 others."""
 

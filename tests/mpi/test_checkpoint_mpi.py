@@ -19,7 +19,7 @@ from dectool import algorithms, problems, topology
 from dectool.backends.mpi.job import _variables
 from dectool.metrics import COLUMNS
 
-pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
+pytestmark = pytest.mark.slow
 
 pytest.importorskip("mpi4py", reason="needs the extra mpi: pip install '.[mpi]'")
 

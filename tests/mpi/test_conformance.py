@@ -16,21 +16,20 @@ from tests.clusters import run_check
 
 
 @pytest.mark.slow
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.name)
 @pytest.mark.usefixtures("small_suite")
 def test_backend_conforms(check: Check, cluster: dectool.Cluster) -> None:
     run_check(check, cluster)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("first", [0, 20, 40])
 def test_random_programs_have_the_bits_of_sim(first: int, cluster: dectool.Cluster) -> None:
     check_random_programs(ClusterRunner(cluster, timeout=30.0), SIM, examples=20, first=first)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.timed
 def test_random_programs_find_memory_that_is_used_again(cluster: dectool.Cluster) -> None:
     """A rank that maps memory by its numbers, without a look at its mark, reads that of others."""

@@ -66,7 +66,6 @@ def still_works(cluster: dectool.Cluster) -> bool:
     return list(cluster.run(lambda comm: comm.rank, 4).values) == [0, 1, 2, 3]
 
 
-@pytest.mark.rotating
 @pytest.mark.timed
 def test_an_exception_is_raised_with_its_rank_and_traceback(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> None:
@@ -83,7 +82,7 @@ def test_an_exception_is_raised_with_its_rank_and_traceback(cluster: dectool.Clu
     assert still_works(cluster)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_the_lowest_rank_that_failed_by_itself_is_named(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> None:
         if comm.rank == 0:
@@ -120,7 +119,6 @@ def test_ranks_that_do_not_stop_are_ended(cluster: dectool.Cluster) -> None:
     assert still_works(cluster)
 
 
-@pytest.mark.rotating
 @pytest.mark.timed
 def test_a_killed_rank_is_named(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> None:
@@ -133,7 +131,7 @@ def test_a_killed_rank_is_named(cluster: dectool.Cluster) -> None:
     assert still_works(cluster)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.parametrize(
     ("leave", "words"),
@@ -156,7 +154,7 @@ def test_leaving_is_an_error(
     assert still_works(cluster)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.timed
 def test_ranks_that_wait_for_each_other_are_reported_and_then_an_error(
     cluster: dectool.Cluster, capfd: pytest.CaptureFixture[str]
@@ -196,7 +194,7 @@ def test_a_message_that_a_returned_rank_never_sent_is_found_at_once(
     assert still_works(cluster)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.timed
 def test_a_sender_that_sleeps_does_not_hide_the_deadlock(cluster: dectool.Cluster) -> None:
     """A large message is under way from a rank that does not go on."""
@@ -238,7 +236,7 @@ class Unreadable:
         return int, ("no number",)
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_what_cannot_be_read_is_named(cluster: dectool.Cluster) -> None:
     with pytest.raises(ValueError, match="no number") as caught:
         cluster.run(lambda comm, x: comm.rank, 3, args=(Unreadable(),))
@@ -339,7 +337,7 @@ SCRIPT = """
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=["Ctrl-C", "SIGKILL"])
 @pytest.mark.parametrize("floods", [False, True], ids=["sleeps", "prints"])

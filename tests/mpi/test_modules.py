@@ -208,7 +208,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_ranks_pickle_what_the_script_defines(tmp_path: Path) -> None:
     import subprocess
 

@@ -12,8 +12,6 @@ from dectool import algorithms, compression, optim, sim, topology
 from dectool.errors import ArgumentError, ArgumentTypeError, DataError, UnsupportedOperation
 from tests.optim.networks import RING, N, flat, run, samples, wrapped
 
-pytestmark = pytest.mark.guarantee
-
 pytest.importorskip("safetensors")
 
 STEPS, STOP = 60, 30
@@ -110,7 +108,6 @@ def equal(whole, resumed):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(8)
 @pytest.mark.parametrize(
     ("strategy", "kind"),
     [*((one, "momentum") for one in (*EVERY_STEP, *IN_ROUNDS, *ALGORITHMS)), *OWN_STEPS],
@@ -121,7 +118,6 @@ def test_a_run_goes_on_bit_for_bit(tmp_path, strategy, kind):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("strategy", ASYNCHRONOUS, ids=lambda one: one.name)
 def test_an_asynchronous_run_goes_on_in_the_simulator(tmp_path, strategy):
     speeds = sim.PerRank({rank: 1.0 + 0.07 * rank for rank in range(N)})

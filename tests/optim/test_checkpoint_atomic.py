@@ -18,8 +18,6 @@ import dectool
 from dectool import optim, sim
 from dectool.errors import DataError
 
-pytestmark = pytest.mark.guarantee
-
 OPERATIONS = [
     *(
         (os, name)

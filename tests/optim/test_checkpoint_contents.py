@@ -15,8 +15,6 @@ import dectool
 from dectool import optim
 from dectool.errors import ArgumentError, ArgumentTypeError
 
-pytestmark = pytest.mark.guarantee
-
 FORMAT_1 = Path(__file__).parent / "checkpoint_format_1"
 """Written in format 1 by ``dectool.run(train, 2, args=(FORMAT_1, 0, 3))``."""
 

@@ -51,7 +51,7 @@ def case_on_processes(request, cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(5)
+@pytest.mark.sample
 @pytest.mark.parametrize("check", CHECKS)
 def test_strategy_conforms_on_processes(case_on_processes, check):
     CHECKS[check](case_on_processes)

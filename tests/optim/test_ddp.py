@@ -43,7 +43,6 @@ def weights(*args):
 
 
 @pytest.mark.slow
-@pytest.mark.guarantee
 @pytest.mark.parametrize("strategy", [optim.AllReduce(), optim.AWC(), optim.DiLoCo(2)], ids=repr)
 def test_it_equals_the_wrapped_optimizer_and_resumes_from_plain_state_dicts(strategy):
     expected = weights(strategy, "by hand")

@@ -72,7 +72,6 @@ STATEFUL = [
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", STATEFUL, ids=abbreviate)
 def test_the_state_survives_a_new_optimizer_and_the_old_one_is_freed(strategy):
     def program(comm):
@@ -90,7 +89,6 @@ def test_the_state_survives_a_new_optimizer_and_the_old_one_is_freed(strategy):
 
 
 @pytest.mark.slow
-@pytest.mark.guarantee
 @pytest.mark.parametrize("strategy", STATEFUL, ids=abbreviate)
 @pytest.mark.parametrize("order", ["before wrapping", "after wrapping", "wrapped by hand"])
 def test_loaded_state_resumes_exactly(strategy, order):
@@ -116,7 +114,6 @@ def test_loaded_state_resumes_exactly(strategy, order):
     assert torch.equal(run(program), run(by_hand, strategy))
 
 
-@pytest.mark.guarantee
 @pytest.mark.parametrize("strategy", STATEFUL[:2], ids=abbreviate)
 def test_one_state_dict_holds_the_state_of_two_wrappers(strategy):
     def program(comm, interrupted):
@@ -329,7 +326,7 @@ def test_buffers_are_broadcast_at_the_end_of_each_round_only(strategy):
     assert (first == second).all(1).tolist() == [False, False, True] * 2
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [optim.DiLoCo(2), optim.StreamingDiLoCo(4, fragments=2), optim.SparseLoCo(2, 16, 16, bits=32)],
@@ -413,7 +410,6 @@ def test_a_copy_communicates_once_it_is_trained(strategy, clone):
     assert torch.equal(run(program), run(by_hand, strategy))
 
 
-@pytest.mark.guarantee
 def test_the_state_dict_of_a_wrapping_optimizer_resumes_the_strategy():
     def program(comm, interrupted):
         saved = ()

@@ -14,8 +14,6 @@ from dectool import optim, sim, topology
 from dectool.errors import MessageLostError, PeerLostError, UnsupportedOperation
 from tests.optim import fault_schedules
 
-pytestmark = pytest.mark.guarantee
-
 FAULTS = [
     sim.MessageLoss(0.2),
     sim.Crash(2, at=2.5),
@@ -71,7 +69,6 @@ def test_the_table_lists_every_strategy():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(11)
 @pytest.mark.parametrize("call", TABLE)
 def test_the_table_is_true(call):
     strategy = build(call)

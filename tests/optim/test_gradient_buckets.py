@@ -128,7 +128,7 @@ def test_a_bucket_leaves_when_its_last_gradient_is_ready(known, compiled):
     assert seconds == pytest.approx(first + 4.0, abs=2e-3)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_published_bandwidths():
     """The simulated bandwidth is within a factor of 1.3 of the published one."""
     for target, published in bandwidths.PUBLISHED.items():

@@ -146,7 +146,7 @@ class Noise(Dataset):
         return torch.rand(())
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_workers_draw_other_numbers_on_each_rank_in_each_epoch():
     def draws(seed, epoch=0):
         ranks = batches(Noise(), n=2, seed=seed, batch_size=4, num_workers=1, epoch=epoch)

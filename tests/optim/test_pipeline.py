@@ -191,7 +191,6 @@ def test_buckets_are_sent_in_the_order_of_the_backward_pass():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("strategy", "models"),
     [
@@ -341,7 +340,6 @@ def test_bad_options_name_the_fix():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("strategy", "algorithm"),
     [
@@ -404,7 +402,7 @@ def combination(request):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(5)
+@pytest.mark.sample
 @pytest.mark.parametrize("check", CHECKS)
 def test_combinations_conform(combination, check):
     CHECKS[check](combination)

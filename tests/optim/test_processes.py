@@ -26,7 +26,6 @@ def test_golden_numbers(cluster):
         assert figures(mpi) == pytest.approx(expected, rel=1e-11)
 
 
-@pytest.mark.guarantee
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy", [optim.AWC(), optim.EagerDiLoCo(7), algorithms.EXTRA(lr=1.0)], ids=repr
@@ -66,7 +65,7 @@ WEIGHTS = {
 }
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.sample
 @pytest.mark.parametrize("graph", WEIGHTS)
 @pytest.mark.parametrize("how", [(optim.ATC(), False), (optim.AWC(), True)], ids=repr)
@@ -95,7 +94,7 @@ def train_large_and_small(comm, strategy):
     return [view.tolist() for view in views], parameters[0].data_ptr() in _shareable._SHARED
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.parametrize("strategy", [optim.ATC(), optim.AWC()], ids=repr)
 def test_pairs_average_large_models_in_shared_memory(cluster, strategy):
     how = {"topology": topology.one_peer_hypercube(2), "args": (strategy,)}

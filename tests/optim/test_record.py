@@ -10,8 +10,6 @@ from dectool import History, optim, sim
 from dectool.errors import ArgumentError, DataError
 from tests.optim.networks import N, run
 
-pytestmark = pytest.mark.guarantee
-
 
 def curves(every=1, **options):
     def train(comm):

@@ -11,8 +11,6 @@ import dectool
 from dectool import optim, sim
 from dectool.errors import ArgumentTypeError, ContractError
 
-pytestmark = pytest.mark.guarantee
-
 CRASH = {
     "faults": [sim.Crash(rank=1, at=8.5, restart_after=4.0)],
     "missing": "self",

@@ -17,7 +17,6 @@ QUARTER = compression.BlockTopK(1, 4)
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("strategy", "algorithm"),
     [
@@ -56,7 +55,7 @@ def test_two_strategies_are_not_the_algorithms_of_their_name(other):
     assert apart > 1e-3
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_momentum_on_a_graph_ends_where_local_steps_alone_do():
     ends = [
         iterates(optim.DiLoCo(1, lr=0.7, momentum=momentum, topology=GRAPH), GRAPH, steps=200)
@@ -65,7 +64,7 @@ def test_momentum_on_a_graph_ends_where_local_steps_alone_do():
     np.testing.assert_allclose(*ends, rtol=0, atol=1e-4)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "strategy",

@@ -65,7 +65,6 @@ def clamp(model):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @each(*STATEFUL)
 def test_training_after_a_load_equals_a_new_run(strategy):
     def train(comm, how):
@@ -169,7 +168,6 @@ def test_the_optimizer_of_an_earlier_phase_stays_silent():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @each(BUCKETS, optim.DiLoCo(1), optim.GradientTracking())
 def test_parameters_are_aligned_separate_and_freed(strategy):
     def train(comm):
@@ -233,7 +231,6 @@ def resumed(comm, strategy, dtype, files=None):
 
 
 @pytest.mark.slow
-@pytest.mark.guarantee
 @pytest.mark.parametrize(
     ("strategy", "dtype"),
     [(Undeclared(2), torch.float32), *((one, torch.bfloat16) for one in STATEFUL)],
@@ -310,7 +307,7 @@ def test_a_ddp_loop_equals_one_process(strategy, sync, batches):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
+@pytest.mark.sample
 @each(SIGN, optim.AllReduce(compressor="blocktopk:4"), optim.PowerSGD(1))
 @pytest.mark.parametrize("sync", ["step", "backward"])
 def test_error_feedback_ignores_skipped_steps_and_the_loss_scale(strategy, sync):

@@ -120,7 +120,7 @@ def test_a_codec_applies_to_strategies_that_compress_by_themselves():
     assert any("no time" in note for note in dectool.plan(layer(), network=FAST, **options).notes)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_the_mean_effect_of_jitter_is_that_of_sampling_it():
     options: dict[str, Any] = {"network": sim.Fabric(8, nic=1e30), "step_time": 1}
     for candidate, steps in ((optim.AllReduce(), 100), (optim.LocalSGD(4), 200)):

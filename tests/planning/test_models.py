@@ -37,7 +37,7 @@ def described(model, inputs, batch):
     return Source(model, inputs, batch).describe(Passes())
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_published_sizes():
     with torch.device("meta"):
         models = [one.build() for one in ARCHITECTURES.values()]

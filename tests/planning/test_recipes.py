@@ -56,7 +56,7 @@ def test_checkpointing_recomputes_all_products_or_every_second():
     assert all("forward" not in vars(one) for one in model.modules())
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_selective_checkpointing_keeps_attention():
     def count(**options: Any) -> int:
         found = dectool.plan("gpt2", gpu="a100", batch="1x64", **options)._scenario.model.profile
@@ -203,7 +203,7 @@ def test_what_does_not_fit_gets_a_recipe_that_does_and_no_other_advice(
     assert (fixed.fits, fixed.tight) == (True, False)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_the_cheapest_recipe_counts_the_communication_between_workers():
     """Shards within a node are the fastest worker, but all-reduce would then cross more links."""
     network = sim.Fabric(ranks_per_node=2, sites={"a": 2, "b": 2}, nic=1e9, wan=MB / 10)

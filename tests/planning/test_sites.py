@@ -131,7 +131,7 @@ def test_sharding_is_chosen_only_if_the_model_needs_it():
     assert shards(6, shard="none") == 1
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 def test_a_network_is_sharded_only_if_nothing_fits():
     def shards(models: float, *candidates: Any) -> int:
         network = sim.Fabric(1, 2, gpu=PRODUCTS.replace(memory=models * 32 * SIZE))
@@ -158,7 +158,6 @@ def test_offloading_is_the_remedy_and_frees_what_it_says():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [optim.DiLoCo(4), optim.SparseLoCo(4)], ids=["dense", "tiles"])
 def test_a_sharded_worker_fails_like_one_rank_with_the_whole_model(strategy):
     options = {"sites": 3, "mtbf": 300, "restart_time": 20}

@@ -110,7 +110,7 @@ class Stacked:
         )
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @settings(max_examples=examples(40), deadline=None)
 @given(n=sizes, d=dims, batch=batches, b=st.integers(1, 9), seed=seeds)
 def test_minibatches_equal_one_rank(make, data_kind, n, d, batch, b, seed):

@@ -117,7 +117,7 @@ class Plain(problems.Problem):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
+@pytest.mark.sample
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 @pytest.mark.parametrize(
     "options", [{}, {"batch_size": 4}, {"method": algorithms.GTSAGA(0.05)}], ids=str

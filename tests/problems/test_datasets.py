@@ -100,7 +100,7 @@ def test_missing_scikit_learn_says_how_to_install(monkeypatch, tmp_path):
             call()
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_importing_problems_is_light():
     code = (
         "import sys, dectool.problems; "

@@ -166,7 +166,7 @@ def test_minibatch_gradient_is_unbiased(make, data_kind):
         assert p.sample_grad(x, rank, Every(), m) == pytest.approx(p.grad(x, rank), rel=1e-12)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_minibatch_draws_from_the_ranks_own_shard(make, data_kind):
     p = make(data_kind, 6, 3, 2)
     x = np.zeros(p.shape)

@@ -30,7 +30,6 @@ def solve(problem=PROBLEM, steps=6, **options):
     return dectool.solve(SGD, problem, steps=steps, batch_size=3, **options)
 
 
-@pytest.mark.guarantee
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 @pytest.mark.parametrize("sampler", REFERENCES)
 def test_positions_follow_the_definition(sampler, backend):
@@ -108,7 +107,6 @@ def test_an_own_sample_grad_draws_the_same_positions(sampler, choose):
     assert seen[0][2] != seen[1][2]
 
 
-@pytest.mark.guarantee
 def test_a_history_without_a_sampler_keeps_the_legacy_one(tmp_path):
     history = solve(steps=2, sampler="legacy")
     del history.about["sampler"]
@@ -132,7 +130,6 @@ def test_stored_runs_of_another_sampler_are_not_reused(options, tmp_path):
     assert compare(directory=tmp_path, **options) == compare(**options) != legacy
 
 
-@pytest.mark.guarantee
 def test_a_resumed_study_uses_the_sampler_of_its_checkpoints_for_all_runs(tmp_path):
     compare(steps=2, seeds=[1], sampler="legacy", checkpoint=tmp_path, checkpoint_every=2)
     assert compare(resume=tmp_path) == compare(sampler="legacy")

@@ -20,8 +20,6 @@ torch = pytest.importorskip("torch")
 from dectool import optim  # noqa: E402
 from dectool.optim._params._spans import auto_bytes  # noqa: E402
 
-pytestmark = pytest.mark.guarantee
-
 FILE = Path(__file__).with_name("results.json")
 ADVICE = "raise RESULTS and record the results again; see 'Change a result' in CONTRIBUTING.md"
 LINK = {"network": sim.AlphaBeta(1e-4, 1e6), "compute": sim.Exponential(0.01), "processes": 1}

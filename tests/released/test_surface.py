@@ -11,8 +11,6 @@ import pytest
 
 from tests.released.surface import arguments, surface
 
-pytestmark = pytest.mark.guarantee
-
 RELEASED = Path(__file__).with_name("surface.txt").read_text().splitlines()
 """The public surface of every release; see ``surface.py``."""
 

@@ -12,8 +12,6 @@ import pytest
 from dectool.errors import ArgumentError, DectoolError
 from dectool.sim import Codec, Fabric, Link
 
-pytestmark = pytest.mark.guarantee
-
 SAMPLES = Path(__file__).parent / "clusters"
 EDGES = [("a", "switch", {"bandwidth": 1e9}), ("switch", "b", {"link": Link(2e9, 1e-3)})]
 STORED = {

@@ -76,7 +76,7 @@ def random_case(seed, vertices, count):
     return Fabric.from_graph(tree, ranks), messages, expected_arrivals(tree, hosts, messages)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @settings(max_examples=examples(80), deadline=None, derandomize=True)
 @given(st.integers(0, 2**32), st.integers(2, 9), st.integers(5, 30))
 def test_random_fabrics_match_an_independent_solver(seed, vertices, count):

@@ -366,7 +366,7 @@ def test_random_crashes_stop_after_the_most() -> None:
     assert result.values == [0, 3]
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_random_links_are_down_for_their_share() -> None:
     def program(comm: Any) -> Any:
         lost = 0

@@ -33,7 +33,7 @@ def quadratic(n: int = 16) -> problems.Quadratic:
     return problems.Quadratic.random(n, 4, kappa=4.0, heterogeneity=1.0, seed=1)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_survivors_converge_to_their_own_optimum(tmp_path: Any) -> None:
     """Two of 16 ranks die; with steps that shrink, diffusion goes on to what the others have."""
     problem = quadratic()
@@ -105,7 +105,7 @@ def test_the_first_record_without_a_rank_is_the_first_step_that_it_misses() -> N
     assert history["alive"].tolist() == [4] * 6 + [3] * 5
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("p", [0.1, 0.4])
 def test_self_keeps_the_mean_where_both_directions_fail(p: float) -> None:
     """Symmetric weights and losses that both ranks notice: W of every step is doubly stochastic."""
@@ -123,7 +123,7 @@ def test_self_keeps_the_mean_where_both_directions_fail(p: float) -> None:
     assert history.last["consensus_error"] < 1e-9
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_one_way_loss_moves_the_mean_under_any_policy_of_averages() -> None:
     """Stated as it is: weights whose columns do not sum to 1 keep no mean."""
     X = np.random.default_rng(0).normal(size=(12, 3))
@@ -152,7 +152,7 @@ def test_renormalize_moves_the_mean_even_where_both_directions_fail() -> None:
     assert np.abs(history.x.mean(axis=0) - X.mean(axis=0)).max() > 1e-3
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_a_rank_that_comes_back_and_a_late_one_reach_the_others() -> None:
     problem = quadratic()
     faults = [sim.Crash(3, at=0.2, restart_after=0.3), sim.LateJoin(9, at=0.4)]
@@ -182,7 +182,7 @@ def test_an_algorithm_that_needs_everybody_says_so() -> None:
         solve(algorithms.AllReduceGD(lr=0.05), quadratic(), faults=TWO, missing="error")
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_a_stop_may_be_met_by_those_who_are_left() -> None:
     history = solve(
         algorithms.ATC(lr=lambda k: 5.0 / (k + 20)),
@@ -195,7 +195,7 @@ def test_a_stop_may_be_met_by_those_who_are_left() -> None:
     assert history.last["alive"] == 14
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_compare_takes_faults() -> None:
     X = np.eye(4)
     loss = [sim.MessageLoss(0.2)]
@@ -239,7 +239,7 @@ SEVEN_ALIKE = problems.Quadratic(
 """Rank 3 is far from the others, who agree."""
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [algorithms.ADPSGD(0.1), algorithms.SwarmSGD(0.05)])
 def test_a_dead_partner_pulls_nobody_any_more(algorithm: Any) -> None:
     """What it had is averaged with no more, though it is still there to be read."""

@@ -12,8 +12,6 @@ import pytest
 import dectool
 from dectool import sim
 
-pytestmark = pytest.mark.guarantee
-
 NETWORK = sim.AlphaBeta(latency=0.1, bandwidth=1e3)
 
 

@@ -133,7 +133,7 @@ def push_sum(comm, until):
     return float(win.value[0]), win.weight
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @settings(max_examples=examples(15), deadline=None)
 @given(
     loss=st.floats(0.0, 0.5),

@@ -50,7 +50,7 @@ def test_data_enter_each_of_three_nodes_once(operation, received):
     np.testing.assert_allclose(traffic(operation, 3, 4)[1], received, rtol=0.01)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @settings(max_examples=examples(25))
 @given(st.permutations(range(18)), st.integers(3, 18), st.sampled_from([0, 5, 8209]), st.data())
 def test_groups_in_any_order_on_unequal_nodes(order, size, elements, data):
@@ -82,7 +82,7 @@ def everything(comm):
     return tuple(found)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "ranks_per_node"), [(6, 1), (6, 2), (8, 3)])
 def test_stacked_has_the_bits_and_times_of_sim(n, ranks_per_node):
     one, other = (
@@ -96,7 +96,7 @@ def test_stacked_has_the_bits_and_times_of_sim(n, ranks_per_node):
     np.testing.assert_allclose(other.times, one.times, rtol=1e-12)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("ranks_per_node", [2, 3])
 def test_mpi_has_the_bits_and_traffic_of_sim(cluster, ranks_per_node):

@@ -244,7 +244,7 @@ def test_a_greenlet_of_a_rank_draws_from_the_generators_of_the_rank():
     assert dectool.run(program, 2).values == dectool.run(plain, 2).values
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_pytorch_imported_by_a_rank_is_seeded():
     """In a process of its own, which has not imported it."""
     code = """
@@ -286,7 +286,7 @@ def train_seeded(comm):
     return train(comm)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.processes
 def test_processes_draw_the_same_numbers(cluster):
     for program in (drawing(2), drawing(2, seed=3), train, train_seeded):

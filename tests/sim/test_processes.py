@@ -57,7 +57,6 @@ def train(comm, strategy):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -79,7 +78,7 @@ def test_strategies(both, strategy):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
+@pytest.mark.sample
 @pytest.mark.parametrize("strategy", [optim.AWC(), optim.WindowAverage()], ids=abbreviate)
 @pytest.mark.parametrize("restart", [None, 0.02])
 def test_crashes(both, strategy, restart):
@@ -119,7 +118,7 @@ def test_a_process_that_dies_is_reported():
         dectool.run(lambda comm: os._exit(7), 2, backend="sim-processes")
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.exists("/proc/self/statm"), reason="memory is read from /proc")
 def test_ranks_that_do_not_fit_in_memory_are_refused(monkeypatch):
     def program(comm):

@@ -95,7 +95,7 @@ def time_of_barriers(n: int, steps: int, backend: str) -> float:
     return dectool.run(program, n, backend=backend, compute=sim.Exponential(0.5), seed=2).time
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [4, 16])
 def test_barrier_takes_the_harmonic_number(n: int) -> None:
     steps = 40_000 // n
@@ -103,7 +103,7 @@ def test_barrier_takes_the_harmonic_number(n: int) -> None:
     assert measured == pytest.approx(0.5 * harmonic(n), rel=0.01)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_stacked_has_the_same_times() -> None:
     """So what is measured on one holds for the other."""
     graphs = [make() for make, _ in EXACT.values()] + [directed_ring(n) for n in (2, 4, 5, 8)]

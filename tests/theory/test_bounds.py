@@ -79,7 +79,7 @@ def test_guarantees_hold(kind, n, d, mu, make, share, seed):
                 assert bound.check(history)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @settings(max_examples=examples(12), deadline=None, derandomize=True)
 @given(n=st.integers(2, 9), make=st.sampled_from(GRAPHS), seed=st.integers(0, 99))
 def test_averaging_keeps_its_bounds(n, make, seed):
@@ -221,7 +221,7 @@ def test_steps_that_are_the_largest():
     )
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_largest_stable_steps_are_above():
     for kind in (algorithms.DGD, algorithms.EXTRA, algorithms.D2, algorithms.ATCGradientTracking):
         most = theory.largest_stable_lr(kind(lr=0.1), QUADRATIC, RING.lazy())

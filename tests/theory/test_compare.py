@@ -83,7 +83,7 @@ def test_every_step_of_a_period_is_predicted(algorithm, graph, period):
     assert max(check.error for check in agreement.checks) < 1e-12
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_other_problems_are_compared_by_rate():
     rng = np.random.default_rng(0)
     A = rng.normal(size=(80, 3)) * [3.0, 2.0, 1.0]
@@ -113,7 +113,6 @@ def test_averaging_from_its_own_start():
     assert theory.compare(history, theory.predict(algorithms.Gossip(), problem, RING)).verdict
 
 
-@pytest.mark.guarantee
 def test_a_loaded_history_and_its_plot(tmp_path):
     dgd = algorithms.DGD(lr=0.1)
     x0 = np.arange(8.0)[:, None]

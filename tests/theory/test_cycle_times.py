@@ -93,7 +93,7 @@ def stale_clocks(graph, draw, staleness, steps):
     return np.array(times[staleness:])
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("staleness", [0, 1, 3])
 def test_staleness_against_the_recursion(staleness):
     graph, means = topology.path(4), np.array([1.0, 1.0, 1.5, 1.0])
@@ -148,7 +148,7 @@ def test_very_slow_rank():
     assert found > 1e6
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_too_many_states_say_what_to_do():
     with pytest.raises(ArgumentError, match=r"ring of 64 has at least .*Simulate instead"):
         theory.exponential_cycle_time(topology.ring(64))

@@ -31,7 +31,7 @@ def test_linearized_problem_agrees_at_the_optimum():
         np.testing.assert_allclose(quadratic.grad(x, rank), problem.grad(x, rank), atol=1e-12)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["EXTRA", "ExactDiffusion", "ATCGradientTracking"])
 def test_measured_rate_is_the_predicted_one_on_logistic_regression(name):
     # Features of unequal scale keep the Hessian's eigenvalues apart, so one mode is slowest soon.

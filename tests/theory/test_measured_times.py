@@ -188,7 +188,7 @@ def test_slowness_spreads_by_one_edge_a_step():
     np.testing.assert_allclose(steps, expected)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_barrier_costs_the_expected_maximum():
     steps, n, marks = 4000, 8, []
 

@@ -91,7 +91,6 @@ def test_an_active_bound_leaves_the_rate_of_the_free_variable():
     assert (prediction.exact, prediction.iteration.conserved) == (False, 2)
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("lr", [0.05, 1e-6])
 def test_a_bound_that_is_active_only_near_the_origin_has_no_effect(lr):
     # With the small lr, a run would need ten million steps to come to rest.
@@ -205,7 +204,6 @@ RUNS = {
 }
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("name", RUNS)
 def test_rate_and_limit_are_those_of_a_run(name):
     algorithm, problem, graph, x0 = RUNS[name]
@@ -240,7 +238,6 @@ def test_a_run_without_a_rate_is_refused(reason):
         theory.rate(*REFUSED[reason], RING)
 
 
-@pytest.mark.rotating
 def test_a_chaotic_run_is_refused():
     logistic_map = define(lambda mean, x, grad: 3.9 * x * (1 - x), vectorized=True)
     with pytest.raises(ArgumentError, match="does not come to rest within"):
@@ -256,7 +253,6 @@ def test_noise_is_predicted_only_while_it_stays_clear_of_a_kink():
         theory.steady_state(method, QUADRATIC, RING, noise=20)
 
 
-@pytest.mark.rotating
 def test_the_error_of_a_clipped_transient_is_refused():
     def error(method, steps, x0):
         return theory.mean_square_error(method, ALIKE, RING, steps, noise=0.01, x0=x0)
@@ -268,7 +264,6 @@ def test_the_error_of_a_clipped_transient_is_refused():
         error(method, 8, None)
 
 
-@pytest.mark.rotating
 def test_a_cost_is_not_extrapolated_from_a_clipped_transient():
     def cost(most):
         return theory.cost_to_accuracy(clipped(1.0, 0.2), RING, NETWORK, ALIKE, most=most)
@@ -298,7 +293,6 @@ def test_a_window_in_a_transient_confirms_nothing(steps):
     assert "where the linearization does not hold" in agreement.reason
 
 
-@pytest.mark.rotating
 def test_iterates_that_a_bound_holds_for_a_while_are_not_at_rest():
     class Wound(algorithms.Algorithm):
         def init(self, comm, x, grad):

@@ -104,7 +104,7 @@ def test_a_sum_couples_coordinates_and_not_ranks():
     )
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_the_largest_stable_learning_rate_sees_all_coordinates():
     @dataclass(frozen=True)
     class Scaled(algorithms.Algorithm):

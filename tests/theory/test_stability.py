@@ -23,7 +23,7 @@ def test_published_values():
     assert largest(algorithms.NIDS(lr=0.1)) == pytest.approx(0.564932546, abs=1e-9)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_closed_forms():
     # Gradient descent on the mean, of curvature 2.5; and on one curvature, where the mode of the
     # smallest eigenvalue -1/3 of W is the first to grow: -1/3 - lr h = -1.
@@ -34,7 +34,7 @@ def test_closed_forms():
     assert largest(algorithms.ATC(lr=0.1), flat) == pytest.approx(2 / 2, abs=1e-9)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_theorems_are_lower_bounds():
     smallest = np.linalg.eigvalsh(W)[0]
     assert largest(algorithms.DGD(lr=0.1)) >= (1 + smallest) / L

@@ -43,7 +43,7 @@ def test_one_at_a_time(backend):
         np.testing.assert_allclose(x, start, atol=1e-13)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_all_backends_agree_to_the_last_bit():
     all_of_them = list(SCHEDULES.values())
     expected = results("sim", all_of_them)

@@ -48,7 +48,7 @@ def adjacency(graph):
     return A
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @given(graphs(), st.sampled_from(UNDIRECTED_ONLY))
 @settings(max_examples=examples(150), deadline=None)
 def test_symmetric_rules(graph, weights):
@@ -116,7 +116,7 @@ def test_uniform_rules_on_digraphs(graph):
     assert (pi > 0).all()
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @given(digraphs() | graphs())
 @settings(max_examples=examples(100), deadline=None)
 def test_sinkhorn_scales_rows_and_columns(graph):

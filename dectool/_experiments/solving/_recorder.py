@@ -97,6 +97,11 @@ class HistoryRecorder:
         """Return the state without the progress bar, which cannot go to another process."""
         return {**self.__dict__, "advance": _unseen}
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has no record, not even of a resumed run."""
+        return self._last is None and self.resume is None
+
     def has_drawn_outside(self) -> bool:
         """Return whether a rank has drawn from a generator other than ``comm.rng``."""
         return bool(name_saved(self._gather()[2]))

@@ -32,7 +32,7 @@ from dectool._runtime._pool import TIMEOUT, BaseCluster
 from dectool._runtime._run import DETECTION, start as start_run
 from dectool._utils._checks import check_int
 from dectool._utils._text import nearest
-from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
+from dectool.errors import ArgumentError, ArgumentTypeError, BackendError, UnsupportedOperation
 from dectool.fault_report import FaultReport
 from dectool.history import History
 from dectool.metrics import KNOWN, NEED_OPTIMUM, Metrics, _takes_state, check_known, check_metrics
@@ -367,7 +367,11 @@ def solve(
         with UsersTraceback(), KeepRecords(recorders), bar as advance, quiet:
             outcome = execute(program, backend, run, new_recorder)
         # On a real backend the recorder was in the process of rank 0, which sends it back.
-        assert isinstance(outcome.observer, HistoryRecorder)
+        if not isinstance(outcome.observer, HistoryRecorder) or outcome.observer.is_empty:
+            raise BackendError(
+                f"backend {backend_name!r} has returned no records; its Clock.observe must pass "
+                "them to settings.observer, and its start function return that as Outcome.observer"
+            )
         outcome.observer.faults = outcome.faults
         return outcome.observer.history()
 

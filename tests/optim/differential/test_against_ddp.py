@@ -19,7 +19,7 @@ def test_the_programs_of_this_test_have_every_ingredient():
     assert used == {*OPTIMIZERS, *PARTS, *MODULES, *LOOPS, *EVENTS}
 
 
-@pytest.mark.rotating
+@pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("first", range(0, COUNT, BATCH))

@@ -37,14 +37,14 @@ def test_diffusion_of_another_order_ends_elsewhere(monkeypatch):
     assert "ok   CTA: bias" in verdict.text
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_bias_is_proportional_to_step_and_inverse_gap():
     assert claims.bias_is_proportional_to_step_and_inverse_gap().verdict
     graphs = [topology.grid(2, 3), topology.star(5), topology.petersen()]
     assert claims.bias_is_proportional_to_step_and_inverse_gap(graphs, lr=3e-4).verdict
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_bias_of_another_order_is_another(monkeypatch):
     monkeypatch.setattr(algorithms.ATC, "step", algorithms.CTA.step)
     found = claims.bias_is_proportional_to_step_and_inverse_gap()
@@ -55,7 +55,7 @@ def test_runs_that_are_too_short_do_not_agree():
     assert not claims.bias_is_proportional_to_step_and_inverse_gap(steps=40).verdict
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_ranks_that_agree_on_the_optimum_have_no_bias():
     """The bias is zero but for rounding, and so is what is predicted."""
     h = [[1.0, 3.0], [2.0, 0.7], [0.3, 1.1], [1.7, 0.9]]
@@ -68,14 +68,14 @@ def test_ranks_that_agree_on_the_optimum_have_no_bias():
     assert found.verdict, found
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_bias_is_proportional_to_heterogeneity():
     assert claims.bias_is_proportional_to_heterogeneity().verdict
     grid = topology.grid(2, 3).lazy()
     assert claims.bias_is_proportional_to_heterogeneity(grid, lr=0.1, scales=[3.0]).verdict
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_a_method_that_is_not_exact_is_found(monkeypatch):
     monkeypatch.setattr(algorithms.ATCGradientTracking, "step", untracked)
     verdict = claims.bias_is_proportional_to_heterogeneity(scales=[1.0]).verdict
@@ -84,7 +84,7 @@ def test_a_method_that_is_not_exact_is_found(monkeypatch):
     assert "ok   EXTRA: bias" in verdict.text
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_momentum_enlarges_the_bias():
     assert claims.momentum_enlarges_the_bias().verdict
     problem = problems.Quadratic.random(5, 2, kappa=3.0, seed=1)

@@ -68,14 +68,14 @@ def test_a_wrong_laplacian_of_linearized_admm_is_seen(monkeypatch):
     assert not claims.linearized_admm_is_its_block_matrix().verdict
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_largest_steps_on_other_graphs():
     for graph in GRAPHS[1:]:
         problem = PLANES[graph.size]
         assert claims.exact_methods_outlast_their_theorems(graph, problem).verdict
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_a_method_that_stands_smaller_steps_is_seen(monkeypatch):
     step = algorithms.NIDS.step
 
@@ -88,7 +88,7 @@ def test_a_method_that_stands_smaller_steps_is_seen(monkeypatch):
     assert all(check.quantity.startswith("NIDS") for check in failed)
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_d2_stops_at_minus_a_third():
     found = claims.d2_is_stable_above_minus_a_third()
     assert found.verdict

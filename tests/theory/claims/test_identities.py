@@ -15,7 +15,7 @@ def failed(found):
     return {check.quantity.split(":")[0] for check in found.checks if not check}
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("problem", [PLANE, LOGISTIC], ids=lambda problem: type(problem).__name__)
 def test_identities_on_other_functions_and_graphs(problem):
     grid = topology.grid(2, 3)

@@ -72,7 +72,7 @@ def test_claims_hold(name):
     assert found.verdict, found
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_published_values():
     pushed = claims.push_sum_converges_at_the_second_eigenvalue()
     assert pushed.checks[1].predicted == pytest.approx(0.763762615826, abs=1e-11)
@@ -127,7 +127,7 @@ def test_a_law_of_now_and_then_two_pairs_is_seen(monkeypatch):
     assert failed == ["exact mean square after 1 step"]
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("speed", [0, 8])
 def test_other_averaging_times_are_seen(speed, monkeypatch):
     right = topology.random_pair
@@ -147,7 +147,7 @@ def test_other_averaging_times_are_seen(speed, monkeypatch):
     assert not claims.averaging_time_is_between_its_bounds(topology.ring(5), runs=10).verdict
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_another_law_is_seen(monkeypatch):
     """The law of another schedule: exact moments disagree, and so do draws."""
     monkeypatch.setattr(_random_gossip, "random_pair", lambda graph, seed: topology.random_pair(
@@ -176,7 +176,7 @@ def test_another_weight_of_matcha_is_seen(monkeypatch):
     assert "FAIL second moment" in claims.matcha_contracts_as_planned(runs=10).verdict.text
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "claim"),
     [
@@ -193,7 +193,7 @@ def test_faster_clocks_are_seen(name, claim, monkeypatch):
     assert not claim().verdict
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_answers_to_broadcasts_are_seen(monkeypatch):
     """With both ends averaging, the mean would not scatter."""
     monkeypatch.setattr(algorithms.BroadcastGossip, "step", algorithms.RandomizedGossip.step)
@@ -201,7 +201,7 @@ def test_answers_to_broadcasts_are_seen(monkeypatch):
     assert "FAIL squared distance of the average" in found.verdict.text
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_fresh_gradients_of_adpsgd_are_seen(monkeypatch):
     curvatures = np.arange(1.0, 5.0)
 

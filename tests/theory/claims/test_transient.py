@@ -23,7 +23,7 @@ def test_transients_are_of_their_order(claim, heterogeneity):
     assert claim(heterogeneity=heterogeneity).verdict
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_other_topologies():
     assert claims.exact_diffusion_gains_after_n3_over_gap2(GRAPHS, heterogeneity=4.0).verdict
 
