@@ -251,8 +251,7 @@ $(VENV)/.docs: $(VENV)/bin/python $(FILES)
 	$(PIP) -e '.[docs]'
 	@touch $@
 
-# .dev and .docs in one installation, which builds the C extensions once.
+# .dev and .docs in one installation, which builds the C extensions once. NVRTC is required here.
 $(VENV)/.ci: $(VENV)/bin/python $(FILES)
-	$(PIP) -e '.[dev,docs,$(EXTRA)]'
-	@$(INSTALL_NVRTC)
+	$(PIP) -e '.[dev,docs,nvrtc,$(EXTRA)]'
 	@touch $(VENV)/.dev $(VENV)/.docs $@

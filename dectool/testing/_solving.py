@@ -9,6 +9,7 @@ from typing import Any
 
 import dectool
 from dectool import algorithms, problems, topology
+from dectool.communicator import StopRun
 from dectool.testing._check import check
 from dectool.testing._compare import assert_same_bits
 from dectool.testing._runner import BackendRunner, ClusterRunner, Runner
@@ -32,13 +33,18 @@ def solve_records_and_stops_as_in_the_simulator(runner: Runner) -> None:
     solve = partial(dectool.solve, algorithms.EXTRA(lr=0.05), problem, topology=topology.path(3))
     solve = partial(solve, steps=6, record_every=2, progress=False, device="cpu")
     for stop, steps in ((None, [0, 2, 4, 6]), (lambda record: record["step"] >= 2, [0, 2])):
-        history = solve(stop=stop, **_find_backend(runner))
+        try:
+            history = solve(stop=stop, **_find_backend(runner))
+        except StopRun:
+            raise AssertionError("the backend must treat a rank's StopRun as a return") from None
         if (recorded := history["step"].tolist()) != steps:
             raise AssertionError(
                 f"solve has recorded the steps {recorded} instead of {steps}; Clock.observe must "
                 "pass on each, and raise StopRun once the observer's collect returns True"
             )
         expected = solve(stop=stop, backend="stacked")
-        assert_same_bits(history.x, expected.x)
+        assert_same_bits(
+            history.x, expected.x, "x, from the values of an Observation in the order of ranks"
+        )
         for column in ("distance", "messages", "bytes"):
-            assert_same_bits(history[column], expected[column])
+            assert_same_bits(history[column], expected[column], f"the column {column!r}")

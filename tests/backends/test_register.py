@@ -29,6 +29,7 @@ def registered() -> Iterator[None]:
 
 
 THREADS = BackendRunner("threads", unsupported=["window"])
+(SOLVES,) = (check for check in CHECKS if check.name.startswith("solve"))
 
 
 @pytest.mark.slow
@@ -46,17 +47,26 @@ def test_a_backend_of_messages_alone_conforms(check: Any, monkeypatch: pytest.Mo
         check(THREADS)
 
 
-def test_a_missing_method_fails_the_suite_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("name", ["post", "expect", "ready"])
+def test_a_missing_operation_fails_the_suite_by_name(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lacking = type("Lacking", (threads.ThreadOperations,), {name: getattr(ByMessages, name)})
+    monkeypatch.setattr(threads, "ThreadOperations", lacking)
+    with pytest.raises((TypeError, UnsupportedOperation), match=rf"(implement|method) '?{name}"):
+        SOLVES(THREADS)
+
+
+def test_a_clock_without_records_fails_the_suite_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     def observe(self: Any, step: int, value: Any) -> None:
         raise NotImplementedError
 
-    (solves,) = (check for check in CHECKS if check.name.startswith("solve"))
     monkeypatch.setattr(threads.ThreadClock, "observe", observe)
     with pytest.raises(AssertionError, match="the backend does not implement observe"):
-        solves(THREADS)
+        SOLVES(THREADS)
     monkeypatch.setattr(threads.ThreadClock, "observe", lambda *args: None)
     with pytest.raises(BackendError, match=r"no records; its Clock\.observe must"):
-        solves(THREADS)
+        SOLVES(THREADS)
 
 
 def test_every_way_in_knows_a_registered_backend() -> None:

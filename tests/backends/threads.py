@@ -183,8 +183,7 @@ def start(program: Callable[..., Any], args: Sequence[Any], settings: Settings) 
     errors: list[BaseException] = []
     others: list[str] = []
 
-    def run(rank: int) -> None:
-        operations = ThreadOperations(mail, settings, rank)
+    def run(rank: int, operations: ThreadOperations) -> None:
         try:
             values[rank] = program(Communicator(operations, settings), *args)
         except StopRun:
@@ -196,7 +195,9 @@ def start(program: Callable[..., Any], args: Sequence[Any], settings: Settings) 
             mail.fail()
         times[rank] = operations.clock.now()
 
-    threads = [in_context(run, rank) for rank in range(size)]
+    threads = [
+        in_context(run, rank, ThreadOperations(mail, settings, rank)) for rank in range(size)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -65,7 +65,6 @@ def test_training_equals_the_simulator(elastic, missing):
         assert [name for name in chosen if ours[name].tobytes() != theirs[name].tobytes()] == []
 
 
-@pytest.mark.nightly
 def test_a_channel_alters_every_operation_as_on_sim(elastic):
     assert_as_simulated(elastic())
 
@@ -81,7 +80,6 @@ def test_a_trace_has_every_message(elastic):
     assert sorted(real) == sorted(simulated)
 
 
-@pytest.mark.nightly
 def test_workers_load_no_mpi_and_forward_their_output(capsys):
     def program(comm):
         print(f"from rank {comm.rank}")

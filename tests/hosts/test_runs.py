@@ -39,7 +39,7 @@ def averages(comm: Any) -> list[str]:
     return found
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample
 @pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.parametrize("streams", ["0", "auto"])
 @pytest.mark.usefixtures("rights")

@@ -212,11 +212,11 @@ class Operations(abc.ABC):
 
         Messages from one rank to another on one channel arrive in order.
         """
-        raise self.lacks("point-to-point messages")
+        raise self._lacks_messages("post")
 
     def expect(self, source: int, channel: Channel) -> Pending:
         """Return the receipt of the next message from ``source`` on ``channel``."""
-        raise self.lacks("point-to-point messages")
+        raise self._lacks_messages("expect")
 
     def post_uncounted(self, message: Message, dest: int, channel: Channel) -> None:
         """Send a message that is no part of the algorithm's cost.
@@ -251,6 +251,13 @@ class Operations(abc.ABC):
         """Tell whether a receipt is complete now; used only to keep lists short."""
         del pending
         return False
+
+    def _lacks_messages(self, method: str) -> UnsupportedOperation:
+        if self.lead:
+            return self.lacks("point-to-point messages")
+        return UnsupportedOperation(
+            f"backend {self.backend!r} does not implement {method}; add it to {type(self).__name__}"
+        )
 
     def lacks(self, what: str) -> UnsupportedOperation:
         """Return the error for an operation that the backend lacks."""
