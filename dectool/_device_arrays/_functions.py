@@ -152,7 +152,8 @@ def _clip(
 ) -> Any:
     low = min if a_min is None else a_min
     high = max if a_max is None else a_max
-    x, *bounds = device.promote(a, *(one for one in (low, high) if one is not None), weak=True)
+    given = [bound for bound in (low, high) if bound is not None]
+    x, *bounds = device.promote(a, *given, weak=True)
     return x.clamp(None if low is None else bounds[0], None if high is None else bounds[-1])
 
 

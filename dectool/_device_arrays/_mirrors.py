@@ -35,13 +35,14 @@ class _Mirror:
         """Return the bytes, as the base of further views."""
         # Without the memoryview, NumPy would make `values` the base of those views.
         base = np.frombuffer(self.values.data, np.uint8)
-        self._lent = [*(one for one in self._lent if one() is not None), weakref.ref(base)]
+        self._lent = [view for view in self._lent if view() is not None]
+        self._lent.append(weakref.ref(base))
         return base
 
     @property
     def has_views(self) -> bool:
         """Whether anything on the host can still read or write the bytes."""
-        return any(one() is not None for one in self._lent)
+        return any(view() is not None for view in self._lent)
 
 
 _mirrors: weakref.WeakKeyDictionary[Any, _Mirror] = weakref.WeakKeyDictionary()

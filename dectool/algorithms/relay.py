@@ -137,7 +137,8 @@ def total(rows: Any) -> Any:
 def _init_messages(comm: Communicator, x: Any) -> tuple[Any, Any]:
     edges = InEdges(comm)
     shape = (len(edges.owners), x.shape[-1])
-    m, c = zeros_on(x, shape), zeros_on(x, (shape[0], 1))
+    m = zeros_on(x, shape)
+    c = zeros_on(x, (shape[0], 1))
     return edges.by_rank(m), edges.by_rank(c)
 
 

@@ -43,7 +43,8 @@ class MPIClock(WallClock):
     @contextmanager
     def uncounted(self) -> Iterator[None]:
         """Leave the messages of a block out of the run's counts."""
-        messages, nbytes = self._engine.messages, self._engine.bytes
+        messages = self._engine.messages
+        nbytes = self._engine.bytes
         yield
         self._engine.messages = messages
         self._engine.bytes = nbytes

@@ -132,7 +132,8 @@ class HistoryRecorder:
             norm, nonfinite = self._measure(_gather_iterates(observation), judged, record)
         else:
             record |= summary.columns
-            norm, nonfinite = summary.norm, summary.nonfinite
+            norm = summary.norm
+            nonfinite = summary.nonfinite
         if self.metrics and nonfinite is None and judged is not None:
             record |= self._streams.call(partial(self._measure_own, observation, judged.mask))
         elif self.metrics:

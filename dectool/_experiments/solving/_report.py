@@ -103,7 +103,8 @@ class Reporter:
         self, state: State, values: dict[str, Any], windows: list[str], keep: bool
     ) -> Report:
         """Return the report of some values of a state; with ``keep``, they are all of it."""
-        program, grad = self.program, self.grad
+        program = self.program
+        grad = self.grad
         streams = self.save_streams() if keep else []
         aliases = _find_aliases(state) if keep and not is_builtin(type(program.algorithm)) else {}
         fallbacks = () if program.device is None else program.device.fallbacks
@@ -148,7 +149,8 @@ class DeviceReporter:
     """
 
     def __init__(self, reporter: Reporter, device: ArrayDevice, measurement: Measurement) -> None:
-        program, comm = reporter.program, reporter.comm
+        program = reporter.program
+        comm = reporter.comm
         previous = None if program.resume is None else program.resume.state["x"][comm.rank]
         self._reporter = reporter
         self._device = device
