@@ -181,6 +181,16 @@ def test_a_new_thread_neither_leaves_gpu_0_nor_opens_it(cupy_gpus):
     assert run(cupy_gpus, program, n=2).values == [(0, 0), (1, 0)]
 
 
+def test_pytorch_accepts_every_stream_of_cupy(cupy_gpus):
+    def program(comm, where):
+        device = get_device(comm, where)
+        for stream in [device.stream() for _ in range(2)]:
+            with device.as_program("torch", stream):
+                assert torch.ones(2, device=where).sum().item() == 2
+
+    run(cupy_gpus, program, n=1)
+
+
 def test_a_cuda_error_is_not_taken_for_pending_work(cupy_gpus):
     run(cupy_gpus, check_that_an_error_is_not_pending_work, n=1)
 

@@ -15,6 +15,7 @@ namespace {
 constexpr size_t MEMORY = 80'000'000'000;  // of each GPU [byte]
 constexpr int PINNED = -1, PAGEABLE = -2;  // in place of a GPU's index
 constexpr Stream FIRST_STREAM = 0x1000;    // the default stream of GPU k is k
+constexpr Stream STREAM_SPACING = 16;      // PyTorch takes an odd handle for an index into its own pools
 
 // A GPU lags behind the host, so an event is pending until it has been polled this often. A count,
 // unlike a time, gives the same result on every machine.
@@ -132,7 +133,7 @@ Stream identify(cudaStream_t stream) {
 int find_gpu(cudaStream_t stream) {
     LOCK;
     Stream number = identify(stream);
-    return number < FIRST_STREAM ? number : process.stream_gpus.at(number - FIRST_STREAM);
+    return number < FIRST_STREAM ? number : process.stream_gpus.at((number - FIRST_STREAM) / STREAM_SPACING);
 }
 
 int physical_gpu() { return process.visible.at(current_gpu); }
@@ -367,7 +368,7 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int *least, int *greatest) {
 cudaError_t cudaStreamCreateWithPriority(cudaStream_t *out, unsigned, int) {
     LOCK;
     create_context();
-    *out = (cudaStream_t)(FIRST_STREAM + process.stream_gpus.size());
+    *out = (cudaStream_t)(FIRST_STREAM + STREAM_SPACING * process.stream_gpus.size());
     process.stream_gpus.push_back(current_gpu);
     return cudaSuccess;
 }
