@@ -32,16 +32,18 @@ class Listener:
     Args:
         credentials: What callers must prove.
         patience: See :class:`Connection`.
+        callers: The number of callers that are expected to connect at the same time.
 
     Attributes:
         name: Random; callers must know it.
         services: By the name under ``"service"`` in a hello.
     """
 
-    def __init__(self, credentials: Credentials, patience: float) -> None:
+    def __init__(self, credentials: Credentials, patience: float, callers: int = 0) -> None:
         """Create a server that passes authenticated connections to services; it has no port yet."""
         self.credentials = credentials
         self.patience = patience
+        self._callers = callers
         # A caller must state this name, so that it cannot reach another listener by mistake.
         self.name = os.urandom(8).hex()
         # The function that serves a connection, by the service that its first message names.
@@ -62,7 +64,7 @@ class Listener:
             OSError: The port is taken, or the host is not this machine.
         """
         family, where = (socket.AF_UNIX, host) if port is None else (socket.AF_INET, (host, port))
-        server = socket.create_server(where, family=family, backlog=1024)
+        server = socket.create_server(where, family=family, backlog=1024 + self._callers)
         server.setblocking(False)
         # A forked child closes its copies of the sockets in this set.
         inherited.add(server)
@@ -100,7 +102,7 @@ class Listener:
     def _admit(self, connection: Connection) -> None:
         """Start a thread for a new connection; if too many are in the handshake, end the oldest."""
         with self._lock:
-            if len(self._unauthenticated) >= _MAX_UNAUTHENTICATED:
+            if len(self._unauthenticated) >= _MAX_UNAUTHENTICATED + self._callers:
                 del self._unauthenticated[oldest := next(iter(self._unauthenticated))]
                 oldest.interrupt()
             # `close` has missed this connection. Its thread then fails at once, and cleans up.

@@ -18,7 +18,6 @@ import enum
 import errno
 import hmac
 import os
-import resource
 import select
 import socket
 import threading
@@ -34,6 +33,7 @@ import zmq
 from zmq.utils import z85
 from zmq.utils.monitor import parse_monitor_message
 
+from dectool.backends._open_files import raise_open_file_limit
 from dectool.backends.bulk._connection import Address
 from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.bulk._listener import start_thread
@@ -156,7 +156,7 @@ class Sockets:
     ) -> None:
         """Create the socket on which all peers' packets arrive, and the server for large arrays."""
         self._deliver = deliver
-        _raise_descriptor_limit()
+        raise_open_file_limit(_DESCRIPTORS)  # the usual 1,024 are too few for 100 peers
         encrypts = tcp is not None and options.encrypt
         credentials = Credentials(derive_key(token, "streams"), encrypts=encrypts)
         self.streams = StreamServer(credentials, options.collective_timeout, options.queue_bytes)
@@ -459,15 +459,6 @@ def take_port(
         f"cannot listen on {interface}, since all of {listed} are taken; allow two ports for each "
         "worker on this machine"
     )
-
-
-def _raise_descriptor_limit() -> None:
-    """Allow the descriptors of 100 peers and more, for which the usual 1,024 are too few."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        with suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _close_inherited() -> None:

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import stat
 import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
+from dectool.backends.bulk._connection import Address, dial
+from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.mpi.job import _invitations, _libfabric, _srun
 from dectool.backends.mpi.job._hub import Hub, HubClient, Invitation
+from tests.clusters import TIMEOUT
 
 TRAIN = """
 import os, dectool
@@ -141,3 +145,50 @@ def test_a_hub_gathers_for_members_with_its_secret():
     for thread in threads:
         thread.join()
     assert results == dict.fromkeys(range(2), ([0, 1], [{"to": 0}, {"to": 1}]))
+
+
+LIMITED_HUB = """
+import resource, sys
+from dectool.backends.mpi.job import _hub, _srun
+resource.setrlimit(resource.RLIMIT_NOFILE, (1024, int(sys.argv[1])))
+try:
+    hub = _hub.Hub("127.0.0.1", 1024)
+except OSError as error:
+    sys.exit(_srun._explain(error, 1024, 1.0))
+print(hub.invitation, flush=True)
+hub.close()
+"""
+
+
+@pytest.mark.slow
+def test_a_hub_serves_1024_tasks_under_a_soft_limit_of_1024_files():
+    with ExitStack() as stack:
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (4096, limits[1]))
+        command = [sys.executable, "-c", LIMITED_HUB, "4096"]
+        hub = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+        stack.callback(hub.kill)
+        host, port, name, secret = Invitation.parse(hub.stdout.readline())
+        credentials = Credentials(bytes.fromhex(secret), encrypts=False)
+        for service in ("watch", "gather"):
+            # All tasks connect before any has authenticated itself.
+            tasks = [
+                stack.enter_context(closing(dial(Address(host, port, name), TIMEOUT, TIMEOUT)))
+                for _ in range(1024)
+            ]
+            for rank, task in enumerate(tasks):
+                task.deadline = time.monotonic() + TIMEOUT
+                task.greet(credentials, name, {"service": service, "rank": rank})
+        for rank, task in enumerate(tasks):
+            task.write_json([rank, True])
+        assert all(task.read_json() == list(range(1024)) for task in tasks)
+        assert hub.wait() == 0
+
+
+@pytest.mark.slow
+def test_a_hard_limit_that_is_too_low_for_the_hub_is_explained():
+    command = [sys.executable, "-c", LIMITED_HUB, "2000"]
+    errors = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT).stderr
+    assert "needs 2240 open files for 1024 tasks, but its limit is 2000" in errors
+    assert "ulimit -Hn" in errors

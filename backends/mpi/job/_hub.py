@@ -5,6 +5,7 @@ If one member leaves early, the hub closes the connections of all, so that they 
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import socket
@@ -13,6 +14,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, final
 
 from dectool.backends._interfaces import EVERY_INTERFACE
+from dectool.backends._open_files import raise_open_file_limit
 from dectool.backends.bulk._connection import Address, Connection, dial
 from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.bulk._listener import Listener
@@ -22,6 +24,9 @@ _PATIENCE = 120.0
 
 _LARGEST = 1 << 30
 """The longest answer [byte]; it has the MPI addresses of all ranks."""
+
+_OTHER_FILES = 192
+"""Open files besides the members' connections: the process's own, and strangers' handshakes."""
 
 
 class Invitation(NamedTuple):
@@ -59,17 +64,26 @@ class Hub:
 
     Attributes:
         invitation: How to join it.
+
+    Raises:
+        OSError: The hard limit of open files is too low for that many members.
     """
 
     def __init__(self, interface: str, size: int) -> None:
         """Start the TCP server through which the tasks of ``srun`` all-gather before MPI is up."""
+        needed = 2 * size + _OTHER_FILES
+        if (allowed := raise_open_file_limit(needed)) < needed:
+            raise OSError(
+                errno.EMFILE,
+                f"rank 0 needs {needed} open files for {size} tasks, but its limit is {allowed}",
+            )
         secret = os.urandom(32)
         self._values: list[Any] = [None] * size  # each member's value in the current all-gather
         self._result: list[Any] = []  # the values of the last complete one
         self._barrier = threading.Barrier(size, self._complete_round)
         self._members_gone = threading.Semaphore(0)  # released once by each member's thread
         self._has_ended = threading.Event()
-        self._listener = Listener(Credentials(secret, encrypts=False), _PATIENCE)
+        self._listener = Listener(Credentials(secret, encrypts=False), _PATIENCE, callers=size)
         # A member uses one connection for all-gathers, and another to learn of the hub's end.
         self._listener.services["gather"] = self._serve
         self._listener.services["watch"] = self._hold

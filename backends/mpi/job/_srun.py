@@ -7,6 +7,7 @@ Any other MPI was built for its site, and keeps the site's process manager.
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import os
 import signal
@@ -199,6 +200,11 @@ def _explain(error: OSError, size: int, timeout: float) -> str:
         return (
             f"not all {size} tasks of srun have joined within timeout={timeout:g} s; call "
             "dectool.init() in every task, and check that no firewall is between the nodes"
+        )
+    if error.errno == errno.EMFILE:
+        return (
+            f"cannot join the other tasks of srun ({error.strerror}); raise the hard limit of open "
+            "files (ulimit -Hn) on the compute nodes"
         )
     return (
         f"cannot join the other tasks of srun ({error.strerror or error}); if none of them has "
