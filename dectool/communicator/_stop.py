@@ -6,6 +6,9 @@ The program is unwound at the end of an optimizer step, or outside of one where 
 communicate. Ranks do not agree on that place, which would cost a collective in every step. A rank
 that is ahead waits for a message that never comes, and its backend unwinds it there. So a rank that
 unwinds must not communicate: its messages could be matched with another rank's next step.
+
+Nothing can unwind a rank inside NCCL. So on GPUs, the backend provides an :class:`Agreement`, which
+moves that place once a stop has been requested.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import final
+from typing import Protocol, final
 
 import greenlet
 
@@ -38,12 +41,35 @@ _program: object = None
 """The greenlet of the running program; background operations and threads are never unwound."""
 _awaits_step = False
 _open_steps = 0
+_steps_passed = 0
+_agreement: Agreement | None = None
+_native_groups: NativeGroups | None = None
 _forking = threading.local()
 
 
 @final
 class StopRequested(SystemExit):
     """Unwinds the program of a rank that was asked to stop, so that its ``finally`` blocks run."""
+
+
+class Agreement(Protocol):
+    """Finds a place at which all ranks can stop."""
+
+    def may_stop(self, *, ends_step: bool) -> bool:
+        """Pause the program until all ranks stop (``True``), or another needs it to continue."""
+
+
+class NativeGroups(Protocol):
+    """The NCCL process groups of a script, whose calls the backend does not see."""
+
+    def exist(self) -> bool:
+        """Return whether the script has any now."""
+
+    def synchronize(self) -> None:
+        """Wait until the GPU has completed their calls."""
+
+    def keep_in_step(self) -> bool:
+        """Return whether the ranks' strategy expects all to take the same number of steps."""
 
 
 # -- signals ---------------------------------------------------------------------------------------
@@ -112,12 +138,48 @@ def defer_to_checkpointer() -> None:
     _is_deferred = True
 
 
+# -- agreement between ranks -----------------------------------------------------------------------
+
+
+def set_agreement(agreement: Agreement | None) -> None:
+    """Set what :func:`check` consults during a run, or ``None`` after the run."""
+    global _agreement, _native_groups, _steps_passed
+    _agreement = agreement
+    _native_groups = None
+    _steps_passed = 0
+
+
+def add_native_groups(groups: NativeGroups) -> bool:
+    """Let the run's agreement cover a script's process groups; return whether it has one."""
+    global _native_groups
+    _native_groups = groups
+    return _agreement is not None
+
+
+def get_native_groups() -> NativeGroups | None:
+    """Return the script's process groups, if it has any now."""
+    groups = _native_groups
+    return groups if groups is not None and groups.exist() else None
+
+
+def count_steps_passed() -> int:
+    """Return the number of optimizer steps after which the program has continued."""
+    return _steps_passed
+
+
 # -- where the program stops -----------------------------------------------------------------------
 
 
 def check() -> None:
     """Raise :class:`StopRequested` if the flag is set, unless a step is in progress."""
-    if _received is not None and is_due():
+    if _received is not None:
+        _stop_if_due(ends_step=False)
+
+
+def _stop_if_due(*, ends_step: bool) -> None:
+    if not is_due():
+        return
+    if _is_unwinding or _agreement is None or _agreement.may_stop(ends_step=ends_step):
         raise begin_unwinding()
 
 
@@ -169,10 +231,11 @@ def expect_step() -> None:
 
 def end_step() -> None:
     """Note the end of an optimizer step, and stop there if the flag is set."""
-    global _awaits_step
+    global _awaits_step, _steps_passed
     if not _open_steps:
         _awaits_step = False
-        check()
+        _stop_if_due(ends_step=True)
+        _steps_passed += 1
 
 
 @contextmanager

@@ -26,13 +26,14 @@ from dectool.backends.mpi.messages._progress_thread import ProgressThread, threa
 from dectool.backends.mpi.messages._records import StepRecorder
 from dectool.backends.mpi.messages._send_flusher import SendFlusher
 from dectool.backends.mpi.messages._stalls import StallWatch
+from dectool.backends.mpi.messages._stop_agreement import StopAgreement
 from dectool.backends.mpi.messages._streams import open_streams
 from dectool.backends.mpi.operations._clock import MPIClock
 from dectool.backends.mpi.operations._ledger import mismatches
 from dectool.backends.mpi.operations._operations import MPIOperations
 from dectool.backends.mpi.windows._service import WindowService
 from dectool.communicator import Communicator, Outcome, Settings, StopRun, _ambient, seeded_process
-from dectool.communicator._stop import StopRequested
+from dectool.communicator._stop import StopRequested, set_agreement
 from dectool.communicator.arrays._devices import install
 from dectool.errors import BackendError
 
@@ -167,6 +168,9 @@ def execute(
     # Deadlock detection, and the service that answers other ranks' requests to windows.
     engine.stalls = StallWatch(engine)
     windows = engine.windows = WindowService(engine, world.Dup())
+    if nodes.have_devices and world.size > 1 and threads_may_call():
+        engine.stop_agreement = StopAgreement(engine)
+    set_agreement(engine.stop_agreement)
     local_size = options.local_size or nodes.common_size
     settings: Settings | None = None
     outcome: RankOutcome | None = None
@@ -199,6 +203,9 @@ def execute(
         settled = True
     finally:
         _running = False
+        set_agreement(None)
+        if engine.stop_agreement is not None:
+            engine.stop_agreement.close(settled=settled)
         if engine.send_flusher is not None:
             engine.send_flusher.stop()
         try:

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
 
     from dectool.backends.devices import Session
     from dectool.backends.mpi.messages._stalls import StallWatch
+    from dectool.backends.mpi.messages._stop_agreement import StopAgreement
     from dectool.backends.mpi.messages._streams import HostStreams
     from dectool.backends.mpi.operations._ledger import Ledger
     from dectool.backends.mpi.windows._service import WindowService
@@ -100,6 +101,7 @@ class MPIEngine(MPIMailbox):
         self.devices: Session
         self.ledger: Ledger | None = None
         self.stalls: StallWatch | None = None
+        self.stop_agreement: StopAgreement | None = None  # only if all ranks have GPUs
         # Callbacks that run on every poll; each returns the receipts that it still waits for.
         self.meanwhile: list[Callable[[], Sequence[MPIReceipt]]] = []
         self._awaited_transfers = 0  # transfers on TCP streams that are being waited for
@@ -320,13 +322,18 @@ class MPIEngine(MPIMailbox):
 
         The wait first gets ``GRACE`` seconds without progress (``waited``) to end normally. If a
         peer has already stopped (``UNWOUND``), it ends at once when a ``missing`` message can no
-        longer arrive. A rank whose program has ended is never interrupted.
+        longer arrive. A rank whose program has ended is never interrupted, and ranks that NCCL
+        connects must agree first.
         """
         if self._finishing:
             return False
         if UNWOUND in self.ended.values():
             return waited > GRACE or self._can_never_arrive(missing())
-        return waited > GRACE and _stop.is_due()
+        if waited <= GRACE:
+            return False
+        if self.stop_agreement is not None and self.stop_agreement.is_needed:
+            return self.stop_agreement.may_abandon_wait({r.source for r in missing()})
+        return _stop.is_due()
 
     def _describe_wait(self, missing: Sequence[MPIReceipt]) -> str:
         """Return this rank's line in the report of a stall."""
@@ -447,6 +454,11 @@ class MPIEngine(MPIMailbox):
             task.greenlet.throw()
 
     # -- shutdown ------------------------------------------------------------------------------
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether this rank has announced its end."""
+        return self._finishing
 
     @property
     def sent(self) -> tuple[int, int]:

@@ -72,6 +72,7 @@ class MPIMailbox:
         self.final_counts: dict[int, int] = {}
         # How each rank ended whose last message has arrived, such as RETURNED.
         self.ended: dict[int, int] = {}
+        self.is_stopping = False  # whether the ranks have begun to agree on where to stop
         self.failed = False  # whether any rank has ended with an error
         self.messages = 0  # messages that the program has sent
         self.bytes = 0  # their payload
@@ -259,6 +260,9 @@ class MPIMailbox:
             handle_note(source, json.loads(first.tobytes()))
             # As progress, a note would keep a wait from timing out.
             return self._receive_first_packet()
+        if tag == _wire.STOPPING:
+            self.is_stopping = True
+            return self._receive_first_packet()
         if tag == _wire.END:
             # The byte tells how the rank ended; UNWOUND means that it was asked to stop.
             self.ended[source] = int(first[0])
@@ -277,6 +281,12 @@ class MPIMailbox:
             data = bytearray(status.Get_count(self._mpi.BYTE))
             message.Recv(data)
             self.final_counts[status.Get_source()] = json.loads(data)
+
+    def probe_stop_notes(self) -> None:
+        """Set ``is_stopping`` if a rank has called for that; any thread may ask."""
+        # The note stays for the program's thread, which must see it before its sender's end.
+        if self.comm.Iprobe(tag=_wire.STOPPING):
+            self.is_stopping = True
 
     def _begin_receive(self, source: int, first: np.ndarray[Any, Any]) -> None:
         """Deliver a message, or start receiving its data packets, in the order of its source."""

@@ -113,6 +113,11 @@ class Ledger:
         """The checksum of the transfers to each rank (``True``), and from it (``False``)."""
         return {key: edge.checksum for key, edge in self._edges.items()}
 
+    @property
+    def counts(self) -> dict[tuple[int, bool], int]:
+        """The numbers of those transfers; any thread may read them."""
+        return {key: edge.count for key, edge in self._edges.copy().items()}
+
     def prepare_collective(
         self, ops: MPIOperations, channel: Channel, about: Message
     ) -> Callable[[], list[MPIReceipt]]:

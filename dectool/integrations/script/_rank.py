@@ -165,9 +165,7 @@ def _patch_torch(options: Options, own_group: bool) -> None:
             _training.replace_ddp()
             _replicate.install()
         _sharding.install()
-    # With a strategy in place of DDP, the ranks wait in dectool's operations.
-    is_native = options.keeps_ddp or (own_group and options.strategy is None)
-    _stopping.install(has_native_groups=is_native)
+    _stopping.install(keeps_ddp=options.keeps_ddp, own_group=own_group)
     if options.simulated:
         _loaders.install()
     elif _state.rank is not None and _state.rank.comm._operations.training is not None:

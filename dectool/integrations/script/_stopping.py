@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from dectool._utils import _torch_compat, _training_events
 from dectool._utils._processes import flush_files
 from dectool.communicator import _stop
+from dectool.communicator._step_counts import get_counter
 
 _ALONE = 5.0
 """Time after which a rank stops although others in its native group have not been asked to [s]."""
@@ -25,8 +26,8 @@ class _StepWatch:
     """Tells `_stop.py` where steps begin and end.
 
     Args:
-        has_native_groups: Whether the script communicates through Gloo or NCCL. Nothing can unwind
-            a rank that waits in these, so all ranks must stop after the same step.
+        has_native_groups: Whether gradients go through Gloo or NCCL, without an agreement of the
+            backend. Nothing can unwind a rank in these, so all must stop after the same step.
     """
 
     def __init__(self, *, has_native_groups: bool) -> None:
@@ -72,9 +73,7 @@ class _StepWatch:
         ended it sees all keys. If some rank was never asked, this one stops after ``_ALONE``
         seconds.
         """
-        # The host may be steps ahead of the collectives.
-        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-            torch.cuda.synchronize()
+        _synchronize_gpu()  # the host may be steps ahead of the collectives
         store = cast(Any, dist.group.WORLD).get_group_store()
         keys = [f"dectool stop {rank}" for rank in range(dist.get_world_size())]
         if self._announced_at is None:
@@ -84,6 +83,26 @@ class _StepWatch:
         if not store.check(keys):
             return time.monotonic() > self._announced_at + _ALONE
         return self._iterations > max(int(store.get(key)) for key in keys)
+
+
+@final
+class _OwnGroups:
+    """The process groups of a script on GPUs, as ``_stop.NativeGroups``."""
+
+    def exist(self) -> bool:
+        return dist.is_initialized()
+
+    def synchronize(self) -> None:
+        _synchronize_gpu()
+
+    def keep_in_step(self) -> bool:
+        counter = get_counter()
+        return counter is not None and counter.count() is not None
+
+
+def _synchronize_gpu() -> None:
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        torch.cuda.synchronize()
 
 
 def close_groups(error: BaseException) -> None:
@@ -103,8 +122,16 @@ def run_loader_worker(*args: object, **named: object) -> None:
     _torch_compat.WORKER_LOOP(*args, **named)
 
 
-def install(*, has_native_groups: bool) -> None:
-    """Follow the steps of all optimizers, and shelter the workers of all loaders."""
+def install(*, keeps_ddp: bool, own_group: bool) -> None:
+    """Follow the steps of all optimizers, and shelter the workers of all loaders.
+
+    Args:
+        keeps_ddp: Whether PyTorch's DDP stands in for the strategy.
+        own_group: Whether the script keeps PyTorch's own process group, as it does on GPUs.
+    """
+    has_native_groups = keeps_ddp
+    if own_group and not keeps_ddp:
+        has_native_groups = not _stop.add_native_groups(_OwnGroups())
     watch = _StepWatch(has_native_groups=has_native_groups)
     _training_events.subscribe_to_backward(watch.before_backward)
     _training_events.enclose_steps(before=watch.before_step, after=watch.after_step)
