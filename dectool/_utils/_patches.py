@@ -93,7 +93,8 @@ BACKWARD = Patch(
     ("torch.autograd._engine_run_backward",),
     "Reports the start and end of each backward pass. The autograd engine's own final callback is "
     "too early, because simulated ranks cannot switch inside the engine.",
-    '`DistributedDataParallel`; `DistributedOptimizer` with `sync="backward"`; any script',
+    '`DistributedDataParallel`; `DistributedOptimizer` with `sync="backward"`; '
+    "BlueFog's `init`; any script",
 )
 UNSCALING = Patch(
     ("torch.amp.GradScaler._unscale_grads_",),

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from dectool import compression
 from dectool.algorithms._algorithm import Algorithm
 from dectool.communicator import Communicator
+from dectool.communicator.compressed._coded import Coded
 from dectool.compression import Compressor, Payload
 from dectool.errors import ArgumentTypeError
 from dectool.topology import Topology, complete
@@ -66,8 +67,10 @@ class CompressedAlgorithm(Algorithm):
 def compress(comm: Communicator, v: Any, compressor: Compressor, draws: int) -> CompressedVector:
     """Compress ``v`` with random numbers determined by (seed, rank, ``draws``)."""
     number = draws if compressor.uses_rng else None
-    payload: Payload = comm.compress(v, compressor, number=number)
-    return CompressedVector(payload, compressor.decompress(payload), draws + compressor.uses_rng)
+    payload: Any = comm.compress(v, compressor, number=number)
+    # A container, such as the buckets of a model, has a payload for each dtype.
+    value = payload.unpacked() if isinstance(payload, Coded) else compressor.decompress(payload)
+    return CompressedVector(payload, value, draws + compressor.uses_rng)
 
 
 def pull(comm: Communicator, sent: CompressedVector, topology: Topology | None = None) -> Any:

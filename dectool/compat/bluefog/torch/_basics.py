@@ -26,6 +26,7 @@ def init(topology_fn: Callable[[int], Any] | None = None, is_weighted: bool = Fa
     sessions = _session.sessions()
     if "bluefog" not in sessions or sessions["bluefog"].comm is not comm:
         sessions["bluefog"] = _session.BlueFogSession(comm)
+        _session.follow_backward_passes()
     s, each = _current(), int(text) if text else None
     if each != s.ranks_per_machine:
         s.machines = _common.by_machines(comm, f"machines of {each}", each)

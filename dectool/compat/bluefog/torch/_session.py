@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import networkx as nx
 from scipy import sparse
 
+from dectool._utils._training_events import BackwardPass, subscribe_to_backward
 from dectool.communicator import Communicator, Request, _ambient
 from dectool.compat.bluefog.common.topology_util import GetRecvWeights
 from dectool.compat.bluefog.torch._claims import Claims
@@ -121,13 +124,33 @@ _writing = threading.Lock()
 
 _script: dict[str, BlueFogSession] = {}
 
+_program_in_backward: Communicator | None = None
+"""The program whose backward pass runs; on a GPU, its hooks run in a thread without its context."""
+
+
+@functools.cache
+def follow_backward_passes() -> None:
+    """Let the hooks of a program's backward passes find its session."""
+    subscribe_to_backward(_note_program)
+
+
+@contextmanager
+def _note_program(backward: BackwardPass) -> Iterator[None]:
+    global _program_in_backward
+    _program_in_backward = _ambient.program.get()
+    try:
+        yield
+    finally:
+        _program_in_backward = None
+
 
 def sessions() -> dict[str, Any]:
     """Return the dictionary that holds this rank's session, under the key "bluefog".
 
     A program keeps it with its communicator, since simulated ranks may share a process.
     """
-    comm, script = _ambient.program.get(), _ambient.script
+    comm = _ambient.program.get() or _program_in_backward
+    script = _ambient.script
     return _script if comm is None or (script and script.comm is comm) else vars(comm)
 
 
