@@ -162,7 +162,6 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.hosts
 	$(BIN)/python -m benchmarks.training
 	$(BIN)/python -m benchmarks.paired
-	$(BIN)/python -m benchmarks.host_time
 	$(BIN)/python -m benchmarks.training_hosts
 	$(BIN)/python -m benchmarks.bulk
 	$(BIN)/python -m benchmarks.elastic

@@ -1,102 +1,219 @@
-"""CPU time that the host needs to issue a training step on the GPU path, against PyTorch's DDP.
+"""What the host does in a training step on GPUs: launches, waits, NCCL calls and CPU time.
 
-No GPU is used: ``DECTOOL_DEVICE=gloo`` sends tiny CPU tensors down the path of NCCL. After a
-warm-up neither side transfers anything, DDP by PyTorch's no-op hook. What remains is the work of
-the program's thread beyond a step without communication, which a fast GPU would wait for.
+No GPU is used. On the CUDA stub, PyTorch's and dectool's code runs up to each launch. The model has
+the 161 parameter tensors of ResNet-50, and computes nothing. Figures are those of rank 0, beyond a
+step without communication. Each strategy takes turns with PyTorch's DDP, which its time refers to.
 
-    python -m benchmarks.host_time
+    .venv-cuda/bin/python -m benchmarks.host_time [--ranks 2 4 8] [--only minmax8]
 """
 
 from __future__ import annotations
 
+import argparse
+import gc
+import os
+import sys
 import tempfile
-import time
-from collections.abc import Callable
-from statistics import median
-from typing import Any
-from unittest import mock
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
-from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
+import torch.distributed as dist
 
 import dectool
-from benchmarks._table import Row, compare, main
-from benchmarks._training import with_gloo
-from dectool import optim
-from dectool.backends.devices._gloo import _GlooConnection
+from dectool import optim, topology
+from dectool.compat.bagua.torch_api.algorithms.async_model_average import AsyncModelAverageAlgorithm
+from dectool.integrations.ddp import compression_hook
+from tests.clusters import import_module
+from tests.cuda import stub
 
-TENSORS, BUCKETS, WIDTH = (160, 288), 16, 16
-"""160 tensors are those of ResNet-50."""
+COMPRESSORS = ("cast:bfloat16", "minmax8", "sign", "qsgd:4", "topk:0.01")
 
-ROUNDS, GOAL = 60, 3.0
-
-STRATEGIES: dict[str, Callable[[int], optim.Strategy]] = {
-    "AllReduce": lambda size: optim.AllReduce(bucket_bytes=size),
-    "AllReduce, bfloat16": lambda size: optim.AllReduce("auto", "cast:bfloat16", size),
-    "AllReduce, 8 bits": lambda size: optim.AllReduce("auto", "minmax8", size),
-    "AWC": lambda size: optim.AWC(),
-    "DiLoCo, local step": lambda size: optim.DiLoCo(10_000),
+WINDOWS: dict[str, Any] = {
+    "WindowAverage": optim.WindowAverage(),
+    "OverlapSGP": optim.OverlapSGP(),
+    "ADPSGD": optim.ADPSGD(),
+    "AsynchronousLocalSGD, a round": optim.AsynchronousLocalSGD(1),
+    "asynchronous model average": AsyncModelAverageAlgorithm(sync_interval_ms=0),
 }
-"""The strategies, given the size of a bucket [byte]."""
+
+WAYS: dict[str, Any] = {
+    "DDP": "",
+    **{f"hook, {name}": name for name in COMPRESSORS},
+    "AllReduce": optim.AllReduce(),
+    **{f"AllReduce, {name}": optim.AllReduce(compressor=name) for name in COMPRESSORS},
+    "QAdam": optim.QAdam(warmup=1),
+    "OneBitAdam": optim.OneBitAdam(warmup=1),
+    "PowerSGD": optim.PowerSGD(),
+    "SparseLoCo, a round": optim.SparseLoCo(1),
+    "LocalSGD, a round": optim.LocalSGD(1),
+    "DiLoCo, minmax8, a round": optim.DiLoCo(1, compressor="minmax8"),
+    "AWC": optim.AWC(),
+    "ATC": optim.ATC(),
+    "Hierarchical": optim.Hierarchical(),
+    "SGP": optim.SGP(),
+    **WINDOWS,
+}
+"""A strategy, or a string for DDP: the compressor of its hook, if any."""
+
+TRANSPORTS = {"CuPy": "auto", "PyTorch": "torch"}
+ROUNDS = 9
 
 
-def build_step(comm: Any, tensors: int, way: str) -> Callable[[], None]:
-    """Return a function that takes a step of a model of its own."""
-    model: Any = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(tensors // 2)))
-    size = sum(p.nbytes for p in model.parameters()) // BUCKETS
-    if way == "DDP":
+class Costs(NamedTuple):
+    """The costs of a step; ``host`` is CPU time relative to DDP's, which is ``ddp_ms``."""
+
+    launches: float
+    waits: float
+    nccl_calls: float
+    host: float
+    ddp_ms: float
+
+
+def list_shapes() -> Iterator[tuple[int, ...]]:
+    """Yield the shapes of ResNet-50's parameters."""
+
+    def layer(inputs: int, outputs: int, side: int) -> list[tuple[int, ...]]:
+        return [(outputs, inputs, side, side), (outputs,), (outputs,)]  # with its batch norm
+
+    yield from layer(3, channels := 64, 7)
+    for width in [64] * 3 + [128] * 4 + [256] * 6 + [512] * 3:
+        yield from layer(channels, width, 1) + layer(width, width, 3) + layer(width, 4 * width, 1)
+        if channels != 4 * width:
+            yield from layer(channels, channels := 4 * width, 1)
+    yield from [(1000, channels), (1000,)]
+
+
+class _Layer(torch.autograd.Function):
+    @staticmethod
+    def forward(context: Any, x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
+        context.weight = weight
+        return x.view(())
+
+    @staticmethod
+    def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        return gradient, torch.empty_like(context.weight)
+
+
+class Model(torch.nn.Module):
+    """A chain of layers that only allocate their gradients."""
+
+    def __init__(self, device: str) -> None:
+        super().__init__()
+        self.weights = torch.nn.ParameterList(torch.empty(s, device=device) for s in list_shapes())
+
+    def forward(self, batch: Any) -> Any:
+        """Return a loss without a value."""
+        x = self.weights[0].new_empty(())
+        for weight in self.weights.parameters():
+            x = _Layer.apply(x, weight)
+        return x
+
+
+def build_step(comm: Any, way: Any, kind: type) -> Callable[[], Any]:
+    """Return a function that takes a step after a warm-up, and returns its costs."""
+    from tests.cuda.stub.dry_run import is_dry, read_costs
+
+    model: Any = Model("cuda")
+    optimizer = kind(model.parameters(), 1e-3)
+    if is_ddp := isinstance(way, str):
         model = torch.nn.parallel.DistributedDataParallel(
-            model, gradient_as_bucket_view=True, bucket_cap_mb=size / 2**20
+            model, init_sync=False, gradient_as_bucket_view=True
         )
-        model.register_comm_hook(None, noop_hook)
-    elif way != "alone":
-        model = optim.DistributedDataParallel(model, STRATEGIES[way](size), comm)
-    optimizer = torch.optim.SGD(model.parameters(), 1e-3, foreach=True)
+        if way:
+            model.register_comm_hook(None, compression_hook(way))
+    elif way is not None:
+        strategy = way if isinstance(way, optim.Strategy) else way.strategy(comm)
+        model = optim.DistributedDataParallel(model, strategy, comm)
 
-    def step() -> None:
-        model(torch.ones(1, WIDTH)).sum().backward()
+    def step(*, moves_data: bool = False) -> Any:
+        before = read_costs()
+        is_dry.value = not moves_data
+        loss = model(comm.rank)
+        is_dry.value = True
+        loss.backward()
         optimizer.step()
         optimizer.zero_grad()
+        return read_costs() - before
 
+    # DDP broadcasts the order of its buckets in its second step, and times its first ten.
+    for k in range(12 if is_ddp else 5):
+        step(moves_data=is_ddp and k == 1)
     return step
 
 
-def _drop(*transfer: object) -> None:
-    """Stand in for the submission of a transfer; a ``Mock`` would take time to record it."""
+def _measure(comm: Any, way: Any, rounds: int, store: str) -> Costs:
+    kind = torch.optim.AdamW if "Adam" in type(way).__name__ else torch.optim.SGD
+    dist.init_process_group("nccl", store, world_size=comm.size, rank=comm.rank)
+    # The hooks then run on this thread, whose time is measured.
+    with torch.autograd.set_multithreading_enabled(False):
+        steps = [build_step(comm, other, kind) for other in (None, "", way)]
+        gc.collect()
+        costs = np.array([[step() for step in steps] for _ in range(rounds)])
+    dist.destroy_process_group()
+    ddp, own = np.median(costs[:, 1:] - costs[:, :1], axis=0).tolist()
+    return Costs(*own[:3], own[3] / ddp[3], ddp[3])
 
 
-def program(comm: Any, tensors: int) -> dict[str, float]:
-    """Return the median over paired rounds of each way's time beyond a step alone [s]."""
-    steps = {way: build_step(comm, tensors, way) for way in ("alone", "DDP", *STRATEGIES)}
-    for step in [*steps.values()] * 4:
-        step()
-    comm.barrier()
-    times: dict[str, list[float]] = {way: [] for way in steps}
-    with mock.patch.object(_GlooConnection, "_submit", _drop):
-        for _ in range(ROUNDS):
-            for way, step in steps.items():
-                start = time.thread_time()
-                step()
-                times[way].append(time.thread_time() - start)
-    alone = times.pop("alone")
-    return {way: median(map(float.__sub__, own, alone)) for way, own in times.items()}
+def _select(comm: Any, transport: str) -> None:
+    os.environ["DECTOOL_TRANSPORT"] = transport
 
 
-def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
-    """Measure all strategies at each number of tensors."""
-    env = {"DECTOOL_DEVICE": "gloo", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    rows = []
-    for tensors in TENSORS:
-        tell(f"{tensors} tensors")
-        with tempfile.TemporaryDirectory() as folder:
-            job = f"{folder}/store", program, tensors
-            extra = dectool.run(with_gloo, 2, backend="mpi", args=job, env=env).values[0]
-        ddp = 1e3 * extra.pop("DDP")
-        for way, seconds in extra.items():
-            case = f"{tensors} tensors: {way}; DDP"
-            rows.append(compare(case, 1e3 * seconds, ddp, ratio_at_most=GOAL))
-    return rows, [f"{BUCKETS} buckets, 2 ranks; medians of {ROUNDS} paired rounds"]
+def measure(
+    cluster: dectool.Cluster, way: Any, n: int, transport: str, rounds: int = ROUNDS, local: int = 1
+) -> Costs:
+    """Return the costs on a ring of n ranks, with ``local`` on each node."""
+    cluster.run(_select, args=[TRANSPORTS[transport]])
+    with tempfile.TemporaryDirectory() as folder:
+        args = way, rounds, f"file://{folder}/store"
+        result = cluster.run(
+            _measure, n=n, args=args, ranks_per_node=local, topology=topology.ring(n), timeout=300
+        )
+    return Costs(*result.values[0])
+
+
+@contextmanager
+def start_ranks(n: int, stub_env: dict[str, str]) -> Iterator[dectool.Cluster]:
+    """Start ranks that each have a GPU of the stub, and share no memory."""
+    paths = os.environ.get("PYTHONPATH"), os.path.join(sys.prefix, "cupy-wheel")
+    env = {
+        "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(n))),
+        "DECTOOL_GPUS": "all",
+        "MPIR_CVAR_NOLOCAL": "1",
+        "OMP_NUM_THREADS": "1",
+        "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+    }
+    with dectool.Cluster(n, env=stub_env | env) as cluster:
+        for name in ("cupy_runtime", "dry_run"):
+            cluster.run(import_module, args=[f"tests.cuda.stub.{name}"])
+        cluster.run(lambda comm: torch.cuda.set_device(comm.rank))
+        yield cluster
+
+
+def main() -> None:
+    """Print a row for each way and transport, with a figure for each number of ranks."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4, 8])
+    parser.add_argument("--only", nargs="+", default=[""], help="parts of the names of rows")
+    options = parser.parse_args()
+    print("| way | transport | launches | waits | NCCL calls | host time / DDP's | DDP [ms] |")
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        start_ranks(max(options.ranks), stub.build(Path(folder))) as cluster,
+    ):
+        for name, way in WAYS.items():
+            local = 2 if name == "Hierarchical" else 1
+            for transport in TRANSPORTS if any(part in name for part in options.only) else ():
+                rows = [measure(cluster, way, n, transport, local=local) for n in options.ranks]
+                cells = [
+                    ", ".join(f"{round(x, 1):g}" for x in column)
+                    for column in zip(*rows, strict=True)
+                ]
+                print(f"| {name} | {transport} | {' | '.join(cells)} |", flush=True)
 
 
 if __name__ == "__main__":
-    main("The host's extra time per step on the GPU path", measure, unit="ms")
+    main()

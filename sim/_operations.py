@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Self, cast
 
+from dectool._utils._work import StepLaunches
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
 from dectool.communicator.windows._cells import Opening, Store
 from dectool.compression import Compressor
@@ -73,6 +74,12 @@ class SimClock(CollectiveClock):
         """Take the device for the time that the network model, or else the GPU, needs."""
         if self.device is None or not nbytes or (what == "sum" and self._task.untimed):
             return  # a measured collective includes its sums
+        if what in ("launch", "wait"):  # which have a count in place of the bytes
+            if self.gpu is not None:
+                # After a wait, the GPU is idle until the host has issued a kernel.
+                each = self.gpu.launch if what == "launch" else self.gpu._host
+                self.device.use(self._task, nbytes * each, "compute")
+            return
         if what == "sum":
             rate = self._sum_bandwidth
         else:
@@ -83,6 +90,13 @@ class SimClock(CollectiveClock):
             seconds = self.gpu.codec_time(compressor, what, nbytes * scale)
         if seconds:
             self.device.use(self._task, seconds, "compute" if what == "sum" else what)
+
+    def charge_launches(self, count: Callable[[], StepLaunches]) -> None:
+        """Take the GPU for a strategy's operators and waits; compression is timed by itself."""
+        if self.gpu is not None:
+            launches = count()
+            self.spend("launch", launches.operators)
+            self.spend("wait", launches.waits)
 
     def spend_on(self, compressor: Compressor, what: str, nbytes: int) -> None:
         """Advance the clock at the speed of this compressor, if the network model has it."""

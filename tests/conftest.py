@@ -119,7 +119,7 @@ def small_suite(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="session")
 def cuda_bodies(tmp_path_factory: pytest.TempPathFactory):
-    """A function that runs a CUDA kernel on the CPU."""
+    """The CUDA kernels, compiled for the CPU."""
     from tests.kernels.cuda_on_cpu import compiled
 
     return compiled(tmp_path_factory.mktemp("cuda"))
@@ -130,9 +130,11 @@ def cuda(cuda_bodies, monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
     """The CUDA device, on a fake CuPy."""
     from dectool.backends.devices._cuda import CudaDevice
     from tests.devices import fake_cupy
+    from tests.kernels.cuda_on_cpu import install
 
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setitem(sys.modules, "cupy", fake_cupy.module(cuda_bodies))
+    monkeypatch.setitem(sys.modules, "cupy", fake_cupy.module())
+    install(cuda_bodies, monkeypatch)
     return CudaDevice()
 
 

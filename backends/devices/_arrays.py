@@ -19,15 +19,25 @@ from dectool.backends.devices._device import (
     MemoryRegion,
     WeightedSum,
 )
+from dectool.backends.devices._generators import reserve_floats
 from dectool.backends.devices._streams import Streams
-from dectool.communicator.arrays._devices import DeviceArrays, OnDevice, stored_as
+from dectool.communicator.arrays._devices import (
+    BlockExchange,
+    DeviceArrays,
+    MeanSpec,
+    OnDevice,
+    stored_as,
+)
 from dectool.kernels._casts import is_half
 from dectool.kernels._room import empty_message
 
 if TYPE_CHECKING:
+    from dectool.backends.devices._mean_plan import MeanPlan
     from dectool.compression import Compressor
 
 _Array = np.ndarray[Any, Any]
+
+_MOST_PLANS = 4096
 
 SLOTS = 4
 SLOT = 2 << 20
@@ -58,6 +68,8 @@ class Arrays(DeviceArrays):
         # Total bytes copied from the device to the host, and from the host to the device.
         self.fetched = 0
         self.uploaded = 0
+        # The plan of each compressed mean, with its tables on the device.
+        self._plans: dict[tuple[MeanSpec, str], tuple[MeanPlan, list[OnDevice]]] = {}
 
     def takes(self, x: Any) -> bool:
         return self.device.owns(x)
@@ -233,12 +245,9 @@ class Arrays(DeviceArrays):
         rng_state = None
         if compressor.uses_rng:
             self.streams.refuse_capture(x.package)  # each replay would draw the same numbers
-            # The kernel draws from a copy of the state, so the generator is advanced here by one
-            # number for each element.
-            rng_state = rng.bit_generator.state
-            _skip_floats(rng, x.size)
+            rng_state = reserve_floats(rng, x.size)
         codes = x.empty((compressor.wire_bytes(x.size, x.dtype),), "uint8")
-        workspace = x.empty((room_to_encode(x.size, x.dtype),), "uint8")
+        workspace = x.empty((room_to_encode(compressor, x.size, x.dtype),), "uint8")
         self._launch(Encode(compressor, x.size, x.dtype, rng_state), codes, x, workspace)
         return codes
 
@@ -260,6 +269,74 @@ class Arrays(DeviceArrays):
             out.add(self.decode(compressor, codes, out.empty()), weight)
         return out
 
+    def compressed_mean(
+        self,
+        spec: MeanSpec,
+        z: OnDevice,
+        out: OnDevice,
+        mean_error: OnDevice | None,
+        generators: Sequence[np.random.Generator],
+        exchange: BlockExchange,
+    ) -> OnDevice:
+        """Launch the three phases of the mean's plan, with the transfers between them."""
+        from dectool.backends.devices._mean_plan import MeanOperands
+
+        key = spec, z.package
+        if key not in self._plans:
+            self._plans[key] = self._plan_mean(spec, z.package)
+        plan, tables = self._plans[key]
+        sent, received = (z.empty((len(spec.cuts) - 1, plan.slot_bytes), "uint8") for _ in range(2))
+        y = z.empty((plan.width,)) if spec.error_feedback else out
+        states = sent.here(plan.pack_generators(generators)) if generators else sent
+        workspace = self._allocate_workspace(plan.workspace_bytes, z)
+        operands = MeanOperands(z, out, sent, received, y, mean_error or y, states, workspace)
+        first, *others = map(self.memory, operands)
+        stream = self._stream(*operands[:-1], *tables)
+
+        def launch(phase: int) -> None:
+            inputs = [*others, self.memory(tables[phase])]
+            self.device.launch(plan.phases[phase], first, inputs, stream)
+
+        launch(0)
+        exchange.scatter(sent, received, plan.payload_bytes)
+        launch(1)
+        exchange.gather(sent, plan.payload_bytes)
+        launch(2)
+        return y
+
+    def _allocate_workspace(self, nbytes: int, like: OnDevice) -> OnDevice:
+        """Return memory that the caller may release as soon as it has enqueued its work.
+
+        From the pool of a side stream, all buckets that are in flight on it get the same memory.
+        """
+        device = self.device
+        if device.has_stream_pools and self.streams.is_on_side_stream:
+            with device.as_program(like.package, self._stream(like)):
+                return OnDevice(
+                    device.empty((nbytes,), "uint8", like.package), "uint8", like.package
+                )
+        workspace = like.empty((nbytes,), "uint8")
+        self._stream(workspace)  # a side stream keeps it alive
+        return workspace
+
+    def _plan_mean(self, spec: MeanSpec, library: str) -> tuple[MeanPlan, list[OnDevice]]:
+        """Plan a mean, and wait for the upload of its tables, so that any stream can read them."""
+        from dectool.backends.devices._mean_plan import MeanPlan  # lazy: imports the compressors
+
+        self.streams.refuse_capture(library)
+        if len(self._plans) >= _MOST_PLANS:
+            # Side streams keep the tables of their work alive, but the program's does not.
+            for used in self.libraries:
+                self.device.synchronize(self.device.record(self.device.program(used)))
+            self._plans.clear()
+        plan = MeanPlan(spec)
+        with self.streams.apart(library):
+            tables = [self.empty(table.shape, "uint8", library) for table in plan.tables]
+            for into, table in zip(tables, plan.tables, strict=True):
+                self.copy(into, table)
+            self.streams.synchronize(library)
+        return plan, tables
+
     def _launch(self, kernel: Kernel, out: OnDevice, *inputs: OnDevice) -> None:
         if out.size:
             given = [self.memory(x) for x in inputs]
@@ -267,16 +344,3 @@ class Arrays(DeviceArrays):
 
     def _stream(self, *used: OnDevice) -> Any:
         return self.streams.current(used[0].package, *used)
-
-
-def _skip_floats(rng: np.random.Generator, count: int) -> None:
-    """Advance a ``PCG64`` past ``count`` float32 draws; each 64-bit step yields two."""
-    bits: Any = rng.bit_generator
-    buffered = bits.state["has_uint32"]
-    # The last one or two numbers are really drawn, so that the generator's buffered half ends up as
-    # it would after drawing them all.
-    if count > buffered + 2:
-        steps = (count - buffered - 1) // 2
-        bits.advance(steps)  # also discards a buffered 32-bit half
-        count -= buffered + 2 * steps
-    rng.random(count, np.float32)

@@ -6,8 +6,8 @@ import math
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import cache, cached_property
-from typing import Any, NamedTuple, final
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
@@ -23,9 +23,11 @@ from dectool.backends.devices._device import (
     MemoryRegion,
     Ranks,
 )
-from dectool.backends.devices._nvrtc import compile_cubin
 from dectool.communicator.arrays._layout import itemsize
 from dectool.errors import ArgumentError, BackendError
+
+if TYPE_CHECKING:
+    from dectool.backends.devices._module import KernelModule
 
 # Values of cudaError_t.
 _NO_MEMORY = 2
@@ -81,6 +83,7 @@ class CudaDevice(Device):
     The program's current GPU may be another one, so every CUDA call is made in :meth:`_on_gpu`.
     """
 
+    has_stream_pools = True
     _number: int | None = None
 
     @cached_property
@@ -117,11 +120,13 @@ class CudaDevice(Device):
                 runtime.setDevice(index)
 
     @cached_property
-    def _function(self) -> Any:
-        """A function that returns a compiled kernel by name; the first use loads the module."""
-        module = self._cupy.cuda.Module()
-        module.load(compile_cubin(self._cupy))
-        return cache(module.get_function)
+    def _module(self) -> KernelModule:
+        """The compiled kernels."""
+        from dectool.backends.devices._module import load_module  # lazy: imports the compressors
+
+        cuda = self._cupy.cuda
+        major, _ = cuda.nvrtc.getVersion()  # also loads the library
+        return load_module(self._gpu, major, int(cuda.Device(self._gpu).compute_capability))
 
     # -- memory ------------------------------------------------------------------------------------
 
@@ -192,7 +197,7 @@ class CudaDevice(Device):
         if isinstance(flat, np.ndarray):
             return MemoryRegion(flat.ctypes.data, flat.nbytes)
         if hasattr(flat, "data_ptr"):
-            return MemoryRegion(flat.data_ptr(), flat.numel() * flat.element_size())
+            return MemoryRegion(flat.data_ptr(), flat.nbytes)
         return MemoryRegion(flat.data.ptr, flat.nbytes)
 
     def pinned(self, nbytes: int) -> Bytes:
@@ -296,15 +301,8 @@ class CudaDevice(Device):
     def launch(
         self, kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion], stream: Any
     ) -> None:
-        """Enqueue an operation on a stream, as a series of CUDA launches and of regions to zero."""
-        from dectool.backends.devices._launches import launches  # lazy: imports the compressors
-
-        with self._on_gpu(), stream:
-            for step in launches(kernel, out, inputs):
-                if isinstance(step, MemoryRegion):
-                    self.clear(step, stream)
-                else:
-                    self._function(step.name)((step.blocks,), (step.threads,), step.arguments)
+        """Enqueue a kernel on a stream."""
+        self._module.launch(kernel, out, inputs, stream.ptr)
 
     # -- other ranks -------------------------------------------------------------------------------
 

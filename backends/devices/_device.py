@@ -8,8 +8,10 @@ without a GPU run the same code as a cluster.
 from __future__ import annotations
 
 import abc
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Protocol
 
 import numpy as np
@@ -100,7 +102,8 @@ class Convert(NamedTuple):
 class Encode(NamedTuple):
     """Compression of a vector of ``size`` elements; the second input is a workspace.
 
-    ``random`` is the state of the NumPy ``PCG64`` that a randomized compressor draws from.
+    ``random`` is the state of the NumPy ``PCG64`` that a randomized compressor draws from. Without
+    it, a third input has that state, packed by `_generators.py`.
     """
 
     compressor: Compressor
@@ -121,7 +124,48 @@ class Decode(NamedTuple):
     weight: float | None = None
 
 
-Kernel = WeightedSum | Convert | Encode | Decode
+class RowSum(NamedTuple):
+    """(zero + Σ rows of the input) / divisor, plus ``weight`` times a second input if there is one.
+
+    An output that is longer than a row is padded with zeros. The defaults change no bit.
+    """
+
+    dtype: str
+    rows: int = 1
+    zero: float = -0.0
+    divisor: int = 1
+    weight: float = 1.0
+
+
+class KernelCall(NamedTuple):
+    """A kernel in a :class:`KernelSequence`, with its output and inputs.
+
+    Each region's ``allocation`` is the index of an operand, and its address an offset into that.
+    """
+
+    kernel: Encode | Decode | RowSum
+    regions: tuple[MemoryRegion, ...]
+
+    def select(self, operands: Sequence[Any]) -> list[Any]:
+        """Return the output and inputs as slices of arrays of bytes."""
+        return [operands[index][start : start + nbytes] for start, nbytes, index in self.regions]
+
+
+@dataclass(frozen=True, eq=False)
+class KernelSequence:
+    """Kernels that are planned once, on parts of some operands, any of which they may write.
+
+    The calls of a batch are independent and differ only in size, so CUDA launches them together.
+    The last operand holds the table of :func:`._packed_launches.pack_sequence`.
+    """
+
+    batches: Sequence[Sequence[KernelCall]]
+
+    def __iter__(self) -> Iterator[KernelCall]:
+        return chain.from_iterable(self.batches)
+
+
+Kernel = WeightedSum | Convert | Encode | Decode | RowSum | KernelSequence
 
 
 class DeviceCollective(NamedTuple):
@@ -130,7 +174,7 @@ class DeviceCollective(NamedTuple):
     There is no mean, because NCCL never offloads it to the reduction units of an NVSwitch (NVLS).
     """
 
-    name: Literal["all_reduce", "reduce_scatter", "all_gather", "broadcast"]
+    name: Literal["all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast"]
     dtype: str = "uint8"
     root: int = 0
 
@@ -140,6 +184,8 @@ class DeviceCollective(NamedTuple):
             return [x.empty((n, *x.shape)) for x in buffers]
         if self.name == "reduce_scatter":
             return [x.empty(x.shape[1:]) for x in buffers]
+        if self.name == "all_to_all":
+            return [x.empty() for x in buffers]
         # `Scratch` marks buffers that the caller has given up, and that may be overwritten.
         return [x if type(buffers) is Scratch else x.empty() for x in buffers]
 
@@ -153,6 +199,7 @@ class DeviceCollective(NamedTuple):
             "all_reduce": (2 * (n - 1), 2 * (n - 1) * nbytes // n),
             "reduce_scatter": (n - 1, (n - 1) * nbytes // n),
             "all_gather": (n - 1, (n - 1) * nbytes),
+            "all_to_all": (n - 1, (n - 1) * nbytes // n),
             "broadcast": (0, 0) if (rank + 1) % n == self.root else (1, nbytes),
         }[self.name]
 
@@ -221,7 +268,7 @@ class DeviceConnection(abc.ABC):
     def collective(
         self, call: DeviceCollective, out: MemoryRegion, x: MemoryRegion, stream: Any
     ) -> None:
-        """Enqueue a collective; ``out`` may alias ``x``."""
+        """Enqueue a collective; ``out`` may alias ``x``, except in an all-to-all."""
 
     @abc.abstractmethod
     def failure(self) -> str | None:
@@ -237,9 +284,12 @@ class Device(abc.ABC):
 
     Attributes:
         libraries: The supported array libraries: "torch", and "array" for CuPy.
+        has_stream_pools: Whether memory that is allocated within :meth:`as_program` is reused only
+            by later work on that stream.
     """
 
     libraries: ClassVar[tuple[str, ...]] = ("torch", "array")
+    has_stream_pools: ClassVar[bool] = False
 
     @abc.abstractmethod
     def listed(self) -> int | None:

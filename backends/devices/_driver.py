@@ -40,16 +40,16 @@ def ignore_captures() -> None:
 
 
 @contextmanager
-def use_gpu(number: int) -> Iterator[None]:
-    """Make a GPU this thread's current one for the block; CUDA must be initialized.
+def use_gpu(number: int) -> Iterator[Any]:
+    """Make a GPU this thread's current one, and yield the driver; CUDA must be initialized.
 
     Restoring the previous GPU with ``cudaSetDevice`` would create a context there, which takes
     memory: on GPU 0 in every new thread. The driver's stack also restores the absence of a context.
     """
     driver, context = _retain_context(number)
-    _check(driver.cuCtxPushCurrent_v2(context), number)
+    check(driver.cuCtxPushCurrent_v2(context), number)
     try:
-        yield
+        yield driver
     finally:
         driver.cuCtxPopCurrent_v2(ctypes.byref(ctypes.c_void_p()))
 
@@ -60,11 +60,12 @@ def _retain_context(number: int) -> tuple[Any, ctypes.c_void_p]:
     driver = _load()
     device = ctypes.c_int()
     context = ctypes.c_void_p()
-    _check(driver.cuDeviceGet(ctypes.byref(device), number), number)
-    _check(driver.cuDevicePrimaryCtxRetain(ctypes.byref(context), device), number)
+    check(driver.cuDeviceGet(ctypes.byref(device), number), number)
+    check(driver.cuDevicePrimaryCtxRetain(ctypes.byref(context), device), number)
     return driver, context
 
 
-def _check(status: int, number: int) -> None:
+def check(status: int, number: int) -> None:
+    """Raise ``BackendError`` if a call of the driver on a GPU has failed."""
     if status:
         raise BackendError(f"cannot use GPU {number}: the CUDA driver reports error {status}")

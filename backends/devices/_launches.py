@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import chain
@@ -16,10 +17,12 @@ from dectool.backends.devices._device import (
     Encode,
     Kernel,
     MemoryRegion,
+    RowSum,
     WeightedSum,
 )
+from dectool.backends.devices._generators import STATE_BYTES, pack_states
 from dectool.communicator.arrays._layout import itemsize
-from dectool.compression import QSGD, Cast, MinMax8, ScaledSign, TopK
+from dectool.compression import QSGD, Cast, Compressor, MinMax8, ScaledSign, TopK
 from dectool.compression._packing import place_size
 from dectool.kernels import TILE
 from dectool.kernels._casts import is_half
@@ -39,8 +42,15 @@ _COUNTS = 8 * 2048
 _DIGITS = {"float32": (20, 10, 0), "float64": (52, 42, 32, 21, 10, 0)}
 
 
+NULL = MemoryRegion(0, 0)
+
+
 class Launch(NamedTuple):
-    """A kernel name, its grid, and its arguments as NumPy values of the matching C types."""
+    """A kernel name, its grid, and its arguments but for the last one, ``batch``.
+
+    Regions stand for pointers, and integers for ``uint64_t``. Other arguments are NumPy values of
+    the matching C types.
+    """
 
     name: str
     blocks: int
@@ -52,16 +62,22 @@ Steps = Iterator[Launch | MemoryRegion]
 """Launches, interleaved with memory regions to be zeroed."""
 
 
-def launches(kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion]) -> Steps:
+def launches(
+    kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion], *, batched: bool = False
+) -> Steps:
     """Return the CUDA launches of an operation, in order, among the memory regions to zero.
 
     The compressors' kernels do not take half precision. So such input is first converted into a
     float32 workspace, and such output is decoded into one and then rounded, saturating at the
     largest finite value.
+
+    With ``batched``, the same kernels are launched for every size.
     """
     match kernel:
         case WeightedSum():
             return _sum(kernel, out, inputs)
+        case RowSum():
+            return _sum_rows(kernel, out, *inputs)
         case Convert(source, target):
             return _convert(source, target, out, inputs[0])
         case Encode(_, size, dtype) if is_half(dtype):
@@ -69,32 +85,43 @@ def launches(kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion]) 
             as_float32, workspace = _split_room(inputs[1], size)
             return chain(
                 _convert(dtype, "float32", as_float32, inputs[0]),
-                _encode(kernel, out, as_float32, workspace),
+                _encode(kernel, out, as_float32, workspace, *inputs[2:], batched=batched),
             )
         case Encode():
-            return _encode(kernel, out, *inputs)
+            return _encode(kernel, out, *inputs, batched=batched)
         case Decode(_, size, dtype) if is_half(dtype):
             codes, as_float32 = inputs
             narrowing = _launch(f"saturate_{dtype}", _grid(size), as_float32, out, size)
             return chain(_decode(kernel, as_float32, codes), [narrowing])
         case Decode():
             return _decode(kernel, out, *inputs)
+    raise AssertionError(f"{kernel} has no launches")
 
 
-def _encode(kernel: Encode, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion) -> Steps:
+def _encode(
+    kernel: Encode,
+    out: MemoryRegion,
+    x: MemoryRegion,
+    workspace: MemoryRegion,
+    generator: MemoryRegion = NULL,
+    *,
+    batched: bool,
+) -> Steps:
     """Return the steps that compress ``x``, which is float32 for half precision."""
     compressor, size, dtype, random = kernel
+    # The longest block that the launches must serve decides whether it takes a pass of its own.
+    longest = min(getattr(compressor, "block", None) or math.inf, math.inf if batched else size)
     match compressor:
         case Cast(half):
             return _convert("float32", half, out, x)
         case MinMax8(block):
-            return _encode_minmax(size, min(block or size, size), dtype, out, x, workspace)
+            return _encode_minmax(size, min(block or size, size), longest, dtype, out, x, workspace)
         case ScaledSign():
             return _encode_signs(size, out, x, workspace)
         case TopK():
             return _encode_largest(size, compressor.kept(size), dtype, out, x, workspace)
         case QSGD():
-            return _encode_levels(compressor, size, random, out, x, workspace)
+            return _encode_levels(compressor, size, longest, random or generator, out, x, workspace)
     raise AssertionError(f"{kernel} has no launches")
 
 
@@ -119,12 +146,11 @@ def _decode(kernel: Decode, out: MemoryRegion, codes: MemoryRegion) -> Steps:
     raise AssertionError(f"{kernel} has no launches")
 
 
-def room_to_encode(size: int, dtype: str) -> int:
-    """Return a workspace size that suffices to compress ``size`` elements in any format [byte]."""
+def room_to_encode(compressor: Compressor, size: int, dtype: str) -> int:
+    """Return a workspace size that suffices to compress ``size`` elements [byte]."""
+    selection = (_STATE + _COUNTS) * isinstance(compressor, TopK)
     # Worst case: blocks slightly larger than a tile take two tiles each, including the last one.
-    return (
-        _wide_bytes(size) * is_half(dtype) + _STATE + _COUNTS + 32 * _LANES * _ceil_div(size, TILE)
-    )
+    return _wide_bytes(size) * is_half(dtype) + selection + 32 * _LANES * _ceil_div(size, TILE)
 
 
 def _wide_bytes(size: int) -> int:
@@ -142,14 +168,7 @@ def _real(dtype: str) -> str:
 
 
 def _launch(name: str, grid: tuple[int, int], *given: Any) -> Launch:
-    """Return a launch; regions become their addresses, and integers 64-bit values."""
-    numbers = (
-        argument.address if isinstance(argument, MemoryRegion) else argument for argument in given
-    )
-    typed = tuple(
-        np.uint64(value) if isinstance(value, int | np.integer) else value for value in numbers
-    )
-    return Launch(f"dectool_{name}", *grid, typed)
+    return Launch(f"dectool_{name}", *grid, given)
 
 
 def _ceil_div(size: int, each: int) -> int:
@@ -181,6 +200,16 @@ def _sum(kernel: WeightedSum, out: MemoryRegion, terms: Sequence[MemoryRegion]) 
     yield _launch(f"cuda_sum_{real}", _grid(size), table, len(terms), out, size)
 
 
+def _sum_rows(
+    kernel: RowSum, out: MemoryRegion, x: MemoryRegion, other: MemoryRegion = NULL
+) -> Steps:
+    dtype, rows, *numbers = kernel
+    size = out.nbytes // itemsize(dtype)
+    width = x.nbytes // (rows * itemsize(dtype))
+    reals = np.array(numbers, _real(dtype))
+    yield _launch(f"cuda_row_sum_{dtype}", _grid(size), x, other, out, rows, width, size, *reals)
+
+
 def _convert(source: str, target: str, out: MemoryRegion, x: MemoryRegion) -> Steps:
     size = x.nbytes // itemsize(source)
     name = f"narrow_{target}" if source == "float32" else f"widen_{source}"
@@ -193,7 +222,13 @@ def _tiles(size: int, block: int) -> tuple[int, int]:
 
 
 def _encode_minmax(
-    size: int, block: int, dtype: str, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion
+    size: int,
+    block: int,
+    longest: float,
+    dtype: str,
+    out: MemoryRegion,
+    x: MemoryRegion,
+    workspace: MemoryRegion,
 ) -> Steps:
     """Yield the steps of ``minmax8``; blocks above a tile's size need a pass for their range.
 
@@ -202,7 +237,7 @@ def _encode_minmax(
     """
     grid = _tiles(size, block)
     real = _real(dtype)
-    if block > _CODED:
+    if longest > _CODED:
         yield workspace
         yield _launch(f"cuda_minmax_range_{real}", grid, x, workspace, size, block)
     yield _launch(f"cuda_minmax_encode_{real}", grid, x, workspace, out, size, block, KINDS[dtype])
@@ -265,26 +300,31 @@ def _encode_largest(
 
 
 def _encode_levels(
-    C: QSGD, size: int, random: Any, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion
+    C: QSGD,
+    size: int,
+    longest: float,
+    random: Any,
+    out: MemoryRegion,
+    x: MemoryRegion,
+    workspace: MemoryRegion,
 ) -> Steps:
     """Yield the steps of ``qsgd``: the norm of each block, then the randomly rounded levels.
 
-    ``random`` is the state of NumPy's ``PCG64``, from which the kernel draws the same numbers as
-    the host would.
+    ``random`` is the state of NumPy's ``PCG64``, or the region that holds it.
     """
     block = min(C.block or size, size)
     is_l2 = C.norm == "l2"
     blocks = _ceil_div(size, block)
     tiles = _ceil_div(block, TILE)
     # A block of several tiles needs partial norms first.
-    if tiles > 1:
+    if longest > TILE:
         grid = blocks * tiles, _LANES
         yield _launch("cuda_norm_lanes", grid, x, workspace, size, block, TILE, tiles, is_l2)
     yield _launch("cuda_norms", (blocks, _LANES), x, workspace, out, size, block, tiles, is_l2)
-    # The 128-bit state and increment are each passed as two 64-bit words, the high one first.
-    words = [*divmod(random["state"]["state"], 1 << 64), *divmod(random["state"]["inc"], 1 << 64)]
-    generator = np.zeros(1, [("words", "u8", (6,))])
-    generator["words"][0] = np.array([*words, random["has_uint32"], random["uinteger"]], np.uint64)
+    if isinstance(random, MemoryRegion):
+        generator = np.zeros(STATE_BYTES, np.uint8), random
+    else:
+        generator = pack_states([random]), NULL
     # Few threads: each skips ahead in the RNG, which costs as much as encoding many elements.
     grid = _grid(_ceil_div(size, 16))
-    yield _launch("cuda_pack_levels", grid, generator, x, out, size, block, C.levels, C.bits)
+    yield _launch("cuda_pack_levels", grid, *generator, x, out, size, block, C.levels, C.bits)

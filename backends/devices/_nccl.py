@@ -108,6 +108,12 @@ class NcclConnection(DeviceConnection):
                     communicator.reduceScatter(*data, nccl.NCCL_SUM, stream.ptr)
                 case "all_gather":
                     communicator.allGather(*data, stream.ptr)
+                case "all_to_all":  # NCCL has a call for it only since 2.28
+                    row = x.nbytes // len(self._places)
+                    with self.group():
+                        for rank, place in self._places.items():
+                            self.send(x.part(place * row, row), rank, stream)
+                            self.receive(out.part(place * row, row), rank, stream)
                 case "broadcast":
                     communicator.broadcast(*data, self._places[call.root], stream.ptr)
 

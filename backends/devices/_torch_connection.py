@@ -127,6 +127,8 @@ class GroupConnection(DeviceConnection):
                 work = _torch_compat.start_reduce_scatter(self._group, out, x)
             case "all_gather":
                 work = _torch_compat.start_all_gather(self._group, out, x)
+            case "all_to_all":
+                work = _torch_compat.start_all_to_all(self._group, out, x)
         work.wait()
         # Gloo may still refer to the tensors after the wait, so they are kept alive.
         self._keep(out, x)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import abc
 import ctypes
 import importlib
+import logging
 import math
 import os
 import sys
@@ -36,6 +37,7 @@ from dectool.communicator.arrays._layout import itemsize
 from dectool.errors import ArgumentError, BackendError
 
 if TYPE_CHECKING:
+    from dectool.backends.devices._module import KernelModule
     from dectool.compression import Compressor
 
 
@@ -89,9 +91,7 @@ class TorchDevice(Device):
         """Return the region of a contiguous array; its allocation is the array or its storage."""
         if isinstance(flat, np.ndarray):
             return MemoryRegion(flat.ctypes.data, flat.nbytes, flat)
-        return MemoryRegion(
-            flat.data_ptr(), flat.numel() * flat.element_size(), flat.untyped_storage()
-        )
+        return MemoryRegion(flat.data_ptr(), flat.nbytes, flat.untyped_storage())
 
     def tensor(self, memory: MemoryRegion) -> Any:
         """Return a flat uint8 tensor over ``memory``, valid as long as ``memory`` is alive."""
@@ -146,6 +146,7 @@ class TorchDevice(Device):
 class TorchGpu(TorchDevice):
     """This rank's NVIDIA or AMD GPU, determined by the first tensor passed."""
 
+    has_stream_pools = True
     _number: int | None = None
 
     @property
@@ -209,6 +210,36 @@ class TorchGpu(TorchDevice):
         """Call a function with a stream as the current one."""
         with self.as_program("torch", stream):
             work()
+
+    @cached_property
+    def _module(self) -> KernelModule | None:
+        """The compiled kernels; ``None`` where PyTorch's operators must stand in, as on ROCm."""
+        from dectool.backends.devices._module import load_module  # lazy: imports the compressors
+
+        if not (cuda := self.torch.version.cuda):
+            return None
+        major, minor = self.torch.cuda.get_device_capability(self.place)
+        try:
+            return load_module(self.place.index, int(cuda.partition(".")[0]), 10 * major + minor)
+        except BackendError as error:
+            logging.getLogger("dectool").warning("%s. Compression will be slower", error)
+            return None
+
+    def can_compress(self, compressor: Compressor) -> bool:
+        """Return whether a compressor has operators, or the kernels are available."""
+        # Before the first tensor, the GPU is not known. Compression asks again once it has one.
+        if self._number is None:
+            return True
+        return self._module is not None or super().can_compress(compressor)
+
+    def launch(
+        self, kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion], stream: Any
+    ) -> None:
+        """Enqueue a kernel on a stream."""
+        if self._module is None:
+            super().launch(kernel, out, inputs, stream)
+        else:
+            self._module.launch(kernel, out, inputs, stream.cuda_stream)
 
     def program(self, library: str) -> Any:
         """Return PyTorch's current stream."""

@@ -12,7 +12,15 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from dectool.backends.devices._device import Convert, Decode, Encode, Kernel, WeightedSum
+from dectool.backends.devices._device import (
+    Convert,
+    Decode,
+    Encode,
+    Kernel,
+    KernelSequence,
+    RowSum,
+    WeightedSum,
+)
 from dectool.compression import Cast, Compressor, MinMax8
 from dectool.kernels._minmax import HEADER, LEVELS, minmax8_parts, minmax8_size
 
@@ -26,6 +34,15 @@ def can_compress(compressor: Compressor) -> bool:
 def run(kernel: Kernel, out: Tensor, *inputs: Tensor) -> None:
     """Run a kernel and write its result to ``out``; all tensors are flat uint8."""
     match kernel:
+        case KernelSequence():
+            for call in kernel:
+                run(call.kernel, *call.select((out, *inputs)))
+        case RowSum(dtype, rows, zero, divisor, weight):
+            total = out[: len(inputs[0]) // rows]
+            _sum(WeightedSum([1.0] * rows, dtype, zero, divisor), total, inputs[0].chunk(rows))
+            for other in inputs[1:]:
+                _sum(WeightedSum([1.0, weight], dtype, -0.0), total, [total, other])
+            out[len(total) :].zero_()
         case WeightedSum():
             _sum(kernel, out, inputs)
         case Convert(source, target):

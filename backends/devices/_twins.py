@@ -8,7 +8,17 @@ from typing import Any
 import numpy as np
 
 from dectool import kernels
-from dectool.backends.devices._device import Bytes, Convert, Decode, Encode, Kernel, WeightedSum
+from dectool.backends.devices._device import (
+    Bytes,
+    Convert,
+    Decode,
+    Encode,
+    Kernel,
+    KernelSequence,
+    RowSum,
+    WeightedSum,
+)
+from dectool.backends.devices._generators import unpack_state
 from dectool.communicator.arrays._arrays import Leaf
 from dectool.communicator.arrays._devices import stored_as
 from dectool.compression import Payload
@@ -19,11 +29,18 @@ from dectool.kernels._casts import narrow, widen
 def run(kernel: Kernel, out: Bytes, *inputs: Bytes) -> None:
     """Run a kernel on the bytes of its inputs and write the result to ``out``.
 
-    This is the NumPy reference for the GPU kernels, which the mock device runs. All arrays are flat
-    uint8.
+    This is the NumPy reference for the GPU kernels, which the mock device runs, and the DDP hook
+    on CPUs. All arrays are flat uint8.
     """
     result: Any
     match kernel:
+        case KernelSequence():
+            for call in kernel:
+                run(call.kernel, *call.select((out, *inputs)))
+            return
+        case RowSum():
+            _sum_rows(kernel, out, *inputs)
+            return
         case WeightedSum():
             result = _sum(kernel, inputs)
         case Convert(source, target):
@@ -31,9 +48,10 @@ def run(kernel: Kernel, out: Bytes, *inputs: Bytes) -> None:
         case Encode(compressor, size, dtype, random):
             # Compressors take a batch of rows, here of one; a `Leaf` describes the array.
             row = inputs[0].view(stored_as(dtype))[None]
-            # The seed is irrelevant: a randomized compressor brings its own state.
-            rng = np.random.default_rng(0)
-            rng.bit_generator.state = random or rng.bit_generator.state
+            rng = None
+            if compressor.uses_rng:
+                rng = np.random.default_rng(0)
+                rng.bit_generator.state = random or unpack_state(inputs[2])
             result = compressor.compress_buffer(row, Leaf("numpy", dtype, (size,)), (), rng).data
         case Decode(compressor, size, dtype, weight):
             payload = Payload(compressor, inputs[0][None], Leaf("numpy", dtype, (size,)))
@@ -54,3 +72,18 @@ def _sum(kernel: WeightedSum, terms: Sequence[Bytes]) -> Any:
     for weight, term in zip(kernel.weights, terms, strict=True):
         total = total + float(weight) * widen(term.view(stored_as(kernel.dtype)), kernel.dtype)
     return narrow(total / kernel.divisor, kernel.dtype)
+
+
+def _sum_rows(kernel: RowSum, out: Bytes, x: Bytes, other: Bytes | None = None) -> None:
+    dtype, rows, zero, divisor, weight = kernel
+    first, *others = np.split(widen(x.view(stored_as(dtype)), dtype), rows)
+    total = first + zero
+    for row in others:
+        total += row
+    if divisor != 1:
+        total /= divisor
+    result = narrow(total, dtype)
+    if other is not None:
+        kernels.add_scaled(result, other.view(result.dtype), weight, dtype)
+    out[: result.nbytes] = result.view(np.uint8)
+    out[result.nbytes :] = 0

@@ -70,6 +70,11 @@ def start_reduce_scatter(group: Any, out: torch.Tensor, x: torch.Tensor) -> Any:
     return (getattr(group, "reduce_scatter_single", None) or group._reduce_scatter_base)(out, x)
 
 
+def start_all_to_all(group: Any, out: torch.Tensor, x: torch.Tensor) -> Any:
+    """Start ``all_to_all_single`` with equal parts."""
+    return (getattr(group, "all_to_all_single", None) or group.alltoall_base)(out, x, [], [])
+
+
 def start_all_gather(group: Any, out: torch.Tensor, x: torch.Tensor) -> Any:
     """Start ``all_gather_into_tensor``."""
     return (getattr(group, "all_gather_single", None) or group._allgather_base)(out, x)
@@ -135,8 +140,30 @@ def version(tensor: torch.Tensor) -> int:
     return tensor._version
 
 
-copy_all: Callable[[list[torch.Tensor], list[torch.Tensor]], object] = torch._foreach_copy_
+copy_all: Callable[..., object] = torch._foreach_copy_
 """Copy each tensor of the second list to that of the first, on a GPU in one kernel."""
+
+foreach = SimpleNamespace(
+    **{
+        name: getattr(torch, f"_foreach_{name}")
+        for name in ("add_", "addcdiv_", "mul_", "norm", "sign", "sqrt")
+    }
+)
+"""Operators on lists of tensors, which a GPU applies in one kernel."""
+
+
+def watch_writes(tensor: torch.Tensor) -> None:
+    """Let :func:`is_unwritten` tell whether a tensor's memory is written, even through ``.data``.
+
+    The memory becomes copy-on-write. With no second user, the first write only undoes that.
+    """
+    with contextlib.suppress(RuntimeError):  # memory of another allocator counts as written
+        torch._lazy_clone(tensor)
+
+
+def is_unwritten(tensor: torch.Tensor) -> bool:
+    """Return whether nothing has asked for write access since :func:`watch_writes`."""
+    return bool(torch._C._is_cow_tensor(tensor))  # type: ignore[attr-defined]
 
 
 def has_own_storage(tensor: torch.Tensor) -> bool:

@@ -36,3 +36,34 @@ class Operator(NamedTuple):
         if self.kind != OTHER:
             return self
         return self._replace(nbytes=FUSED * self.nbytes, kernels=FUSED * self.kernels)
+
+
+CODEC_LAUNCHES = {
+    "cast": (1, 1),
+    "minmax8": (3, 1),
+    "qsgd": (3, 1),
+    "sign": (2, 1),
+    "topk": (10, 2),
+}
+"""Kernel launches to compress and to decompress float32, for the compressors that have kernels."""
+
+
+class StepLaunches(NamedTuple):
+    """What the host does for a strategy in one step on a GPU.
+
+    Attributes:
+        operators: Launches of the strategy's own arithmetic and copies.
+        kernels: Launches of the communicator's compression and sums.
+        waits: Times that the host waits for the GPU.
+        in_backward: Whether the operators run in the backward pass, not in the optimizer's step.
+    """
+
+    operators: int = 0
+    kernels: int = 0
+    waits: int = 0
+    in_backward: bool = False
+
+    @property
+    def total(self) -> int:
+        """All launches."""
+        return self.operators + self.kernels

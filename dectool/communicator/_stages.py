@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any, cast
 
 from dectool.communicator import _surviving
 from dectool.communicator._request import Request
+from dectool.communicator.arrays._arrays import close_array
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._devices import SUMMED, are_on_device, resident_with
 from dectool.communicator.arrays._joined import Joined
-from dectool.communicator.arrays._packing import Borrowed, Layout, Scratch, unpack
+from dectool.communicator.arrays._packing import Borrowed, Layout, Scratch
 from dectool.communicator.operations import ByMessages, _error_feedback, _hierarchical
 from dectool.communicator.operations._coded_collectives import compressed_allreduce
 
@@ -167,6 +168,6 @@ def _start(
 def _tensors(layout: Layout, results: Sequence[Any]) -> list[Any]:
     leaf = layout.leaves[0]
     return [
-        None if one is None else unpack([one], Layout((leaf._replace(shape=one.shape),), None))
+        None if one is None else close_array(one, leaf._replace(shape=one.shape), ())
         for one in results
     ]

@@ -6,8 +6,9 @@
 #ifdef __CUDACC_RTC__
 
 #define DECTOOL_CAST(NAME, FROM, TO, CONVERT, FIRST)                                               \
-    extern "C" __global__ void NAME(const FROM *x, TO *out, uint64_t size)                         \
+    extern "C" __global__ void NAME(const FROM *x, TO *out, uint64_t size, const uint64_t *batch)  \
     {                                                                                              \
+        DECTOOL_BATCHED(x, out, size);                                                             \
         DECTOOL_IN_GRID(i, size, DECTOOL_PACK) {                                                   \
             dectool_pack<FROM> from = dectool_load(x, i, size);                                    \
             dectool_pack<TO> to;                                                                   \

@@ -29,10 +29,11 @@ DECTOOL_INLINE double dectool_norm_lane(const float *x, uint64_t start, uint64_t
 }
 
 /* Write the lanes of each of the `tiles` tiles of each block; needed if there are several. */
-extern "C" __global__ void dectool_cuda_norm_lanes(const float *x, double *lanes, uint64_t count,
-                                                   uint64_t block, uint64_t tile, uint64_t tiles,
-                                                   uint64_t squares)
+extern "C" __global__ void dectool_cuda_norm_lanes(
+    const float *x, double *lanes, uint64_t count, uint64_t block, uint64_t tile, uint64_t tiles,
+    uint64_t squares, const uint64_t *batch)
 {
+    DECTOOL_BATCHED(x, lanes, count, block, tile, tiles, squares);
     uint64_t first = blockIdx.x / tiles * block, start = blockIdx.x % tiles * tile;
     uint64_t size = count - first < block ? count - first : block;
     uint64_t whole = size / DECTOOL_LANES * DECTOOL_LANES;
@@ -41,10 +42,11 @@ extern "C" __global__ void dectool_cuda_norm_lanes(const float *x, double *lanes
 }
 
 /* Write the norm of each block. */
-extern "C" __global__ void dectool_cuda_norms(const float *x, const double *lanes, uint8_t *out,
-                                              uint64_t count, uint64_t block, uint64_t tiles,
-                                              uint64_t squares)
+extern "C" __global__ void dectool_cuda_norms(
+    const float *x, const double *lanes, uint8_t *out, uint64_t count, uint64_t block,
+    uint64_t tiles, uint64_t squares, const uint64_t *batch)
 {
+    DECTOOL_BATCHED(x, lanes, out, count, block, tiles, squares);
     __shared__ double all[DECTOOL_LANES];
     uint64_t lane = threadIdx.x, number = blockIdx.x, first = number * block;
     uint64_t size = count - first < block ? count - first : block;
@@ -118,16 +120,20 @@ DECTOOL_INLINE float dectool_norm_at(const uint8_t *data, uint64_t number)
     return norm;
 }
 
-/* Write the codes, of `bits` bits each, behind the norms in `out`; any grid will do. */
-extern "C" __global__ void dectool_cuda_pack_levels(dectool_generator random, const float *x,
-                                                    uint8_t *out, uint64_t count, uint64_t block,
-                                                    uint64_t levels, uint64_t bits)
+/* Write the codes, of `bits` bits each, behind the norms in `out`; any grid will do. The generator
+   is `random`, unless one is `stored` in memory. */
+extern "C" __global__ void dectool_cuda_pack_levels(
+    dectool_generator random, const dectool_generator *stored, const float *x, uint8_t *out,
+    uint64_t count, uint64_t block, uint64_t levels, uint64_t bits, const uint64_t *batch)
 {
+    DECTOOL_BATCHED(stored, x, out, count, block, levels, bits);
+    if (stored)
+        random = *stored;
     const dectool_jump step = {{0x2360ed051fc65da4u, 0x4385df649fccf645u}, random.increment};
     uint64_t thread = (uint64_t)blockIdx.x * blockDim.x + threadIdx.x;
     dectool_jump jump = dectool_repeated(step, thread * DECTOOL_GROUP / 2);
     dectool_u128 state = dectool_affine(jump.times, random.state, jump.plus);
-    jump = dectool_repeated(step, ((uint64_t)gridDim.x * blockDim.x - 1) * DECTOOL_GROUP / 2);
+    jump = dectool_repeated(step, (blocks * blockDim.x - 1) * DECTOOL_GROUP / 2);
     DECTOOL_IN_GRID(i, count, DECTOOL_GROUP) {
         uint8_t *codes = out + (count + block - 1) / block * sizeof(float) + i / 8 * bits;
         uint32_t upper = (uint32_t)(i ? dectool_drawn(state) >> 32 : random.half);
@@ -154,10 +160,11 @@ extern "C" __global__ void dectool_cuda_pack_levels(dectool_generator random, co
 }
 
 /* Write the decoded numbers; any grid will do. */
-extern "C" __global__ void dectool_cuda_unpack_levels(const uint8_t *data, float *out,
-                                                      uint64_t count, uint64_t block,
-                                                      uint64_t levels, uint64_t bits)
+extern "C" __global__ void dectool_cuda_unpack_levels(
+    const uint8_t *data, float *out, uint64_t count, uint64_t block, uint64_t levels, uint64_t bits,
+    const uint64_t *batch)
 {
+    DECTOOL_BATCHED(data, out, count, block, levels, bits);
     const uint8_t *codes = data + (count + block - 1) / block * sizeof(float);
     DECTOOL_IN_GRID(i, count, 1) {
         uint64_t first = i * bits;

@@ -61,9 +61,10 @@ DECTOOL_INLINE void NAME(dectool_cuda_ends)(const REAL *x, struct dectool_coded 
 }
 
 /* Find the range of each chunk; `ranges` has two numbers for each, and starts with zeros. */
-extern "C" __global__ void NAME(dectool_cuda_minmax_range)(const REAL *x, uint64_t *ranges,
-                                                           uint64_t count, uint64_t block)
+extern "C" __global__ void NAME(dectool_cuda_minmax_range)(
+    const REAL *x, uint64_t *ranges, uint64_t count, uint64_t block, const uint64_t *batch)
 {
+    DECTOOL_BATCHED(x, ranges, count, block);
     struct dectool_coded here = dectool_coded_here(count, block);
     KEY ends[2];
     NAME(dectool_cuda_ends)(x, here, ends);
@@ -73,10 +74,11 @@ extern "C" __global__ void NAME(dectool_cuda_minmax_range)(const REAL *x, uint64
     }
 }
 
-extern "C" __global__ void NAME(dectool_cuda_minmax_encode)(const REAL *x, const uint64_t *ranges,
-                                                            uint8_t *out, uint64_t count,
-                                                            uint64_t block, uint64_t kind)
+extern "C" __global__ void NAME(dectool_cuda_minmax_encode)(
+    const REAL *x, const uint64_t *ranges, uint8_t *out, uint64_t count, uint64_t block,
+    uint64_t kind, const uint64_t *batch)
 {
+    DECTOOL_BATCHED(x, ranges, out, count, block, kind);
     __shared__ struct NAME(dectool_scale) by;
     struct dectool_coded here = dectool_coded_here(count, block);
     uint8_t *sent = out + here.chunk.sent, *codes = sent + DECTOOL_HEADER;
@@ -106,11 +108,11 @@ extern "C" __global__ void NAME(dectool_cuda_minmax_encode)(const REAL *x, const
 }
 
 /* Write the decoded numbers if `add` is 0, else add weight times them. */
-extern "C" __global__ void NAME(dectool_cuda_minmax_decode)(const uint8_t *data, REAL *out,
-                                                            uint64_t count, uint64_t block,
-                                                            uint64_t kind, uint64_t add,
-                                                            REAL weight)
+extern "C" __global__ void NAME(dectool_cuda_minmax_decode)(
+    const uint8_t *data, REAL *out, uint64_t count, uint64_t block, uint64_t kind, uint64_t add,
+    REAL weight, const uint64_t *batch)
 {
+    DECTOOL_BATCHED(data, out, count, block, kind, add);
     __shared__ REAL numbers[DECTOOL_LEVELS + 1];
     struct dectool_coded here = dectool_coded_here(count, block);
     const uint8_t *sent = data + here.chunk.sent;

@@ -3,7 +3,7 @@
 #ifndef DECTOOL_CUDA_PACKS_H
 #define DECTOOL_CUDA_PACKS_H
 
-#include "numbers.h"
+#include "cuda_batches.h"
 
 #define DECTOOL_PACK 4
 
@@ -17,7 +17,7 @@ struct alignas(sizeof(Type) < 4 ? DECTOOL_PACK * sizeof(Type) : 16) dectool_pack
 /* Loop of all threads of any grid over `size` numbers, `width` at a time. */
 #define DECTOOL_IN_GRID(i, size, width)                                                            \
     for (uint64_t i = (width) * ((uint64_t)blockIdx.x * blockDim.x + threadIdx.x); i < (size);     \
-         i += (width) * (uint64_t)gridDim.x * blockDim.x)
+         i += (width) * blocks * blockDim.x)
 
 /* Loop of the threads of a block over the packs from `start` to `stop`. */
 #define DECTOOL_IN_BLOCK(i, start, stop)                                                           \

@@ -23,10 +23,11 @@ DECTOOL_INLINE BITS NAME(dectool_cuda_magnitude)(REAL x)
 }
 
 /* Count the digits at `shift` of the magnitudes in the current range; `counts` starts with zeros. */
-extern "C" __global__ void NAME(dectool_cuda_histogram)(const REAL *x, uint64_t count,
-                                                        uint64_t shift, const uint64_t *state,
-                                                        uint64_t *counts)
+extern "C" __global__ void NAME(dectool_cuda_histogram)(
+    const REAL *x, uint64_t count, uint64_t shift, const uint64_t *state, uint64_t *counts,
+    const uint64_t *batch)
 {
+    DECTOOL_BATCHED(x, count, shift, state, counts);
     __shared__ unsigned here[DECTOOL_DIGIT];
     BITS low = (BITS)state[0], known = (BITS)state[1];
     for (uint32_t digit = threadIdx.x; digit < DECTOOL_DIGIT; digit += blockDim.x)
@@ -47,9 +48,10 @@ extern "C" __global__ void NAME(dectool_cuda_histogram)(const REAL *x, uint64_t 
 }
 
 /* Narrow the range to the digit that has the k-th largest magnitude; clear the counts. */
-extern "C" __global__ void NAME(dectool_cuda_pick)(uint64_t k, uint64_t shift, uint64_t *state,
-                                                   uint64_t *counts)
+extern "C" __global__ void NAME(dectool_cuda_pick)(
+    uint64_t k, uint64_t shift, uint64_t *state, uint64_t *counts, const uint64_t *batch)
 {
+    DECTOOL_BATCHED(k, shift, state, counts);
     __shared__ uint64_t here[DECTOOL_DIGIT];
     for (uint32_t digit = threadIdx.x; digit < DECTOOL_DIGIT; digit += blockDim.x) {
         here[digit] = counts[digit];
@@ -68,9 +70,10 @@ extern "C" __global__ void NAME(dectool_cuda_pick)(uint64_t k, uint64_t shift, u
 }
 
 /* Count what a tile has above the k-th largest magnitude, and equal to it. */
-extern "C" __global__ void NAME(dectool_cuda_count)(const REAL *x, uint64_t count,
-                                                    const uint64_t *state, uint64_t *tiles)
+extern "C" __global__ void NAME(dectool_cuda_count)(
+    const REAL *x, uint64_t count, const uint64_t *state, uint64_t *tiles, const uint64_t *batch)
 {
+    DECTOOL_BATCHED(x, count, state, tiles);
     __shared__ unsigned above, equal;
     uint64_t first = (uint64_t)blockIdx.x * DECTOOL_SELECTED;
     BITS least = (BITS)state[0];
@@ -93,9 +96,10 @@ extern "C" __global__ void NAME(dectool_cuda_count)(const REAL *x, uint64_t coun
 }
 
 /* Replace the counts of each tile by where it writes, and how many equal magnitudes it takes. */
-extern "C" __global__ void NAME(dectool_cuda_offsets)(uint64_t number, const uint64_t *state,
-                                                      uint64_t *tiles)
+extern "C" __global__ void NAME(dectool_cuda_offsets)(
+    uint64_t number, const uint64_t *state, uint64_t *tiles, const uint64_t *batch)
 {
+    DECTOOL_BATCHED(number, state, tiles);
     __shared__ uint64_t aboves[256], equals[256];
     uint64_t each = (number + blockDim.x - 1) / blockDim.x, first = threadIdx.x * each;
     uint64_t last = first + each < number ? first + each : number, above = 0, equal = 0;
@@ -123,11 +127,11 @@ extern "C" __global__ void NAME(dectool_cuda_offsets)(uint64_t number, const uin
 }
 
 /* Write a tile's positions, of `width` bytes each, and its numbers. A block has 32 threads. */
-extern "C" __global__ void NAME(dectool_cuda_places)(const REAL *x, uint64_t count,
-                                                     const uint64_t *state, const uint64_t *tiles,
-                                                     uint8_t *out, uint64_t k, uint64_t width,
-                                                     uint64_t kind)
+extern "C" __global__ void NAME(dectool_cuda_places)(
+    const REAL *x, uint64_t count, const uint64_t *state, const uint64_t *tiles, uint8_t *out,
+    uint64_t k, uint64_t width, uint64_t kind, const uint64_t *batch)
 {
+    DECTOOL_BATCHED(x, count, state, tiles, out, k, width, kind);
     uint64_t first = (uint64_t)blockIdx.x * DECTOOL_SELECTED;
     uint64_t place = tiles[2 * blockIdx.x], taken = tiles[2 * blockIdx.x + 1];
     uint32_t before = ((uint32_t)1 << threadIdx.x) - 1;
@@ -158,9 +162,11 @@ extern "C" __global__ void NAME(dectool_cuda_places)(const REAL *x, uint64_t cou
 }
 
 /* Write the k numbers to their positions; `out` starts with zeros, and any grid will do. */
-extern "C" __global__ void NAME(dectool_cuda_spread)(const uint8_t *data, REAL *out, uint64_t count,
-                                                     uint64_t k, uint64_t width, uint64_t kind)
+extern "C" __global__ void NAME(dectool_cuda_spread)(
+    const uint8_t *data, REAL *out, uint64_t count, uint64_t k, uint64_t width, uint64_t kind,
+    const uint64_t *batch)
 {
+    DECTOOL_BATCHED(data, out, count, k, width, kind);
     DECTOOL_IN_GRID(kept, k, 1) {
         uint64_t i = 0;
         for (uint64_t byte = 0; byte < width; byte++)

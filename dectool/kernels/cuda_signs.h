@@ -17,9 +17,11 @@ DECTOOL_INLINE double dectool_cuda_size(float x)
 }
 
 /* Write the signs of each tile, and the sums of its lanes. */
-extern "C" __global__ void dectool_cuda_pack_signs(const float *x, uint8_t *out, double *lanes,
-                                                   uint64_t count, uint64_t tile)
+extern "C" __global__ void dectool_cuda_pack_signs(
+    const float *x, uint8_t *out, double *lanes, uint64_t count, uint64_t tile,
+    const uint64_t *batch)
 {
+    DECTOOL_BATCHED(x, out, lanes, count, tile);
     uint64_t first = blockIdx.x * tile, whole = count / DECTOOL_LANES * DECTOOL_LANES;
     double sum = 0.0;
     for (uint64_t at = first; at < first + tile && at < count; at += DECTOOL_AHEAD * DECTOOL_LANES) {
@@ -43,10 +45,11 @@ extern "C" __global__ void dectool_cuda_pack_signs(const float *x, uint8_t *out,
 }
 
 /* Write the mean magnitude in front of the signs. */
-extern "C" __global__ void dectool_cuda_scale_signs(const float *x, uint8_t *out,
-                                                    const double *lanes, uint64_t count,
-                                                    uint64_t tiles)
+extern "C" __global__ void dectool_cuda_scale_signs(
+    const float *x, uint8_t *out, const double *lanes, uint64_t count, uint64_t tiles,
+    const uint64_t *batch)
 {
+    DECTOOL_BATCHED(x, out, lanes, count, tiles);
     __shared__ double sums[DECTOOL_LANES];
     uint64_t lane = threadIdx.x, last = count / DECTOOL_LANES * DECTOOL_LANES + lane;
     double sum = 0.0;
@@ -67,9 +70,10 @@ extern "C" __global__ void dectool_cuda_scale_signs(const float *x, uint8_t *out
 }
 
 /* Write the scale with the sign of each bit; any grid will do. */
-extern "C" __global__ void dectool_cuda_unpack_signs(const uint8_t *data, uint32_t *out,
-                                                     uint64_t count)
+extern "C" __global__ void dectool_cuda_unpack_signs(
+    const uint8_t *data, uint32_t *out, uint64_t count, const uint64_t *batch)
 {
+    DECTOOL_BATCHED(data, out, count);
     uint32_t scale;
     memcpy(&scale, data, sizeof scale);
     DECTOOL_IN_GRID(i, count, DECTOOL_PACK) {

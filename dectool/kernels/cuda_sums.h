@@ -20,8 +20,9 @@ struct dectool_terms {
 
 #define DECTOOL_CUDA_SUM(NAME, TYPE, WIDE, WIDEN, NARROW)                                          \
     extern "C" __global__ void NAME(const dectool_terms<WIDE> terms, uint64_t count, TYPE *out,    \
-                                    uint64_t size)                                                 \
+                                    uint64_t size, const uint64_t *batch)                          \
     {                                                                                              \
+        DECTOOL_BATCHED(count, out, size);                                                         \
         DECTOOL_IN_GRID(i, size, DECTOOL_PACK) {                                                   \
             dectool_pack<WIDE> total;                                                              \
             dectool_pack<TYPE> x;                                                                  \
@@ -44,5 +45,33 @@ DECTOOL_CUDA_SUM(dectool_cuda_sum_float16, uint16_t, float, dectool_from_float16
                  dectool_to_float16)
 DECTOOL_CUDA_SUM(dectool_cuda_sum_bfloat16, uint16_t, float, dectool_from_bfloat16,
                  dectool_to_bfloat16)
+
+/* out = (zero + sum of the rows of x) / divisor + weight * other, for `width` numbers, and then
+   zeros up to `size`. `other` may be null, and `out` may be x if that has one row. */
+#define DECTOOL_CUDA_ROW_SUM(NAME, TYPE, WIDE, WIDEN, NARROW)                                      \
+    extern "C" __global__ void NAME(const TYPE *x, const TYPE *other, TYPE *out, uint64_t rows,    \
+                                    uint64_t width, uint64_t size, WIDE zero, WIDE divisor,        \
+                                    WIDE weight, const uint64_t *batch)                            \
+    {                                                                                              \
+        DECTOOL_BATCHED(x, other, out, rows, width, size);                                         \
+        DECTOOL_IN_GRID(i, size, 1) {                                                              \
+            if (i >= width) {                                                                      \
+                out[i] = 0;                                                                        \
+                continue;                                                                          \
+            }                                                                                      \
+            WIDE total = zero;                                                                     \
+            for (uint64_t row = 0; row < rows; row++)                                              \
+                total += WIDEN(x[row * width + i]);                                                \
+            TYPE result = NARROW(divisor == 1 ? total : total / divisor);                          \
+            out[i] = other ? NARROW(WIDEN(result) + weight * WIDEN(other[i])) : result;            \
+        }                                                                                          \
+    }
+
+DECTOOL_CUDA_ROW_SUM(dectool_cuda_row_sum_float64, double, double, DECTOOL_SAME, DECTOOL_SAME)
+DECTOOL_CUDA_ROW_SUM(dectool_cuda_row_sum_float32, float, float, DECTOOL_SAME, DECTOOL_SAME)
+DECTOOL_CUDA_ROW_SUM(dectool_cuda_row_sum_float16, uint16_t, float, dectool_from_float16,
+                     dectool_to_float16)
+DECTOOL_CUDA_ROW_SUM(dectool_cuda_row_sum_bfloat16, uint16_t, float, dectool_from_bfloat16,
+                     dectool_to_bfloat16)
 
 #endif

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from dectool.optim._engine._launch_counts import COUNTERS
 from dectool.optim._traits import ASYNCHRONY, NOTHING
 from dectool.planning._arithmetic import TrafficPeriod, record_arithmetic
 from dectool.planning._candidates import Candidate, steps_of
@@ -49,6 +50,9 @@ def _arithmetic(scenario: Scenario, candidate: Candidate, traffic: TrafficPeriod
     if not gpus:  # a sum reads two arrays and writes one
         seconds = sum(one.nbytes for one in operators) / (3 * float(fabric.sum_bandwidth))
         return [max(least, seconds)] * fabric.size
+    # The simulated step charges known launches itself, unless its tensors are merged into tiles.
+    if type(candidate.strategy) in COUNTERS and candidate.traits.tile in (None, 1):
+        operators = [operator._replace(kernels=0) for operator in operators]
     times = {gpu: max(least, gpu.time(operators)) for gpu in set(gpus)}
     return [times[gpu] for gpu in gpus]
 

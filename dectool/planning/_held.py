@@ -27,37 +27,39 @@ if TYPE_CHECKING:
 class _Temporaries(NamedTuple):
     """What a step allocates at once, in models: in any case, and by the shape of the run.
 
-    ``blocks`` are models divided by the workers, and ``tensors`` the model's largest tensor.
+    ``blocks`` are models divided by the workers, ``tensors`` the model's largest tensor, and
+    ``buckets`` those of the automatic size.
     """
 
     fixed: float = 0.0
     per_neighbor: float = 0.0
     blocks: float = 0.0
     tensors: float = 0.0
+    buckets: float = 0.0
 
 
 # These tables are read from PyTorch's allocator with NCCL, for 2 and 4 workers, and
 # tests/cuda/test_planned_memory.py keeps them true. Other strategies need no more than the
 # temporaries of an optimizer.
 _UNCOMPRESSED: dict[type, _Temporaries] = {
-    optim.ATC: _Temporaries(2, 1),
-    optim.AWC: _Temporaries(2, 1),
-    optim.SGP: _Temporaries(5, 1),
-    optim.ExactDiffusion: _Temporaries(5, 1),
-    optim.GradientTracking: _Temporaries(9, 2),
-    optim.QuasiGlobalMomentum: _Temporaries(3, 1),
-    optim.NoLoCo: _Temporaries(6),
+    optim.ATC: _Temporaries(0, 1),
+    optim.AWC: _Temporaries(0, 1),
+    optim.SGP: _Temporaries(3, 1),
+    optim.ExactDiffusion: _Temporaries(4, 1),
+    optim.GradientTracking: _Temporaries(5, 2),
+    optim.QuasiGlobalMomentum: _Temporaries(1, 1),
+    optim.NoLoCo: _Temporaries(4),
     optim.OneBitAdam: _Temporaries(2),
     optim.DeMo: _Temporaries(tensors=5.5),
 }
 _COMPRESSED: dict[type, _Temporaries] = {
-    optim.ATC: _Temporaries(4.25, 0.25),
-    optim.AWC: _Temporaries(4.25, 0.25),
+    optim.ATC: _Temporaries(2.25, 0.25),
+    optim.AWC: _Temporaries(2.25, 0.25),
     optim.CHOCO: _Temporaries(6.25),
-    optim.AllReduce: _Temporaries(1.9, blocks=5.2),
-    optim.DiLoCo: _Temporaries(1.45, blocks=5.2),
-    optim.LocalSGD: _Temporaries(1.45, blocks=5.2),
-    optim.QAdam: _Temporaries(blocks=8.3),
+    optim.AllReduce: _Temporaries(2.5, blocks=1),
+    optim.DiLoCo: _Temporaries(1.5, blocks=1, buckets=1),
+    optim.LocalSGD: _Temporaries(1.5, blocks=1, buckets=1),
+    optim.QAdam: _Temporaries(0.5, buckets=1.5),
 }
 
 _OFFLOADED: dict[type, tuple[str, ...]] = {
@@ -102,8 +104,9 @@ def count_held(optimizer: optim.DistributedOptimizer) -> Held:
         state = state["between"]
     flight = state.get("flight") if isinstance(state, Mapping) else None
     if isinstance(flight, PendingAllReduce) and flight._out is None:
-        # The transport has its own memory for the mean; compressed, that is negligible.
-        total += flight.value.nbytes * (not _is_compressed(strategy))
+        # The transport has its own memory for the mean; the host's, if it compresses there.
+        is_on_host = _is_compressed(strategy) and not strategy.compressor.device_dtypes
+        total += flight.value.nbytes * (not is_on_host)
     fields = _OFFLOADED.get(type(strategy), ())
     return Held(total, _count_bytes([state[name] for name in fields]))
 
@@ -160,6 +163,7 @@ def _count_temporaries(scenario: Scenario, candidate: Candidate) -> int:
     largest = max(math.prod(tensor.shape) for tensor in scenario.model.tensors)
     # Strategies compute in at least float32.
     nbytes = max(scenario.model.nbytes, 4 * scenario.model.parameters)
+    models += need.buckets * min(1.0, scenario.bucket_bytes * scenario.shards / nbytes)
     return int(models * nbytes + need.tensors * 4 * largest) // scenario.shards
 
 

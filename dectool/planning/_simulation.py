@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, final
 
@@ -14,6 +14,7 @@ import torch
 
 from dectool import optim, sim
 from dectool._runtime._arguments import checked_local_size
+from dectool._utils._work import StepLaunches
 from dectool.communicator import Communicator, Settings
 from dectool.communicator.operations._rounds import SMALL
 from dectool.errors import ContractError, DeadlockError, DectoolError, UnsupportedOperation
@@ -268,6 +269,25 @@ class Scenario:
     def _is_uneven(self) -> bool:
         return bool(self.stragglers) or len({step.seconds for step in self.alone}) > 1
 
+    def _time_host(self, rank: int, launches: StepLaunches) -> float:
+        """Return the time in which the host issues a step [s]; the GPU cannot finish sooner."""
+        if not (launches.total and self._gpus) or self.bare:
+            return 0.0
+        per_kernel = self._gpus[rank]._host
+        step = self.alone[rank]
+        # A measured step shows that the host is at least as fast.
+        passes = step.accumulate * min(self._kernels_per_pass * per_kernel, step.passes)
+        return passes + launches.total * per_kernel
+
+    @functools.cached_property
+    def _gpus(self) -> Sequence[sim.GPU]:
+        return self.simulated._gpus()
+
+    @functools.cached_property
+    def _kernels_per_pass(self) -> float:
+        profile = self.model.profile
+        return sum(operator.kernels for operator in profile.operators) if profile else 0.0
+
     def _find_period(self, candidate: Candidate) -> TrafficPeriod:
         """Return the steps before the strategy's work repeats, and its period."""
         strategy = candidate.between
@@ -292,7 +312,8 @@ class Scenario:
             each = math.ceil(self.model.nbytes / self.shards / max(USUAL, self.bucket_bytes))
             buckets = self.simulated.size * each
             least = min(max(1, _CHEAP // buckets), _UNEVEN_STEPS)
-        warmup = max(traffic.warmup, least // 4)
+        # The first step after a strategy's own warm-up may not overlap yet.
+        warmup = max(traffic.warmup + bool(traits.warmup), least // 4)
         plain, ready = traits.starts_steady, self.alone[0].ready
         # The first step would only learn the order of the buckets, if that is not known.
         disorder = np.max(ready - np.minimum.accumulate(ready))
@@ -382,6 +403,7 @@ class Scenario:
                 for _ in range(count):
                     if comm.rank == 0:
                         tell(f"step {optimizer._replica.k + 1}")
+                    began = comm.now()
                     for _ in range(self.recipe.accumulate):
                         optimizer.rehearse()
                     is_local = optimizer._strategy._is_local_step(optimizer._replica.k)
@@ -390,6 +412,9 @@ class Scenario:
                         held = max(held, _held.count_held(optimizer))
                     if arithmetic:
                         comm.elapse(arithmetic)
+                    issued = began + self._time_host(comm.rank, optimizer._stepper.count_launches())
+                    if issued > comm.now():
+                        comm.elapse(issued - comm.now())
 
             train(warmup)
             start, sent = comm.now(), comm.bytes_sent

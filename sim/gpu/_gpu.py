@@ -10,7 +10,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._utils import _units as units
-from dectool._utils._work import ATTENTION, Operator
+from dectool._utils._work import ATTENTION, CODEC_LAUNCHES, Operator
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.sim import _values as values
 from dectool.sim.compute import ComputeModel, Times
@@ -19,15 +19,15 @@ from dectool.sim.gpu import _presets
 _DTYPES = ("float64", "float32", "tf32", "float16", "bfloat16")
 
 _CODECS = {
-    "cast": (1.5, 1.5, 1),
-    "minmax8": (2.25, 1.25, 2),
-    "qsgd": (2.25, 1.25, 2),
-    "sign": (1.03, 1.03, 2),
-    "topk": (5.0, 1.0, 8),
+    "cast": (1.5, 1.5),
+    "minmax8": (2.25, 1.25),
+    "qsgd": (2.25, 1.25),
+    "sign": (1.03, 1.03),
+    "topk": (5.0, 1.0),
 }
 """Compressors with a GPU kernel: memory traffic of compression and of decompression, per
-uncompressed byte, and kernels per compression. The traffic follows from the kernels' passes over
-the data: one for the casts and "sign", two for "qsgd" and "minmax8", and five for "topk"."""
+uncompressed byte. It follows from the kernels' passes over the data: one for the casts and "sign",
+two for "qsgd" and "minmax8", and five for "topk"."""
 
 HOST_CODEC, HOST_COPY = 1e9, 12e9
 """Assumed rates of other compressors, which run on the host, and of the copy to it [byte/s]."""
@@ -174,10 +174,9 @@ class GPU(ComputeModel):
             return self.time([Operator(3 * nbytes)])
         if compressor not in _CODECS:
             return nbytes / HOST_COPY + (0.0 if compressor == "identity" else nbytes / HOST_CODEC)
-        compress, decompress, kernels = _CODECS[compressor]
-        if what == "compress":
-            return self.time([Operator(compress * nbytes, kernels=kernels)])
-        return self.time([Operator(decompress * nbytes)])
+        phase = what != "compress"
+        traffic = _CODECS[compressor][phase] * nbytes
+        return self.time([Operator(traffic, kernels=CODEC_LAUNCHES[compressor][phase])])
 
     def draw(self, rng: np.random.Generator, size: int) -> Times:
         """Return each rank's factor of jitter, whose mean is 1."""

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, ClassVar, Self, cast, final
 
+from dectool._utils._work import StepLaunches
 from dectool.communicator import Pending, Settings
 from dectool.communicator._timeline import Number, Stamp
 from dectool.communicator.arrays._layout import is_meta
@@ -60,6 +61,8 @@ class RemoteClock(CollectiveClock):
         self._draw_all = functools.lru_cache(1)(self._times.drawn)  # each is needed twice
         self._draws: int | None = None  # their number, if this process makes them
         self._lookahead = Lookahead()
+        # Set where a script's operators are timed, which includes the host's time for them.
+        self.on_launches: Callable[[StepLaunches], None] | None = None
 
     def of(self, mirror: Proxy) -> Self:
         """Return the clock of a background task."""
@@ -286,6 +289,16 @@ class RemoteClock(CollectiveClock):
         """Advance the clock by the modeled time of this compressor."""
         if self.has_device:
             self.spend(what, nbytes, compressor_name(compressor))
+
+    def charge_launches(self, count: Callable[[], StepLaunches]) -> None:
+        """Advance the clock by the time of a strategy's launches and waits on a modeled GPU."""
+        model = self._times.model
+        if self.on_launches is not None:
+            self.on_launches(count())
+        elif model is not None and model.gpu(self._rank) is not None:
+            launches = count()
+            self.spend("launch", launches.operators)
+            self.spend("wait", launches.waits)
 
     def _tell_unpredicted(self, method: str, *args: Any) -> None:
         self.tell(self.mirror, method, *args)

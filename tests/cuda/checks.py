@@ -72,3 +72,10 @@ def check_that_an_error_is_not_pending_work(comm, where):
     finally:
         watchdog.close()
         stub.stub_fail(0)
+
+
+def natively(comm, where, program, *args):
+    """Run a program with NCCL's own collectives, which are the default outside of these tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DECTOOL_DETERMINISTIC", "0")
+        return program(comm, where, *args)

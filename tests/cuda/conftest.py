@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 import dectool
-from dectool.backends.devices._nvrtc import compile_cubin
 from tests.clusters import import_module
 from tests.cuda import stub
 from tests.cuda.stub.launches import LaunchLogs
@@ -54,9 +53,7 @@ def gpus(stub_env: dict[str, str]) -> Iterator[dectool.Cluster]:
 
 
 @pytest.fixture(scope="module")
-def cupy_gpus(
-    stub_env: dict[str, str], tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[dectool.Cluster]:
+def cupy_gpus(stub_env: dict[str, str]) -> Iterator[dectool.Cluster]:
     """Like ``gpus``, with CuPy and two GPUs: ranks 0 and 2 share one, and 1 and 3 the other."""
     if (sys.platform, platform.machine()) != ("linux", "x86_64"):
         pytest.skip("the stub redirects CuPy's CUDA runtime only on x86-64 Linux")
@@ -64,16 +61,8 @@ def cupy_gpus(
     env = {
         "CUDA_VISIBLE_DEVICES": "0,1",
         "PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(CUPY)])),
-        "XDG_CACHE_HOME": str(tmp_path_factory.mktemp("cache")),
     }
     with dectool.Cluster(4, env=stub_env | RANKS | env) as cluster:
         for name in ("kernels", "cupy_runtime"):
             cluster.run(import_module, args=[f"tests.cuda.stub.{name}"])
-        cluster.run(compile_kernels, n=1)  # the other ranks find them in the cache
         yield cluster
-
-
-def compile_kernels(comm: dectool.Communicator) -> None:
-    import cupy
-
-    compile_cubin(cupy)

@@ -30,6 +30,7 @@ class ndarray:  # noqa: N801 (CuPy's name)
         return SimpleNamespace(ptr=self.host.ctypes.data)
 
     shape = property(lambda self: self.host.shape)
+    flags = property(lambda self: self.host.flags)
     dtype = property(lambda self: self.host.dtype)
     itemsize = property(lambda self: self.host.itemsize)
     nbytes = property(lambda self: self.host.nbytes)
@@ -76,14 +77,8 @@ class Event:
         assert self.recorded
 
 
-def module(run: Any) -> Any:
-    """Return the module; ``run`` runs a kernel by its name, with arguments, blocks and threads."""
-
-    def kernel(name: str) -> Any:
-        def launched(grid: Any, block: Any, given: Any) -> None:
-            run(name, *given, blocks=grid[0], threads=block[0])
-
-        return launched
+def module() -> Any:
+    """Return the module."""
 
     def copied(to: int, source: int, nbytes: int, kind: int, stream: int) -> None:
         assert (kind, stream) == (4, 0)
@@ -109,9 +104,7 @@ def module(run: Any) -> Any:
             get_current_stream=Stream,
             Stream=Stream,
             Event=Event,
-            Device=lambda: SimpleNamespace(compute_capability="90"),
-            Module=lambda: SimpleNamespace(load=bytes, get_function=kernel),
-            compiler=SimpleNamespace(compile_using_nvrtc=lambda source, options: (b"code", None)),
+            Device=lambda number: SimpleNamespace(compute_capability="90"),
             nvrtc=SimpleNamespace(getVersion=lambda: (12, 9)),
             runtime=runtime,
         ),

@@ -399,7 +399,7 @@ def test_a_remote_write_does_not_wait_for_the_work_of_its_target(devices):
     ("compressor", "calls", "error"),
     [
         ("cast:bfloat16", {"all_reduce": 1}, 0.03),
-        ("minmax8", {"reduce_scatter": 1, "group": 2, "all_gather": 1}, 0.04),
+        ("minmax8", {"reduce_scatter": 1, "all_to_all": 1, "all_gather": 2}, 0.04),
     ],
 )
 def test_a_compressed_allreduce_uses_the_collectives_of_nccl(devices, compressor, calls, error):

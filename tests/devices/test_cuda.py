@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -68,13 +69,15 @@ def test_codes_alone_leave_the_gpu(arrays: Arrays, name: str) -> None:
     assert arrays.fetched == expected.nbytes
 
 
-def test_kernels_are_compiled_again_only_if_a_header_changes(cuda, monkeypatch, tmp_path) -> None:
-    cupy, codes = sys.modules["cupy"], iter([b"first", b"second"])
-    cupy.cuda.compiler.compile_using_nvrtc = lambda source, options: (next(codes), None)
+def test_kernels_are_compiled_again_only_if_a_header_changes(monkeypatch, tmp_path) -> None:
+    codes = iter([b"first", b"second"])
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr(_nvrtc, "_load", mock.Mock())
+    monkeypatch.setattr(_nvrtc, "_compile", lambda nvrtc, capability: next(codes))
     monkeypatch.setattr(_nvrtc, "HEADERS", tmp_path)
-    assert [_nvrtc.compile_cubin(cupy), _nvrtc.compile_cubin(cupy)] == [b"first"] * 2
+    assert [_nvrtc.compile_kernels(13, 90), _nvrtc.compile_kernels(13, 90)] == [b"first"] * 2
     (tmp_path / "new.h").write_text("/* */")
-    assert _nvrtc.compile_cubin(cupy) == b"second"
+    assert _nvrtc.compile_kernels(13, 90) == b"second"
 
 
 def test_each_rank_of_a_node_has_a_gpu(tmp_path: Path) -> None:

@@ -1,7 +1,9 @@
 /* The CUDA kernels of dectool/kernels as functions of the processor, without a GPU.
 
-   Every thread of a block is a coroutine; they take turns at each barrier. */
+   Every thread of a block is a coroutine; they take turns at each barrier. They switch by _longjmp,
+   which unlike swapcontext makes no system call, and so need -U_FORTIFY_SOURCE. */
 
+#include <setjmp.h>
 #include <ucontext.h>
 
 #include <cmath>
@@ -10,18 +12,22 @@
 #include <utility>
 
 struct dim {
-    unsigned x;
+    unsigned x, y;
 };
 static dim threadIdx, blockIdx, blockDim, gridDim;
 
-static ucontext_t block_context, thread_contexts[1024];
+static jmp_buf block_context, thread_contexts[1024];
 static unsigned votes[1024];
+
+static void switch_context(jmp_buf from, jmp_buf to)
+{
+    if (!_setjmp(from))
+        _longjmp(to, 1);
+}
 
 static void __syncthreads(void)
 {
-    unsigned me = threadIdx.x;
-    swapcontext(&thread_contexts[me], &block_context);
-    threadIdx.x = me;
+    switch_context(thread_contexts[threadIdx.x], block_context);
 }
 
 static unsigned __ballot_sync(unsigned, bool vote)
@@ -79,47 +85,52 @@ namespace cuda {
 static void (*current)(void **);
 static void **given;
 
+static bool ended[1024];
+
+/* A thread runs one kernel after the other. */
 static void thread_begins(void)
 {
-    current(given);
+    for (;;) {
+        __syncthreads();
+        current(given);
+        ended[threadIdx.x] = true;
+    }
+}
+
+static void create_thread(void)
+{
+    static ucontext_t context;
+    getcontext(&context);
+    context.uc_stack.ss_size = 64 << 10;
+    context.uc_stack.ss_sp = malloc(context.uc_stack.ss_size);
+    makecontext(&context, thread_begins, 0);
+    if (!_setjmp(block_context))
+        setcontext(&context);
 }
 
 /* Run a kernel for all blocks, one after the other; `arguments` point at its arguments. */
-static void launch(void (*kernel)(void **), void **arguments, unsigned blocks, unsigned threads)
+static void launch(void (*kernel)(void **), void **arguments, unsigned blocks, unsigned calls,
+                   unsigned threads)
 {
-    const size_t room = 64 << 10;
-    char *stacks = (char *)malloc(room * threads);
+    static unsigned created;
+    while (created < threads) {
+        threadIdx.x = created++;
+        create_thread();
+    }
     current = kernel;
     given = arguments;
     gridDim.x = blocks;
     blockDim.x = threads;
-    for (blockIdx.x = 0; blockIdx.x < blocks; blockIdx.x++) {
-        bool ended[1024] = {};
-        for (unsigned i = 0; i < threads; i++) {
-            getcontext(&thread_contexts[i]);
-            thread_contexts[i].uc_stack.ss_sp = stacks + room * i;
-            thread_contexts[i].uc_stack.ss_size = room;
-            thread_contexts[i].uc_link = nullptr;
-            makecontext(&thread_contexts[i], [] {
-                thread_begins();
-                unsigned me = threadIdx.x;
-                votes[me] = 0xffffffffu;
-                swapcontext(&thread_contexts[me], &block_context);
-            }, 0);
-            votes[i] = 0;
-        }
+    for (unsigned block = 0; block < blocks * calls; block++) {
+        blockIdx = {block % blocks, block / blocks};
+        memset(ended, 0, sizeof ended);
         for (unsigned left = threads; left;)
-            for (unsigned i = 0; i < threads; i++)
-                if (!ended[i]) {
-                    threadIdx.x = i;
-                    swapcontext(&block_context, &thread_contexts[i]);
-                    if (votes[i] == 0xffffffffu) {
-                        ended[i] = true;
-                        left--;
-                    }
+            for (threadIdx.x = 0; threadIdx.x < threads; threadIdx.x++)
+                if (!ended[threadIdx.x]) {
+                    switch_context(block_context, thread_contexts[threadIdx.x]);
+                    left -= ended[threadIdx.x];
                 }
     }
-    free(stacks);
 }
 
 /* Calls a kernel with arguments of its own types. */
@@ -156,7 +167,8 @@ static const struct {
     OF_KINDS(dectool_cuda_count),         OF_KINDS(dectool_cuda_offsets),
     OF_KINDS(dectool_cuda_places),        OF_KINDS(dectool_cuda_spread),
     ONE(dectool_cuda_pack_signs),         ONE(dectool_cuda_scale_signs),
-    ONE(dectool_cuda_unpack_signs),
+    ONE(dectool_cuda_unpack_signs),       OF_KINDS(dectool_cuda_row_sum),
+    ONE(dectool_cuda_row_sum_float16),    ONE(dectool_cuda_row_sum_bfloat16),
     ONE(dectool_cuda_sum_float16),        ONE(dectool_cuda_sum_bfloat16),
     ONE(dectool_narrow_float16),          ONE(dectool_narrow_bfloat16),
     ONE(dectool_widen_float16),           ONE(dectool_widen_bfloat16),
@@ -165,13 +177,22 @@ static const struct {
     ONE(dectool_cuda_pack_levels),        ONE(dectool_cuda_unpack_levels),
 };
 
-/* Run a kernel by its name; return 0, or 1 if there is none with arguments of these sizes. */
-extern "C" int run(const char *name, void **arguments, const size_t *sizes, unsigned blocks,
+/* Return whether there is a kernel of this name, with arguments of these sizes. */
+extern "C" int has_kernel(const char *name, const size_t *sizes)
+{
+    for (const auto &kernel : kernels)
+        if (!strcmp(kernel.name, name))
+            return kernel.takes(sizes);
+    return 0;
+}
+
+/* Run a kernel by its name; return 0, or 1 if there is none. */
+extern "C" int run(const char *name, void **arguments, unsigned blocks, unsigned calls,
                    unsigned threads)
 {
     for (const auto &kernel : kernels)
-        if (!strcmp(kernel.name, name) && kernel.takes(sizes)) {
-            launch(kernel.run, arguments, blocks, threads);
+        if (!strcmp(kernel.name, name)) {
+            launch(kernel.run, arguments, blocks, calls, threads);
             return 0;
         }
     return 1;

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import shutil
 import subprocess
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
 
-import numpy as np
 import pytest
 
 from dectool import kernels
+from dectool.backends.devices import _driver, _launches, _module
 
 
-def compiled(folder: Path) -> Callable[..., None]:
-    """Return a function that runs a kernel by its name, with NumPy values for arguments."""
+def compiled(folder: Path) -> ctypes.CDLL:
+    """Return the library with the kernels."""
     compiler = shutil.which("g++")
     if compiler is None:
         pytest.skip("needs a C++ compiler: g++")
@@ -25,14 +25,38 @@ def compiled(folder: Path) -> Callable[..., None]:
     source = Path(__file__).with_suffix(".cpp")
     options = ["-std=c++17", "-O1", "-shared", "-fPIC", "-ffp-contract=off", f"-I{headers}"]
     options += ["-fsanitize=alignment", "-fsanitize-undefined-trap-on-error"]  # as a GPU would
+    options += ["-U_FORTIFY_SOURCE"]
     subprocess.run([compiler, *options, source, "-o", target], check=True)
-    library = ctypes.CDLL(str(target))
+    return ctypes.CDLL(str(target))
 
-    def launched(name: str, *given: Any, blocks: int, threads: int) -> None:
-        values = [np.array(one) for one in given]
-        pointers = (ctypes.c_void_p * len(values))(*(one.ctypes.data for one in values))
-        sizes = (ctypes.c_size_t * (len(values) + 1))(*(one.nbytes for one in values))
-        missing = library.run(name.encode(), pointers, sizes, blocks, threads)
-        assert not missing, f"there is no {name} with arguments of {list(sizes)[:-1]} bytes"
 
-    return launched
+def install(library: ctypes.CDLL, patch: pytest.MonkeyPatch) -> None:
+    """Replace the CUDA driver by one that runs these kernels, and check the sizes of arguments."""
+    names = {}
+
+    def find_function(function, module, name):
+        function._obj.value = ctypes.addressof(
+            names.setdefault(name, ctypes.create_string_buffer(name))
+        )
+
+    def launch(name, blocks, calls, depth, threads, *others):
+        return library.run(name, others[-2], blocks, calls, threads)
+
+    def clear(address, value, nbytes, stream):
+        ctypes.memset(address, value, nbytes)
+
+    def check_arguments(*given, describe=_launches._launch):
+        step = describe(*given)
+        sizes = [x.nbytes if hasattr(x, "dtype") else 8 for x in (*step.arguments, "batch")]
+        assert library.has_kernel(step.name.encode(), (ctypes.c_size_t * (len(sizes) + 1))(*sizes))
+        return step
+
+    driver = SimpleNamespace(
+        cuModuleLoadData=lambda module, code: 0,
+        cuModuleGetFunction=find_function,
+        cuLaunchKernel=launch,
+        cuMemsetD8Async=clear,
+    )
+    patch.setattr(_driver, "use_gpu", lambda number: contextlib.nullcontext(driver))
+    patch.setattr(_module, "load_module", lambda gpu, *target: _module.KernelModule(gpu, b""))
+    patch.setattr(_launches, "_launch", check_arguments)

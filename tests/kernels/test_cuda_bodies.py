@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from dectool import kernels
-from dectool.backends.devices._arrays import _skip_floats
 from dectool.backends.devices._device import Convert, Decode, Encode, WeightedSum
+from dectool.backends.devices._generators import reserve_floats
 from dectool.backends.devices._launches import room_to_encode
 from dectool.communicator.arrays._arrays import Leaf
 from dectool.compression import QSGD, Cast, MinMax8, ScaledSign, TopK
@@ -62,7 +62,7 @@ def check_codes(cuda, compressor, x, dtype=None, rng=None):
     payload = compressor.compress_buffer(x[None], Leaf("numpy", dtype, x.shape), (), rng)
     codes, values = payload.data[0], compressor.decompress_buffer(payload)[0]
     codes = codes.view(np.uint16) if isinstance(compressor, Cast) else codes
-    room = np.full(room_to_encode(x.size, dtype) // 8, -1, np.int64)
+    room = np.full(room_to_encode(compressor, x.size, dtype) // 8, -1, np.int64)
     wide = [np.ones(x.size, np.float32)] if x.itemsize == 2 else []
     check(cuda, Encode(compressor, x.size, dtype, random), [x, room], codes)
     check(cuda, Decode(compressor, x.size, dtype), [codes, *wide], values, dtype)
@@ -188,6 +188,6 @@ def test_the_host_skips_the_numbers_that_the_device_draws():
     drawing, skipping = np.random.default_rng(0), np.random.default_rng(0)
     for count in (1, 2, 3, 1000, 7, 0, 1001, 4, 5, 5):
         drawing.random(count, np.float32)
-        _skip_floats(skipping, count)
+        reserve_floats(skipping, count)
         assert drawing.random() == skipping.random()
         assert drawing.random(2, np.float32).tolist() == skipping.random(2, np.float32).tolist()

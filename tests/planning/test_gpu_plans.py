@@ -352,3 +352,17 @@ def test_custom_strategies_are_planned_with_their_real_traffic():
 def test_invalid_arguments(options, message):
     with pytest.raises((ArgumentError, ArgumentTypeError), match=message):
         one(**options)
+
+
+@pytest.mark.parametrize("cost", ["launch", "host"])
+def test_a_plan_charges_the_launches_of_compression(cost):
+    """The stub counts 435 for these tensors, on any number of ranks."""
+    from benchmarks.host_time import Model
+
+    free = sim.GPU(
+        "free", {"float32": 1e30}, 1e30, 1e30, launch=0, host=0, jitter=0, interference=0
+    )
+    network = sim.Fabric(4, nic=1e30, gpu=free.replace(**{cost: 1e-3}))
+    candidates = [optim.AllReduce(compressor="minmax8")]
+    (planned,) = dectool.plan(Model("meta"), network=network, step_time=1e-6, candidates=candidates)
+    assert planned.step_time == pytest.approx(0.435, rel=0.01)

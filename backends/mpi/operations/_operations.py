@@ -33,7 +33,7 @@ from dectool.backends.mpi.operations._in_place import NodeExchange, exchange_of
 from dectool.backends.mpi.operations._on_devices import DeviceMessages, poll_devices, stage
 from dectool.backends.mpi.windows._store import MPIStore
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
-from dectool.communicator.arrays._devices import all_of_host, are_on_device
+from dectool.communicator.arrays._devices import Targets, all_of_host, are_on_device
 from dectool.communicator.arrays._packing import Buffer, Layout, own, pack
 from dectool.communicator.operations import Started
 from dectool.communicator.operations._group import PAIR
@@ -45,6 +45,7 @@ from dectool.kernels._room import empty_message
 if TYPE_CHECKING:
     from dectool.topology import Topology
 
+_ALL_TO_ALL = DeviceCollective("all_to_all")
 _ALL_GATHER = DeviceCollective("all_gather")
 _ALL_REDUCE = DeviceCollective("all_reduce")
 _REDUCE_SCATTER = DeviceCollective("reduce_scatter")
@@ -192,6 +193,14 @@ class MPIOperations(StreamingOperations):
         )
         self._devices.collective(call, inputs, layout, (*self.context, call.name), results=out)
 
+    def native_alltoall(
+        self, rows: Sequence[Buffer], out: Sequence[Buffer], layout: Layout
+    ) -> None:
+        """Send row k of each device buffer to rank k, by NCCL."""
+        self._devices.collective(
+            _ALL_TO_ALL, rows, layout, (*self.context, "alltoall"), results=out
+        )
+
     def prepare_native_sum(
         self, buffers: Sequence[Buffer], layout: Layout
     ) -> Callable[[], Pending]:
@@ -221,7 +230,8 @@ class MPIOperations(StreamingOperations):
             links = self.engine.devices.links.get(self.members)
             if links is None or any(links.transports.get(j) != NCCL for j, _ in likes):
                 return list(stage(self, sends, likes, channel).values())
-        return self._devices.exchange(sends, likes, channel)
+        targets = {j: like.buffers for j, like in likes if type(like.buffers) is Targets}
+        return self._devices.exchange(sends, likes, channel, targets)
 
     def start_collective(
         self, work: Callable[[Self, Sequence[Buffer]], Any], buffers: Sequence[Buffer]
@@ -544,6 +554,8 @@ class MPIOperations(StreamingOperations):
 
     def alltoall(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
         """Send row i to rank i; return the rows that all ranks have sent to this one."""
+        if received := self._by_nccl(_ALL_TO_ALL, "alltoall", buffers, layout):
+            return received
         buffers, shared_memory = self._choose_path(buffers)
         result = None if shared_memory is None else shared_memory.alltoall(buffers, layout)
         return super().alltoall(buffers, layout) if result is None else result

@@ -91,13 +91,17 @@ class Bucket:
     def views(self) -> tuple[Any, ...]:
         """The arrays, in memory order; writing to them changes ``flat``."""
         (group,) = self._layout.groups
+        leaves = self._layout.leaves
+        # Training asks in every step, for flat tensors, which one call can cut.
+        if all(leaf.origin.startswith("torch") and len(leaf.shape) == 1 for leaf in leaves):
+            pairs = zip(group.starts, group.counts, strict=True)
+            edges = [edge for start, count in pairs for edge in (start, start + count)]
+            return tuple(self._as_tensor().tensor_split(edges, -1)[1::2])
         return tuple(
             self._as_tensor()[..., start : start + count].view((*self.lead, *leaf.shape))
             if leaf.origin.startswith("torch")
             else view_array(columns(self._buffer, start, start + count), leaf, self.lead)
-            for leaf, start, count in zip(
-                self._layout.leaves, group.starts, group.counts, strict=True
-            )
+            for leaf, start, count in zip(leaves, group.starts, group.counts, strict=True)
         )
 
     @property

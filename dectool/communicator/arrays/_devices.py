@@ -9,7 +9,7 @@ from __future__ import annotations
 import abc
 import math
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, TypeGuard, final
+from typing import Any, NamedTuple, Protocol, TypeGuard, final
 
 import numpy as np
 
@@ -37,6 +37,46 @@ _Array = np.ndarray[Any, Any]
 def stored_as(dtype: str) -> np.dtype[Any]:
     """Return the dtype of NumPy that holds the bits of a logical one."""
     return np.dtype(np.uint16 if dtype == "bfloat16" else dtype)
+
+
+class MeanSpec(NamedTuple):
+    """What the kernels of a compressed mean depend on.
+
+    Attributes:
+        compressor: The compressor.
+        dtype: Name of the vector's dtype.
+        size: Its number of elements.
+        cuts: The n + 1 boundaries of the ranks' blocks, from 0. With error feedback, the blocks are
+            equal, and those beyond ``size`` are padded with zeros.
+        rank: Index of this rank's block.
+        divisor: n for a mean, and 1 for a sum.
+        error_feedback: Whether the errors of both compressions are kept.
+    """
+
+    compressor: Any
+    dtype: str
+    size: int
+    cuts: tuple[int, ...]
+    rank: int
+    divisor: int
+    error_feedback: bool
+
+
+class BlockExchange(Protocol):
+    """The transfers of a compressed mean, between buffers with a row of bytes for each rank."""
+
+    def scatter(self, sent: OnDevice, received: OnDevice, sizes: Sequence[int]) -> None:
+        """Send the first ``sizes[k]`` bytes of row k to rank k, and receive a row from each."""
+
+    def gather(self, rows: OnDevice, sizes: Sequence[int]) -> None:
+        """Replace the first ``sizes[k]`` bytes of row k by those of rank k."""
+
+
+@final
+class Targets(tuple[Any, ...]):
+    """Buffers of an expected message, into which a backend may receive it."""
+
+    __slots__ = ()
 
 
 class DeviceArrays(abc.ABC):
@@ -113,6 +153,22 @@ class DeviceArrays(abc.ABC):
     ) -> OnDevice:
         """Write the numbers of a payload to ``out``, or add ``weight`` times them; return it."""
 
+    @abc.abstractmethod
+    def compressed_mean(
+        self,
+        spec: MeanSpec,
+        z: OnDevice,
+        out: OnDevice,
+        mean_error: OnDevice | None,
+        generators: Sequence[np.random.Generator],
+        exchange: BlockExchange,
+    ) -> OnDevice:
+        """Write the compressed mean of ``z`` to ``out``.
+
+        With error feedback, replace ``z`` by its error, and return the next ``mean_error``. A
+        randomized compressor needs a generator for each block, and one for this rank's mean.
+        """
+
 
 _installed: DeviceArrays | None = None
 
@@ -184,7 +240,12 @@ class OnDevice:
     @property
     def nbytes(self) -> int:
         """Size [byte]."""
-        return self.size * self.itemsize
+        return int(self.flat.nbytes)
+
+    @property
+    def _is_contiguous(self) -> bool:
+        flat = self.flat
+        return bool(flat.is_contiguous() if self.package == "torch" else flat.flags.c_contiguous)
 
     def reshape(self, *shape: int) -> OnDevice:
         """Return the same memory in another shape."""
@@ -196,7 +257,9 @@ class OnDevice:
     def __setitem__(self, place: Any, values: Any) -> None:
         """Write a buffer of the same shape, of the device or the host, or the number 0."""
         into, zero = self if place is ... else self[place], isinstance(values, int)
-        if len(into.shape) > 1:
+        if len(into.shape) > 1 and not (
+            is_on_device(values) and into._is_contiguous and values._is_contiguous
+        ):
             for row in range(into.shape[0]):
                 into[row] = values if zero else values[row]
         elif zero:

@@ -9,7 +9,12 @@ import numpy as np
 
 from dectool._device_arrays._placement import current_device
 from dectool.communicator.arrays._arrays import Phantom
-from dectool.communicator.arrays._devices import device_arrays
+from dectool.communicator.arrays._devices import (
+    MeanSpec,
+    device_arrays,
+    is_on_device,
+    resident_with,
+)
 from dectool.communicator.arrays._joined import find_joined
 from dectool.communicator.arrays._layout import share_layout
 from dectool.communicator.arrays._packing import (
@@ -30,6 +35,7 @@ from dectool.communicator.compressed import _casts
 from dectool.communicator.compressed._coded import Coded
 from dectool.communicator.compressed._encode import check_compressor, encode, template
 from dectool.communicator.operations import _rounds
+from dectool.communicator.operations._block_exchange import RankExchange
 from dectool.communicator.operations._collectives import cuts_of
 from dectool.communicator.operations._node_rounds import ALIGNMENT, grid_of
 from dectool.communicator.operations._types import Shard
@@ -203,6 +209,19 @@ def allreduce(
     size, nbytes = len(ranks), int(block_bytes(buffers, cuts).sum())
     number, draws = calls
     rng = ops.clock.rng(ALLREDUCE, draws) if getattr(compressor, "uses_rng", False) else None
+    if len(buffers) == 1 and nbytes and has_kernels(buffers[0], compressor):
+        z: Any = buffers[0]
+        out = z if type(buffers) is Scratch else z.empty()
+        span = slice(int(cuts[0][0]), int(cuts[0][-1]))
+        edges = tuple((cuts[0] - span.start).tolist())
+        divisor = size if op == "mean" else 1
+        spec = MeanSpec(
+            compressor, z.dtype, edges[-1], edges, ranks.index(ops.rank), divisor, False
+        )
+        generators = [] if rng is None else [rng] * (size + 1)
+        exchange = RankExchange(ops, ranks, compressor.name, layout, number)
+        device_arrays().compressed_mean(spec, z[span], out[span], None, generators, exchange)
+        return Scratch((out,))
     if (x := find_joined(buffers)) is not None:
         parts = _casts.encode_blocks(x, layout, compressor, cuts[0])
         buffers = Scratch((x.find_room(),))
@@ -237,6 +256,11 @@ def allreduce(
             if not isinstance(buffer, Phantom):
                 buffer[int(cut[k]) : int(cut[k + 1])] = piece
     return buffers
+
+
+def has_kernels(buffer: Buffer, compressor: Compressor) -> bool:
+    """Return whether a buffer is on a device that compresses all its blocks at once."""
+    return is_on_device(buffer) and buffer.dtype in resident_with(compressor)
 
 
 def block_bytes(buffers: Sequence[Buffer], cuts: Sequence[Any]) -> Any:

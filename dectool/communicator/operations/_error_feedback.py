@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from dectool.communicator.arrays._devices import is_on_device
+from dectool.communicator.arrays._devices import MeanSpec, device_arrays, is_on_device
 from dectool.communicator.arrays._layout import share_layout
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, add_scaled, room, scale
 from dectool.communicator.compressed._coded import Coded
 from dectool.communicator.compressed._encode import encode
+from dectool.communicator.operations._block_exchange import RankExchange
 from dectool.communicator.operations._coded_collectives import between_nodes, reduce_block, trade
 from dectool.communicator.operations._types import Shard
 
@@ -82,6 +83,13 @@ def _among(
     width = -(-z.size // n)
     if not width:
         return None
+    if is_on_device(z):
+        spec = MeanSpec(C, dtype, z.size, tuple(range(0, n * width + 1, width)), me, n, True)
+        fits = mean_error is not None and mean_error.shape == (width,)
+        previous = z.here(mean_error) if fits else z.zeros((width,))
+        generators = [ops.clock.rng("compression", draws + k) for k in range(n + 1) if C.uses_rng]
+        exchange = RankExchange(ops, ranks, C.name, layout, number)
+        return device_arrays().compressed_mean(spec, z, out, previous, generators, exchange)
     block = share_layout(layout, [(0, width)])
 
     def squeeze(values: Any, k: int) -> tuple[Coded, Any]:
@@ -134,7 +142,7 @@ def _pad(buffer: Any, size: int) -> Any:
         return buffer
     if isinstance(buffer, Phantom):
         return Phantom((size,), buffer.itemsize)
-    padded = buffer.zeros((size,)) if is_on_device(buffer) else np.zeros(size, buffer.dtype)
+    padded = np.zeros(size, buffer.dtype)
     _assign(_part(padded, 0, buffer.size), buffer)
     return padded
 

@@ -103,6 +103,12 @@ class Operations(abc.ABC):
         """Run NCCL's reduce-scatter or all-gather in place, on buffers with a row for each rank."""
         raise NotImplementedError
 
+    def native_alltoall(
+        self, rows: Sequence[Buffer], out: Sequence[Buffer], layout: Layout
+    ) -> None:
+        """Run NCCL's all-to-all, on buffers with a row for each rank."""
+        raise self.lacks("NCCL")
+
     def prepare_native_sum(
         self, buffers: Sequence[Buffer], layout: Layout
     ) -> Callable[[], Pending]:

@@ -6,6 +6,7 @@ import abc
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
+from dectool._utils._work import StepLaunches
 from dectool.communicator._random import NO_RANK, generator
 from dectool.communicator._timeline import Stamp, Timeline
 from dectool.communicator.arrays._packing import Buffer
@@ -106,6 +107,9 @@ class Clock(abc.ABC):
 
     times_sums = False
     """Whether adding received values takes modeled time."""
+
+    def charge_launches(self, count: Callable[[], StepLaunches]) -> None:  # noqa: B027 (as above)
+        """Advance by the time of a strategy's launches and waits, if a GPU is modeled."""
 
     def spend_on(self, compressor: Compressor, what: str, nbytes: Any) -> None:
         """Do :meth:`spend` for a compressor, which may have its own modeled speed."""

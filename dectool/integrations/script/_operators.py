@@ -17,7 +17,7 @@ from dectool._utils import _torch_compat
 from dectool._utils._meter import Meter
 from dectool._utils._script_patches import COMPILED_CODE, LOADER_OPERATORS
 from dectool._utils._training_events import StepArguments, subscribe_to_steps
-from dectool._utils._work import Operator
+from dectool._utils._work import Operator, StepLaunches
 from dectool.communicator import Communicator
 from dectool.integrations.script import _readings
 from dectool.sim import ComputeModel
@@ -130,6 +130,19 @@ class _OperatorTimer:
         self.seconds += self._factor * device
         self._ahead = device - host
 
+    def add_launches(self, launches: StepLaunches) -> None:
+        """Add what :meth:`add` has not seen of a strategy's launches, and its waits."""
+        assert self._gpu is not None
+        if launches.waits:
+            self.synchronize()
+        operators = 0 if launches.in_backward else launches.operators
+        # The simulator has timed the communicator's kernels on the device, but not on the host.
+        timed = launches.kernels * self._gpu.launch
+        unseen = Operator(0, kernels=operators + launches.kernels)
+        host, device = self._gpu._issue(unseen, launches.waits * self._gpu._host - self._ahead, 0.0)
+        self.seconds += self._factor * (device - timed)
+        self._ahead = device - host
+
     def synchronize(self) -> None:
         self._ahead = 0.0
 
@@ -189,6 +202,7 @@ def start(model: ComputeModel, comm: Communicator) -> Meter:
         from dectool.integrations.script.gpu._runtime import on_synchronize
 
         on_synchronize.append(counter.synchronize)
+        comm._clock.on_launches = counter.add_launches  # type: ignore[attr-defined]
         counter.compiled.install()
     return meter
 

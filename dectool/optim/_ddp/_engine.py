@@ -157,7 +157,7 @@ class DDPEngine:
 
     def on_gradient_ready(self, parameter: torch.Tensor, backward: object) -> None:
         """Pass the event on, unless the pass is local."""
-        if self._armed and self._averages and not self._backward_steps.has_occurred:
+        if self._armed and not self._backward_steps.has_occurred:
             self.stepper.sync.send(parameter, backward)
 
     def on_pass_end(self) -> None:

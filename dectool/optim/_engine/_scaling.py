@@ -12,6 +12,7 @@ from typing import final
 import numpy as np
 import torch
 
+from dectool._utils._torch_compat import foreach
 from dectool.communicator import Communicator
 from dectool.optim._params._collectives import allreduce_survivors, fetch_from_leader
 
@@ -85,3 +86,11 @@ class LossScale:
         if self.scaler is not None and leader is not None:
             state.update(scale=leader[0], _growth_tracker=int(leader[1]))
             self.scaler.load_state_dict(state)
+
+
+def flag_overflow(tensors: list[torch.Tensor], device: torch.device) -> torch.Tensor:
+    """Return NaN if an element of some non-empty tensors is not finite, else 0, on the device."""
+    if device.type == "cpu" or not tensors:
+        is_finite = all(tensor.isfinite().all() for tensor in tensors)
+        return torch.full((), 0.0 if is_finite else math.nan, dtype=torch.float32, device=device)
+    return (0.0 * torch.stack(foreach.norm(tensors, math.inf))).sum(dtype=torch.float32)

@@ -19,7 +19,8 @@ from typing import Any, final
 
 import torch
 
-from dectool._utils._torch_compat import is_compiled
+from dectool._utils._torch_compat import foreach, is_compiled
+from dectool._utils._work import StepLaunches
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import device_arrays
 from dectool.errors import UnsupportedOperation
@@ -29,16 +30,18 @@ from dectool.optim._engine._first_batch import FirstBatch
 from dectool.optim._engine._fsdp import unwrap, warn_of_small_tiles
 from dectool.optim._engine._host_copies import warn_of_host_copies
 from dectool.optim._engine._join import Join, JoinEvent
+from dectool.optim._engine._launch_counts import count_launches
 from dectool.optim._engine._lifecycle import Lifecycle
 from dectool.optim._engine._model import ModelTensors
 from dectool.optim._engine._overlap import GraphSplits
-from dectool.optim._engine._scaling import LossScale
+from dectool.optim._engine._scaling import LossScale, flag_overflow
 from dectool.optim._engine._sync import GradientSync
 from dectool.optim._engine._trainable import StepperState
 from dectool.optim._params._collectives import allreduce_survivors
 from dectool.optim._params._hooks import bind_weakly
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._pipeline._deferred import finish_averages
+from dectool.optim._pipeline._exchange import has_native_collectives
 from dectool.optim._recovery._recovery import get_recovery
 from dectool.optim._replica import Replica, schedule_of
 from dectool.optim._strategy import averages_gradients
@@ -215,8 +218,7 @@ class StrategyStepper:
     def on_gradient_ready(self, parameter: torch.Tensor, backward: object) -> None:
         """Start the messages that can overlap with the rest of the pass."""
         self.lifecycle.overlap.begin()
-        if self.averages:
-            self.sync.send(parameter, backward)
+        self.sync.send(parameter, backward)
 
     def on_pass_end(self) -> None:
         """Complete the average of the gradients."""
@@ -331,12 +333,20 @@ class StrategyStepper:
         # A single rank has nobody to agree with, and meta tensors have no values to check.
         if self.averages or voters is None or voters.size == 1 or r.trained[0].is_meta:
             return
-        with torch.no_grad():
-            gradients = [p.grad for p in r.trained if p.grad is not None]
-            overflow = not all(gradient.isfinite().all() for gradient in gradients)
+        gradients = [p.grad for p in r.trained if p.grad is not None and p.numel()]
+        speculation = r.pipeline.speculation
+        unnoticed = speculation.ignoring(range(len(r.trained))) if speculation else nullcontext()
+        with torch.no_grad(), unnoticed:
+            flag = flag_overflow(gradients, r.trained[0].device)
+            # NCCL spreads a NaN without a wait for the GPU.
+            if not r.passes.joining and has_native_collectives(r, voters):
+                factor = 1.0 + voters.allreduce(flag)
+                if gradients:
+                    foreach.mul_(gradients, factor.to(gradients[0].dtype))
+                return
             # Inside join(), ranks without batches must take part in the vote.
             self.join.announce(JoinEvent.VOTE_OF_REPLICAS)
-            if self.loss_scale.vote(voters, overflow, averaged=False):
+            if self.loss_scale.vote(voters, bool(flag.isnan()), averaged=False):
                 for gradient in gradients:
                     gradient.fill_(float("nan"))
 
@@ -464,8 +474,13 @@ class StrategyStepper:
             # Before the step, so that they do not wait behind a model that stays in flight.
             self.model.share_buffers(integers=True)
         self.lifecycle.step()
+        self.r.comm._clock.charge_launches(self.count_launches)
         if not self._follows_module:
             self.model.share_buffers()
+
+    def count_launches(self) -> StepLaunches:
+        """Return what the last step would have cost the host of a GPU."""
+        return count_launches(self.strategy, self.r, self.r.k - 1)
 
     def drop_gradients(self, set_to_none: bool = True) -> None:
         """Reset the gradients, and forget that they were averaged."""

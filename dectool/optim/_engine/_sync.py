@@ -19,7 +19,7 @@ from dectool.optim._engine._scaling import LossScale
 from dectool.optim._params._checksums import sum_of_bits
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import Strategy
+from dectool.optim._strategy import Strategy, averages_gradients
 
 _CHECKSUMMED_AVERAGES = 2
 """Number of initial averages that compare values too: edits of ``grad.data`` have no version."""
@@ -54,8 +54,11 @@ class GradientSync:
         self._versions: dict[int, int] = {}
         # The number of averages so far; only the first few compare checksums.
         self._averages = 0
+        self._has_average = averages_gradients(strategy)
         # Edits matter only if the average comes at the step. Buckets check for them on their own.
-        self._watches_edits = r.sync == "step" and r.comm.size > 1 and not r.has_buckets
+        self._watches_edits = (
+            self._has_average and r.sync == "step" and r.comm.size > 1 and not r.has_buckets
+        )
 
     @property
     def _state(self) -> State:
@@ -147,8 +150,12 @@ class GradientSync:
         """
         if self._watches_edits:
             self._record_baseline(parameter)
-        buckets = self._r.pipeline.buckets
-        if buckets is None or self._r.passes.in_no_sync or self._lifecycle.overlap.paused:
+        if self._r.passes.in_no_sync or self._lifecycle.overlap.paused:
+            return
+        pipeline = self._r.pipeline
+        if pipeline.speculation is not None:
+            pipeline.speculation.mark_ready(parameter)
+        if not self._has_average or (buckets := pipeline.buckets) is None:
             return
         if not buckets.has_seen(backward):
             # Error feedback is kept at the first loss scale; the factor converts gradients to it.

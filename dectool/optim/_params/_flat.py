@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from dectool._utils._torch_compat import copy_all
 from dectool.communicator.arrays._arrays import open_resident
 from dectool.communicator.arrays._bucket import Bucket, layout_of
 from dectool.communicator.arrays._buckets import Buckets
@@ -94,10 +95,12 @@ def join(flat: torch.Tensor, slices: Sequence[slice]) -> torch.Tensor:
 def distribute(values: torch.Tensor, flat: torch.Tensor, slices: Sequence[slice]) -> None:
     """Copy values to slices of a tensor; the inverse of :func:`join`."""
     parts = values.split_with_sizes([target.stop - target.start for target in slices])
-    for target, part in zip(slices, parts, strict=True):
-        # ``join`` returns a view of a single slice, whose values are then already in place.
-        if (run := flat[target]).data_ptr() != part.data_ptr():
-            run.copy_(part)
+    targets = [flat[run] for run in slices]
+    if len(targets) > 1:
+        copy_all(targets, parts)
+    # ``join`` returns a view of a single slice, whose values are then already in place.
+    elif targets[0].data_ptr() != values.data_ptr():
+        targets[0].copy_(values)
 
 
 def read(bucket: Bucket, start: int = 0, stop: int | None = None) -> torch.Tensor:

@@ -259,6 +259,10 @@ class BackwardPasses:
             # backward() may be called from compiled code, which must not trace the strategy.
             self._end = torch.compiler.disable(bind_weakly(events.on_pass_end))  # type: ignore[no-untyped-call]
 
+    def watch_ends(self) -> None:
+        """Make :meth:`call_at_end` work from the next pass on."""
+        _report_finished_passes()
+
     def watch_launches(self) -> None:
         """Set :attr:`launches`, for a replica whose hooks send by NCCL."""
         _report_finished_passes()

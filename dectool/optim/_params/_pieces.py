@@ -6,7 +6,7 @@ allocating new memory doubles that.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -32,6 +32,30 @@ def pieces(*flats: torch.Tensor, size: int = PIECE) -> Iterator[tuple[torch.Tens
         size = max(1, len(flats[0]))
     for start in range(0, len(flats[0]), size):
         yield tuple(flat[start : start + size] for flat in flats)
+
+
+def group_tensors(
+    tensors: Sequence[torch.Tensor], keys: Mapping[int, Hashable], nbytes: int
+) -> list[list[int]]:
+    """Group the indices of tensors that have equal keys, for kernels that take several at once.
+
+    A group has at most ``nbytes``, or one tensor, which bounds its temporary memory.
+
+    Example:
+        >>> group_tensors([torch.ones(2)] * 4, dict(enumerate("abaa")), 16)
+        [[0, 2], [1], [3]]
+    """
+    groups: list[list[int]] = []
+    unfilled: dict[Hashable, list[int]] = {}
+    room: dict[Hashable, int] = {}
+    for i, key in keys.items():
+        if room.get(key, -1) < tensors[i].nbytes:
+            unfilled[key] = []
+            room[key] = nbytes
+            groups.append(unfilled[key])
+        unfilled[key].append(i)
+        room[key] -= tensors[i].nbytes
+    return groups
 
 
 def in_parts(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:

@@ -5,6 +5,8 @@ BlockTopK is the default compressor of CHOCO. Its bytes are those of the compres
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
@@ -13,32 +15,38 @@ from dectool.compression import BlockTopK, _packing
 
 
 def pack(codes: torch.Tensor, bits: int) -> torch.Tensor:
-    """Pack codes of 1 to 16 bits, shape (count,), into ceil(count * bits / 8) bytes.
+    """Pack codes of 1 to 16 bits, shape (..., count), into rows of ceil(count * bits / 8) bytes.
 
     Example:
         >>> unpack(pack(torch.tensor([1, 2, 3]), bits=4), count=3, bits=4)
         tensor([1, 2, 3])
     """
     if codes.is_cpu:
-        return torch.from_numpy(_packing.pack(codes.numpy()[None], bits)[0])
+        rows = _packing.pack(_as_rows(codes), bits)
+        return torch.from_numpy(rows).reshape(*codes.shape[:-1], rows.shape[1])
     return regroup(codes, bits, 8)
 
 
 def unpack(data: torch.Tensor, count: int, bits: int) -> torch.Tensor:
     """Return the codes of :func:`pack`, as int64."""
     if data.is_cpu:
-        return torch.from_numpy(_packing.unpack(data.numpy()[None], count, bits)[0].astype("i8"))
-    return regroup(data, 8, bits)[:count].long()
+        rows = _packing.unpack(_as_rows(data), count, bits).astype("i8")
+        return torch.from_numpy(rows).reshape(*data.shape[:-1], count)
+    return regroup(data, 8, bits)[..., :count].long()
+
+
+def _as_rows(x: torch.Tensor) -> Any:
+    return x[None].flatten(0, -2).numpy()
 
 
 def regroup(words: torch.Tensor, old: int, new: int) -> torch.Tensor:
-    """Cut a little-endian stream of ``old``-bit words into ``new``-bit words, on any device."""
+    """Cut little-endian rows of ``old``-bit words into ``new``-bit words, on any device."""
     dtype = torch.uint8 if max(old, new) <= 8 else torch.int32
     shifts = torch.arange(max(old, new), dtype=dtype, device=words.device)
     # Expand the words to one element per bit, and pad to a multiple of the new word size.
-    stream = torch.bitwise_right_shift(words.to(dtype)[:, None], shifts[:old]).flatten() & 1
-    rows = pad(stream, (0, -len(stream) % new)).view(-1, new)
-    result = torch.bitwise_left_shift(rows, shifts[:new]).sum(1, dtype=dtype)
+    stream = torch.bitwise_right_shift(words.to(dtype)[..., None], shifts[:old]).flatten(-2) & 1
+    rows = torch.unflatten(pad(stream, (0, -stream.shape[-1] % new)), -1, (-1, new))
+    result = torch.bitwise_left_shift(rows, shifts[:new]).sum(-1, dtype=dtype)
     return result.to(torch.uint8) if new <= 8 else result
 
 

@@ -47,6 +47,13 @@ class FlatModel(Protocol):
     def expect_gradients(self, order: Sequence[int]) -> None: ...
 
 
+def has_native_collectives(r: FlatModel, comm: Communicator) -> bool:
+    """Return whether NCCL's own collectives serve the model; all ranks ask together."""
+    ops = comm._operations
+    # A run that survives the loss of ranks needs dectool's own collectives.
+    return r.on_device and not ops.survives and ops.has_native_collectives([r.x[0].opened(0)])
+
+
 class BucketInFlight(NamedTuple):
     """The index of a bucket that has started, and its request."""
 

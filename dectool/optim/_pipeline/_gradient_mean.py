@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast, final
 
 import torch
 
-from dectool._utils._torch_compat import copy_all, has_own_storage
+from dectool._utils._torch_compat import copy_all, foreach, has_own_storage
 from dectool.algorithms import State
 from dectool.communicator import Request, _stages
 from dectool.compression import Cast
@@ -164,8 +164,7 @@ class GradientMean(Mean):
         # A single gradient may have been averaged in place.
         if mean.is_meta or (len(parts) == 1 and parts[0].data_ptr() == mean.data_ptr()):
             return
-        for part, values in zip(parts, mean.split_with_sizes(_count(parts)), strict=True):
-            part.copy_(values)
+        copy_all(parts, mean.split_with_sizes(_count(parts)))
 
     def _own_flags(self, arrived: Sequence[int]) -> torch.Tensor:
         """Return 0 for each missing gradient, else 1 plus its position in ``arrived``.
@@ -210,11 +209,10 @@ class GradientMean(Mean):
         if flags.is_meta:
             return flags
         trained = self._r.trained
-        # Adding 0 * flag spreads a NaN. A GPU always does it, since a test would wait for it.
+        # The factor is 1 or NaN. A GPU always applies it, since a test would wait for it.
         if self._sums and (self._r.on_device or flags[0].isnan()):
-            for parameter in trained:
-                if parameter.grad is not None:
-                    parameter.grad.add_(0.0 * flags[0])
+            gradients = [p.grad for p in trained if p.grad is not None]
+            foreach.mul_(gradients, (1.0 + 0.0 * flags[0]).to(gradients[0].dtype))
         # These parameters had no gradient here, and got zeros to receive the mean.
         if self._missing:  # reading the flags waits for a GPU
             used = flags.tolist()

@@ -169,7 +169,7 @@ class Mean(Exchange):
 
 
 @final
-class _InPlaceMean(Mean):
+class InPlaceMean(Mean):
     """Replaces each bucket of ``x`` by its mean."""
 
     x: Buckets
@@ -228,7 +228,7 @@ def start_average(
     # If the caller waits at once, one bucket at a time needs the least memory. Buckets are then in
     # flight together only where that is faster (`concurrent`).
     blocking = not later and (len(spans) == 1 or not r.concurrent)
-    mean_class = _WholeBufferMean if is_unbucketed and on_gpus else _InPlaceMean
+    mean_class = _WholeBufferMean if is_unbucketed and on_gpus else InPlaceMean
     mean = mean_class(r, r.comm, how, s, error, spans, blocking=blocking)
     mean.x = x
     return mean.post_all()

@@ -15,7 +15,7 @@ from dectool.communicator import Communicator, Request, _stages
 from dectool.compression import Cast
 from dectool.optim._params._parameters import view_like
 from dectool.optim._params._spans import BucketSpan
-from dectool.optim._pipeline._exchange import FlatModel
+from dectool.optim._pipeline._exchange import FlatModel, has_native_collectives
 from dectool.optim._pipeline._mean import MeanOptions
 
 
@@ -114,9 +114,5 @@ class PersistentBuckets:
             is_plain_sum = all(dtype.is_floating_point for dtype in dtypes)
         else:
             is_plain_sum = type(C) is Cast and dtypes <= {torch.float32, getattr(torch, C.dtype)}
-        if not (is_plain_sum and r.on_device and how.algorithm == "auto") or how.error_feedback:
-            return False
-        ops = comm._operations
-        # A run that survives the loss of ranks needs dectool's own collectives.
-        # The first flat buffer of the model shows the backend what kind of array it would get.
-        return not ops.survives and ops.has_native_collectives([r.x[0].opened(0)])
+        is_one_call = is_plain_sum and how.algorithm == "auto" and not how.error_feedback
+        return is_one_call and has_native_collectives(r, comm)

@@ -10,6 +10,7 @@ from dectool.optim._pipeline._deferred import DeferredAverage
 from dectool.optim._pipeline._exchange import FlatModel
 from dectool.optim._pipeline._gradients import GradientBuckets
 from dectool.optim._pipeline._mean import MeanOptions
+from dectool.optim._pipeline._speculation import Speculation
 
 
 @final
@@ -22,11 +23,15 @@ class Pipeline:
 
     def __init__(self, comm: Communicator) -> None:
         """Hold a model's communication state between steps; all of it is created on demand."""
-        self._comm = comm
+        self.comm = comm
         # The gradient buckets that the backward pass fills.
         self.buckets: GradientBuckets | None = None
         # Completes an average of the models during the next forward pass.
         self.deferred: DeferredAverage | None = None
+        # Starts the exchange of the next step during its backward pass.
+        self.speculation: Speculation | None = None
+        # Tensors that a strategy has uploaded to the GPU once, and that no checkpoint needs.
+        self.constants: dict[Any, Any] = {}
         # Buckets that are sent after the backward pass, by communicator, size and options.
         self._after_backward: dict[Any, GradientBuckets] = {}
 
@@ -37,7 +42,7 @@ class Pipeline:
 
         Only buckets of limited size among all ranks are filled during the backward pass.
         """
-        if most is not None and comm is self._comm:
+        if most is not None and comm is self.comm:
             self.buckets = self.buckets or GradientBuckets(r, comm, most, how)
             return self.buckets
         # All others are sent after the backward pass, and cached by their arguments.
@@ -56,5 +61,6 @@ class Pipeline:
     def lay_out(self) -> None:
         """Follow a change of the trained parameters."""
         self._after_backward.clear()
+        self.speculation = None
         if self.buckets is not None:
             self.buckets.lay_out()

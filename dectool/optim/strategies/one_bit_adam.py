@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain, groupby
 from typing import Any, ClassVar, final
 
 import numpy as np
 import torch
 
-from dectool.optim._params._pieces import pieces
+from dectool._utils._torch_compat import copy_all, foreach
+from dectool.optim._params._pieces import group_tensors
+from dectool.optim._pipeline._exchange import has_native_collectives
+from dectool.optim._pipeline._speculation import StepExchange
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds
 from dectool.optim._traits import COMPRESSED, Traits
-from dectool.optim.strategies._base import AdamState, FrozenAdam
-from dectool.optim.strategies._sign_mean import server_error, sign_mean
+from dectool.optim.strategies._frozen_adam import AdamState, FrozenAdam, group_by_beta1, list_beta1
+from dectool.optim.strategies._sign_codecs import FusedSigns, SignCodec, TensorSigns
+from dectool.optim.strategies._sign_mean import SignMean, server_error
 
 
 @final
@@ -44,6 +50,8 @@ class OneBitAdam(FrozenAdam):
 
     Args:
         warmup: Steps of uncompressed Adam; the paper uses 15 to 25% of all steps.
+        overlap: Whether the momentum is sent during the backward pass, where that gives the same
+            result; see :doc:`/training`.
 
     References:
         H. Tang et al., 1-bit Adam: Communication efficient large-scale training with Adam's
@@ -74,24 +82,44 @@ class OneBitAdam(FrozenAdam):
     def _bias_corrections(self, betas: tuple[float, float], t: int) -> tuple[float, float]:
         return 1.0, 1.0
 
-    def _average_momentum(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
-        """Replace m by the 1-bit mean of β₁ m + (1 - β₁) g, at the indices ``tensors``.
+    def _plan_mean(
+        self, r: Replica, s: AdamState, tensors: list[int], *, early: bool
+    ) -> StepExchange:
+        """Return the exchange that replaces m by the 1-bit mean of β₁ m + (1 - β₁) g.
 
-        The local momentum is added to the error feedback z. :func:`sign_mean` then writes the mean
+        The local momentum is added to the error feedback z. :class:`SignMean` then writes the mean
         to m, and leaves the new compression error in z.
         """
+        error = r.scratch() if early else s.error
+        if early:
+            copy_all(error.flats, s.error.flats)
         m = s.m.views
         v = s.v.views
-        z = s.error.views
-        groups = r.groups
-        for i in () if r.trained[0].is_meta else tensors:
+        z = error.views
+        beta1 = list_beta1(r)
+        # Buckets are runs of tensors of one dtype. Their size does not affect the result.
+        runs = groupby(tensors, lambda i: z[i].dtype)
+        keys = {i: k for k, (_, run) in enumerate(runs) for i in run}
+        buckets = group_tensors(r.trained, keys, 4 * r.auto_bytes)
+        codecs = [_create_codecs(r, bucket, z, s.server_error, m) for bucket in buckets]
+        mean = SignMean(r.apart, codecs) if early else SignMean(r.comm, [[*chain(*codecs)]])
+
+        def read(indices: Sequence[int]) -> None:
+            for b1, group in group_by_beta1(r, beta1, indices):
+                values = [z[i] for i in group]
+                foreach.add_(values, [m[i] for i in group], alpha=b1)
+                foreach.add_(values, [r.flat_gradient(i) for i in group], alpha=1 - b1)
+
+        def commit() -> None:
+            mean.commit()
+            if early:
+                copy_all(s.error.flats, error.flats)
             # When v is frozen, raise its nonzero entries to 1% of its mean, or they would diverge.
-            if s.steps[i] == self.warmup:
-                v[i].clamp_(min=v[i].sign().mul_(0.01 * v[i].mean()))
-            b1 = float(groups[i]["betas"][0])
-            for error, momentum, g in pieces(z[i], m[i], r.flat_gradient(i)):
-                error.add_(momentum, alpha=b1).add_(g, alpha=1 - b1)
-        sign_mean(r.comm, *([field[i] for i in tensors] for field in (z, s.server_error, m)))
+            for i in tensors:
+                if s.steps[i] == self.warmup and not v[i].is_meta:
+                    v[i].clamp_(min=v[i].sign().mul_(0.01 * v[i].mean()))
+
+        return StepExchange(buckets[::-1], read, mean.post, mean.wait, commit)
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> AdamState:
         """Return the saved state; convert that of checkpoint format 1."""
@@ -116,6 +144,18 @@ class OneBitAdam(FrozenAdam):
         return s.replace(steps=[r.k] * len(r.trained))
 
 
+def _create_codecs(
+    r: Replica, bucket: list[int], *fields: Sequence[torch.Tensor]
+) -> list[SignCodec]:
+    """Return the codecs of some tensors, given z, the server error and m of all."""
+    n = r.comm.size
+    z, e, m = ([field[i] for i in bucket] for field in fields)
+    if z[0].is_cpu or z[0].is_meta:
+        return [TensorSigns(n, *tensors) for tensors in zip(z, e, m, strict=True)]
+    in_order = not has_native_collectives(r, r.comm)
+    return [FusedSigns(n, z, e, m, r.pipeline.constants, in_order=in_order)]
+
+
 def mean_of_signs(comm: Any, z: torch.Tensor, error: Any) -> tuple[Any, Any, Any]:
     """Return the 1-bit mean of one tensor, this rank's compressed term, and the next error.
 
@@ -131,8 +171,10 @@ def mean_of_signs(comm: Any, z: torch.Tensor, error: Any) -> tuple[Any, Any, Any
     # has ⌈d / n⌉ elements, rounded up to a multiple of 8, so that its signs fill whole bytes.
     next_error = np.zeros(8 * -(-len(z) // (8 * comm.size))) + error
     block.copy_(torch.from_numpy(next_error[: len(block)]))
-    sign_mean(comm, [residual], [block], [mean])
+    exchange = SignMean(comm, [[TensorSigns(comm.size, residual, block, mean)]])
+    exchange.wait()
+    exchange.commit()
     if not z.is_meta:
         next_error[: len(block)] = block.cpu().double().numpy()
-    # sign_mean has left the compression error in `residual`, so the difference is C(z).
+    # The exchange has left the compression error in `residual`, so the difference is C(z).
     return mean, z - residual, next_error

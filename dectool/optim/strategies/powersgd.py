@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, final
@@ -15,7 +16,7 @@ from dectool.algorithms import State
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.compression._lowrank import orthonormal
 from dectool.optim._params._parameters import view_like
-from dectool.optim._params._pieces import PIECE
+from dectool.optim._params._pieces import PIECE, group_tensors
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_RANKS, Kinds, Strategy
 from dectool.optim._traits import COMPRESSED, Traits
@@ -79,6 +80,8 @@ class PowerSGD(Strategy[_PowerState]):
     def init(self, r: Replica) -> _PowerState:
         """Initialize the error feedback to zero."""
         right = [self._first(p) for p in r.trained if self._fits(p)]
+        if r.on_device:
+            r.pipeline.constants["first Q"] = [q / math.sqrt(len(q)) for q in right]
         return _PowerState(error=r.zeros(), right=right, since=r.k)
 
     def synchronize(self, r: Replica, s: _PowerState) -> _PowerState:
@@ -111,7 +114,7 @@ class PowerSGD(Strategy[_PowerState]):
                 uncompressed.append(r.flat_gradient(i).to(new.dtype))
         # The flags tell which gradients exist. Small tensors are averaged exactly alongside.
         used, *means = r.comm.allreduce([flags, *P, *uncompressed])
-        P = [_orthonormal(p) for p in means[: len(M)]]
+        P = _orthonormalize(means[: len(M)], on_device=r.on_device)
         exact_means = iter(means[len(M) :])
         # The next Q. It is computed as (Pᵀ M)ᵀ, which reads M in memory order.
         right = r.comm.allreduce([(p.T @ m).T for m, p in zip(M, P, strict=True)]) if M else []
@@ -124,6 +127,9 @@ class PowerSGD(Strategy[_PowerState]):
             else:
                 g.copy_(next(exact_means))
         r.set_gradients(gradients, used)
+        if r.on_device:  # a test for zero columns would wait for the GPU
+            pairs = zip(right, r.pipeline.constants["first Q"], strict=True)
+            return s.replace(error=error, right=[q.where(q.any(0), first) for q, first in pairs])
         return s.replace(error=error, right=[self._reinitialize_zeros(q) for q in right])
 
     def step(self, r: Replica, s: _PowerState) -> _PowerState:
@@ -178,6 +184,30 @@ def _approximate(g: torch.Tensor, M: torch.Tensor, P: torch.Tensor, Q: torch.Ten
         else:
             g_rows.copy_(mean := (P_rows @ Q.T).view(g_rows.shape))
         M_rows.sub_(mean)
+
+
+def _orthonormalize(P: list[torch.Tensor], *, on_device: bool) -> list[torch.Tensor]:
+    """Return orthonormal columns with the span of each matrix; a GPU takes equal shapes at once."""
+    if not on_device or any(p.is_cpu for p in P):
+        return [_orthonormal(p) for p in P]
+    results: dict[int, torch.Tensor] = {}
+    for group in group_tensors(P, {i: (p.shape, p.dtype) for i, p in enumerate(P)}, sys.maxsize):
+        results.update(zip(group, _gram_schmidt(torch.stack([P[i] for i in group])), strict=True))
+    return [results[i] for i in range(len(P))]
+
+
+def _gram_schmidt(P: torch.Tensor) -> torch.Tensor:
+    """Apply :func:`orthonormal` to a batch of matrices, without a branch on their values."""
+    rows = P.mT.double().contiguous()
+    rows /= rows.abs().amax(2, keepdim=True).clamp_(min=sys.float_info.min)
+    least = 32 * torch.finfo(P.dtype).eps * torch.linalg.vector_norm(rows, dim=2, keepdim=True)
+    for k in range(P.shape[2]):
+        row = rows[:, k : k + 1]
+        for _ in range(2 if k else 0):
+            row -= row @ rows[:, :k].mT @ rows[:, :k]
+        norm = torch.linalg.vector_norm(row, dim=2, keepdim=True)
+        row *= norm.reciprocal().masked_fill_(norm <= least[:, k : k + 1], 0.0)
+    return rows.to(P.dtype).mT
 
 
 def _orthonormal(p: torch.Tensor) -> torch.Tensor:

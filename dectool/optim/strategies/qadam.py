@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, final
 
 from dectool._utils._checks import check_flag
+from dectool._utils._torch_compat import copy_all, foreach
 from dectool.compression import Compressor
-from dectool.optim._pipeline._mean import average
+from dectool.optim._pipeline._mean import InPlaceMean, MeanOptions
+from dectool.optim._pipeline._speculation import StepExchange
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds
 from dectool.optim._traits import COMPRESSED, Traits, shards_under
-from dectool.optim.strategies._base import AdamState, FrozenAdam
+from dectool.optim.strategies._frozen_adam import AdamState, FrozenAdam, group_by_beta1, list_beta1
 from dectool.optim.strategies._options import as_compressor, resolved
 
 
@@ -38,6 +41,8 @@ class QAdam(FrozenAdam):
         warmup: Steps of uncompressed AdamW.
         compressor: C, of fixed size and low error, or its name.
         drop_last: Whether the last step of the warm-up ignores its gradient, as in BAGUA.
+        overlap: Whether the momentum is sent during the backward pass, where that gives the same
+            result; see :doc:`/training`.
 
     References:
         S. Gan et al., BAGUA: Scaling up distributed learning with system relaxations, PVLDB
@@ -74,16 +79,35 @@ class QAdam(FrozenAdam):
     def _bias_corrections(self, betas: tuple[float, float], t: int) -> tuple[float, float]:
         return 1 - float(betas[0]) ** t, 1 - float(betas[1]) ** t
 
-    def _average_momentum(self, r: Replica, s: AdamState, tensors: list[int]) -> None:
-        """Replace m by the compressed mean of β₁ m + (1 - β₁) g, at the indices ``tensors``."""
-        m = s.m.views
-        groups = r.groups
+    def _plan_mean(
+        self, r: Replica, s: AdamState, tensors: list[int], *, early: bool
+    ) -> StepExchange:
+        """Return the exchange that replaces m by the compressed mean of β₁ m + (1 - β₁) g."""
+        spans = r.spans
+        order = range(len(spans))[:: -1 if early else 1]
+        how = MeanOptions(compressor=resolved(self.compressor))
+        blocking = len(spans) == 1 or not r.concurrent
+        comm = r.apart if early else r.comm
+        mean = InPlaceMean(r, comm, how, s, None, spans, blocking=blocking, order=order)
+        mean.x = r.scratch() if early else s.m
+        if early:
+            copy_all(mean.x.flats, s.m.flats)
+        m = mean.x.views
+        beta1 = list_beta1(r)
         # The all-reduce covers the whole buffer, so the m of other tensors is put back after it.
         unchanged = {i: m[i].clone() for i in set(range(len(m))).difference(tensors)}
-        # Meta tensors have no values to update, but their all-reduce is still simulated.
-        for i in () if r.trained[0].is_meta else tensors:
-            b1 = float(groups[i]["betas"][0])
-            m[i].mul_(b1).add_(r.flat_gradient(i), alpha=1 - b1)
-        average(r, s.m, resolved(self.compressor))
-        for i, values in unchanged.items():
-            m[i].copy_(values)
+
+        def read(indices: Sequence[int]) -> None:
+            for b1, group in group_by_beta1(r, beta1, indices):
+                momenta = [m[i] for i in group]
+                foreach.mul_(momenta, b1)
+                foreach.add_(momenta, [r.flat_gradient(i) for i in group], alpha=1 - b1)
+
+        def commit() -> None:
+            for i, values in unchanged.items():
+                m[i].copy_(values)
+            if early:
+                copy_all(s.m.flats, mean.x.flats)
+
+        buckets = [[part.parameter for part in spans[k].parts] for k in order]
+        return StepExchange(buckets, read, mean.post, mean.wait, commit)

@@ -12,20 +12,19 @@ from torch import Tensor
 from dectool import compression
 from dectool._utils._checks import check_flag, check_int, check_real
 from dectool._utils._fields import OPTIONAL, list_fields
-from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError
 from dectool.optim._params import _flat
-from dectool.optim._params._parameters import view_like
-from dectool.optim._params._pieces import on_device_of, pieces
+from dectool.optim._params._pieces import pieces
 from dectool.optim._pipeline._codecs import pack, unpack
 from dectool.optim._pipeline._gather import Parts, PendingGather
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Periodic, RoundState
 from dectool.optim._traits import RARE, Traits
+from dectool.optim.strategies._stacks import TensorStack
 from dectool.optim.strategies._tiles import Tiles
 
 _Sparse = tuple[Tensor, Tensor]
-"""Indices in the flattened tensor, and their values."""
+"""Indices in a flattened stack of tensors, and their values; both have a row for each tensor."""
 
 
 class _SparseState(RoundState):
@@ -80,7 +79,7 @@ class SparseLoCo(Periodic[_SparseState]):
             by the number of ranks that sent it.
         delay: Steps τ that the exchange overlaps with training, below H.
         offload: Whether :math:`x^0` and e are kept in host memory when the model is on a GPU. They
-            visit the GPU one tensor at a time, and the results are bitwise the same.
+            visit the GPU one bucket at a time, and the results are bitwise the same.
 
     References:
         A. Sarfi, B. Thérien, J. Lidin & E. Belilovsky, Communication efficient LLM pre-training
@@ -179,8 +178,7 @@ class SparseLoCo(Periodic[_SparseState]):
         if "flight" not in saved:
             return s
         # The saved message has a list of arrays for each parameter; move those to its device.
-        rows = zip(_tensors(r), saved["flight"], strict=True)
-        message = [[part.to(p.device) for part in parts] for (p,), parts in rows]
+        message = [[part.to(r.trained[0].device) for part in parts] for parts in saved["flight"]]
         return s.replace(flight=PendingGather(r.comm, message))
 
     def hand_over(self, r: Replica, s: _SparseState) -> dict[str, Any]:
@@ -204,24 +202,31 @@ class SparseLoCo(Periodic[_SparseState]):
         For each tensor, e ← β e + x⁰ - x, q = Q(e) and e ← e - q. With a delay, the model is also
         overwritten, as if the mean were this rank's q.
         """
-        message = []
-        for p, model, start, error in _tensors(r, r.x, s.start, s.error):
-            start_on_device = start.to(p.device)
-            with on_device_of(p, error) as flat:
-                for x, x0, e in pieces(model, start_on_device, flat):
-                    # The model began at start rounded to its dtype, which is no local progress.
-                    e.mul_(self.decay).add_(x0.to(p.dtype).to(x0.dtype) - x)
-                encoded, q = self._encode(view_like(flat, p))
-                message.append(encoded)
-                if not p.is_meta:
-                    _subtract(view_like(flat, p), *q)
-                    if self.delay:
-                        view_like(model, p).copy_(self._predict(view_like(start_on_device, p), q))
+        messages: dict[int, list[Tensor]] = {}
+        models = r.x.views
+        starts = s.start.views
+        errors = s.error.views
+        for stack in TensorStack.of(r, fused=r.on_device):
+            p = stack.parameter
+            model = stack.read(models)
+            start = stack.read(starts)
+            error = stack.read(errors)
+            for x, x0, e in pieces(model, start, error):
+                # The model began at start rounded to its dtype, which is no local progress.
+                e.mul_(self.decay).add_(x0.to(p.dtype).to(x0.dtype) - x)
+            encoded, q = self._encode(stack.view(error))
+            messages.update(zip(stack.places, map(list, zip(*encoded, strict=True)), strict=True))
+            if not p.is_meta:
+                _subtract(stack.view(error), *q)
+                stack.write(errors, error)
+                if self.delay:
+                    stack.view(model).copy_(self._predict(stack.view(start), q))
+                    stack.write(models, model)
         if self.delay:
             r.changed()
         # Charge a simulated clock with the time of the compression.
         r.comm._clock.spend("compress", r.x.nbytes)
-        return message
+        return [messages[place] for place in sorted(messages)]
 
     def _complete_flight(self, r: Replica, s: _SparseState) -> _SparseState:
         """Take the outer step of the exchange in flight.
@@ -249,30 +254,32 @@ class SparseLoCo(Periodic[_SparseState]):
         # Charge a simulated clock with decoding one model per other rank. Each array in `others`
         # has a row for each of those ranks.
         r.comm._clock.spend("decompress", (len(others[0][0]) if others else 0) * r.x.nbytes)
-        tensors = _tensors(r, r.x, s.start)
-        parts = zip(tensors, gather.value, gather.inserted, others, strict=True)
-        for (p, model, start), sent, inserted, rows in parts:
-            if p.is_meta:
-                continue
-            messages = [*zip(*(part.to(p.device) for part in rows), strict=True)]
+        models = r.x.views
+        starts = s.start.views
+        for stack in () if r.trained[0].is_meta else TensorStack.of(r, fused=r.on_device):
+            p = stack.parameter
             # All ranks sum the messages in rank order, so that x⁰ stays bitwise equal.
-            messages.insert(place, tuple(part.to(p.device) for part in inserted))
-            q = [self._decode(p, *message) for message in messages]
-            with on_device_of(p, start) as flat:
-                x0 = view_like(flat, p)
-                x = view_like(model, p)
-                if keeps_progress:
-                    own_q = q[place]
-                    # After a rejoin or a resume, the model may have continued from another message
-                    # than the one that completes the gather.
-                    if sent is not inserted:
-                        own_q = self._decode(p, *(part.to(p.device) for part in sent))
-                    # Round the prediction as the model did, so that rounding is no progress.
-                    progress = x - self._predict(x0, own_q).to(p.dtype).to(x0.dtype)
-                for indices, values in self._terms_of_mean(q, x0):
-                    _subtract(x0, indices, self.lr * values)
-                if keeps_progress:
-                    x.copy_(progress.add_(x0.to(p.dtype)))
+            pairs = zip(stack.collect(others), stack.collect(gather.inserted), strict=True)
+            q = self._decode(
+                p, *(torch.cat([rows[:place], own[None], rows[place:]]) for rows, own in pairs)
+            )
+            start = stack.read(starts)
+            x0 = stack.view(start)
+            if keeps_progress:
+                own_q = q[0][place], q[1][place]
+                # After a rejoin or a resume, the model may have continued from another message
+                # than the one that completes the gather.
+                if gather.value is not gather.inserted:
+                    own_q = self._decode(p, *stack.collect(gather.value))
+                model = stack.read(models)
+                # Round the prediction as the model did, so that rounding is no progress.
+                progress = stack.view(model) - self._predict(x0, own_q).to(p.dtype).to(x0.dtype)
+            for indices, values in zip(q[0], self.lr * self._terms_of_mean(q, x0), strict=True):
+                _subtract(x0, indices, values)
+            stack.write(starts, start)
+            if keeps_progress:
+                stack.view(model).copy_(progress.add_(x0.to(p.dtype)))
+                stack.write(models, model)
 
     def _predict(self, start: Tensor, own: _Sparse) -> Tensor:
         """Return the result of the outer step if the mean were this rank's message."""
@@ -290,64 +297,64 @@ class SparseLoCo(Periodic[_SparseState]):
         return tiles, min(self.keep, tiles.size), max(1, (tiles.size - 1).bit_length())
 
     def _encode(self, x: Tensor) -> tuple[list[Tensor], _Sparse]:
-        """Compress a tensor; return the message, and Q(x) as flat indices and values.
+        """Compress a stack of tensors; return the message, with a row for each tensor, and Q(x).
 
         The message holds the packed indices within the tiles, and then either the values or, with 2
         bits, the four levels and the packed code of each value.
         """
-        tiles, k, index_bits = self._layout(x)
-        largest = [tiles.topk(rows, k) for rows in tiles.split(x)]
-        indices, values = map(torch.cat, zip(*largest, strict=True))
+        tiles, k, index_bits = self._layout(x[0])
+        largest = [tiles.topk(rows, k) for rows in (tiles.split(x[0]) if len(x) == 1 else [x])]
+        indices, values = (torch.cat(part).view(len(x), -1) for part in zip(*largest, strict=True))
         message = [pack(indices, index_bits), values]
         if self.bits == 2:
             levels, codes = _quantize(values)
             message[1:] = [levels, pack(codes, 2)]
-            values = levels[codes.long()]
-        return message, (tiles.flat_indices(indices, k), values)
+            values = levels.gather(1, codes.long())
+        return message, (tiles.flat_indices(indices, k).view_as(values), values)
 
     def _decode(
         self, like: Tensor, indices: Tensor, values: Tensor, codes: Tensor | None = None
     ) -> _Sparse:
-        """Return the sparse tensor of a message of :meth:`_encode`."""
+        """Return the sparse stack of a message of :meth:`_encode`, or of one for each rank."""
         tiles, k, index_bits = self._layout(like)
         if codes is not None:
-            values = values[unpack(codes, tiles.count * k, 2)]
-        return tiles.flat_indices(unpack(indices, tiles.count * k, index_bits), k), values
+            values = values.gather(-1, unpack(codes, tiles.count * k, 2))
+        flat = tiles.flat_indices(unpack(indices, tiles.count * k, index_bits).contiguous(), k)
+        # The ranks' stacks have been counted as one.
+        return flat.view_as(values) % (values.shape[-2] * like.numel()), values
 
-    def _terms_of_mean(self, q: list[_Sparse], like: Tensor) -> list[_Sparse]:
-        """Return the ranks' sparse tensors, scaled so that their sum is the mean.
+    def _terms_of_mean(self, q: _Sparse, like: Tensor) -> Tensor:
+        """Return the values of the ranks' sparse stacks, scaled so that their sum is the mean.
 
-        With ``senders``, each is clipped to the median norm, and an entry is divided by the number
-        of ranks that sent it.
+        With ``senders``, each tensor is clipped to the median norm, and an entry is divided by the
+        number of ranks that sent it.
         """
+        indices, values = q
+        n = len(values)
         if not self.senders:
-            return [(i, v / len(q)) for i, v in q]
-        norms = torch.stack([torch.linalg.vector_norm(v) for _, v in q])
-        clip = (norms.median() / (norms + 1e-8)).clamp(max=1.0)
+            return values / n
+        norms = torch.linalg.vector_norm(values, dim=2, keepdim=True)
+        median = norms.quantile(0.5, 0, interpolation="lower")
+        clip = (median / (norms + 1e-8)).clamp(max=1.0)
         # The number of senders of each entry, in one byte if possible, since it is dense.
-        count = like.new_zeros(like.numel(), dtype=torch.uint8 if len(q) < 256 else torch.int32)
-        for i, _ in q:
-            count.index_add_(0, i, count.new_ones(len(i)))
-        return [(i, c * v / count[i]) for c, (i, v) in zip(clip, q, strict=True)]
-
-
-def _tensors(r: Replica, *arrays: Buckets) -> list[tuple[Tensor, ...]]:
-    """Return each trained parameter that has elements, with its flat view of each array."""
-    rows = zip(r.trained, *(array.views for array in arrays), strict=True)
-    return [row for row in rows if row[0].numel()]
+        count = like.new_zeros(like.numel(), dtype=torch.uint8 if n < 256 else torch.int32)
+        count.index_add_(0, indices.flatten(), count.new_ones(indices.numel()))
+        terms: Tensor = clip * values / count[indices]
+        return terms
 
 
 def _quantize(values: Tensor) -> tuple[Tensor, Tensor]:
-    """Return four levels, and the index of each value's level.
+    """Return four levels for each row, and the index of each value's level.
 
     The values are put into four bins, 1.5 standard deviations apart, and a level is the mean of its
     bin. If all values are equal, 0 / 0 counts as no deviation.
     """
-    deviation = values - values.mean()
-    sigma = torch.linalg.vector_norm(deviation) / math.sqrt(max(1, len(values) - 1))
+    deviation = values - values.mean(1, keepdim=True)
+    norm = torch.linalg.vector_norm(deviation, dim=1, keepdim=True)
+    sigma = norm / math.sqrt(max(1, values.shape[1] - 1))
     codes = (deviation / (1.5 * sigma)).nan_to_num(0.0).round().add(2).clamp(0, 3).to(torch.uint8)
-    in_bin = codes == torch.arange(4, device=values.device)[:, None]
-    return (in_bin * values).sum(1) / in_bin.sum(1).clamp(min=1), codes
+    in_bin = codes[:, None] == torch.arange(4, device=values.device)[:, None]
+    return (in_bin * values[:, None]).sum(2) / in_bin.sum(2).clamp(min=1), codes
 
 
 def _subtract(x: Tensor, indices: Tensor, values: Tensor) -> None:

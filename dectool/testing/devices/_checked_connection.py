@@ -147,12 +147,12 @@ class CheckedConnection(DeviceConnection):
 
         def store(received: Sequence[Bytes]) -> None:
             rows = np.stack([*received[:me], mine(), *received[me:]])
-            if call.name == "reduce_scatter":
+            if call.name in ("reduce_scatter", "all_to_all"):
                 rows = rows.reshape(len(rows), len(rows), -1)[:, me]
             if call.name == "broadcast":
                 into()[:] = rows[call.root]
             else:
-                into()[:] = rows.ravel() if call.name == "all_gather" else _reduce(rows, call)
+                into()[:] = _reduce(rows, call) if "reduce" in call.name else rows.ravel()
 
         sizes = [(rank, x.nbytes) for rank in others]
         self._call(call.name, call, stream, [(rank, mine) for rank in others], sizes, store)

@@ -6,19 +6,23 @@ DLPack, ``ProcessGroupNCCL``, FSDP2, and CuPy's wrappers of NVRTC and NCCL.
 ===============  ==========================================================
 runtime.cpp      devices, memory, IPC, streams and events, on the host
 races.h          reports accesses to GPU memory that nothing orders
-driver.cpp       runs the kernels that CuPy launches for dectool
+driver.cpp       runs the kernels that dectool launches
 nccl.cpp         collectives, sends and receives, through files
 launches.py      checks that all ranks launch them in one order
 kernels.py       runs CUDA operators with CPU kernels, and reads the counters
+dry_run.py       instead, runs PyTorch's own operators up to their launch
 cupy_runtime.py  redirects CuPy's copy of the CUDA runtime
 ===============  ==========================================================
 """
 
 from __future__ import annotations
 
+import ctypes
 import importlib.util
 import subprocess
 from pathlib import Path
+
+from dectool.backends.devices._nvrtc import compile_kernels
 
 ROOT = Path(__file__).parents[3]
 
@@ -33,8 +37,12 @@ def build(folder: Path) -> dict[str, str]:
     # Under this name, it also answers those who load the driver.
     link = ["-shared", "-fPIC", "-Wl,-soname,libcuda.so.1", "-o", library]
     flags = ["-std=c++17", "-O1", "-ffp-contract=off", "-Wall", "-Wextra", "-Werror"]
+    flags += ["-U_FORTIFY_SOURCE"]  # for cuda_on_cpu.cpp
     messages.mkdir(parents=True)
     subprocess.run(["c++", *flags, *headers, *sources, *link], check=True)
+    # Otherwise all ranks would compile the kernels at once, within the timeout of their first test.
+    ctypes.CDLL(str(Path(wheels, "cu13", "lib", "libnvrtc.so.13")))
+    compile_kernels(13, 90)
     return {
         "LD_PRELOAD": str(library),
         "CUDA_VISIBLE_DEVICES": "0,1,2,3",

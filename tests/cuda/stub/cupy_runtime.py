@@ -18,12 +18,7 @@ from typing import NamedTuple
 
 from cupy_backends.cuda.api import runtime
 
-from dectool.backends.devices._cuda import CudaDevice
-
 _stub, _libc = ctypes.CDLL("libcuda.so.1"), ctypes.CDLL(None, use_errno=True)
-_stub.stub_kernel_access.argtypes = [
-    *(ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_char_p)
-]
 _libc.mprotect.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 
 _SYMBOL_TABLE, _FUNCTION = 2, 2  # SHT_SYMTAB and STT_FUNC of ELF
@@ -94,13 +89,4 @@ def _redirect_runtime() -> None:
                 _overwrite(base + offset, jump)
 
 
-def _launch_and_report(self, kernel, out, inputs, stream, launch=CudaDevice.launch) -> None:
-    """Report a kernel's memory to the race detector; the driver sees only untyped arguments."""
-    launch(self, kernel, out, inputs, stream)
-    for memory, writes in (*((one, False) for one in inputs), (out, True)):
-        what = type(kernel).__name__.encode()
-        _stub.stub_kernel_access(memory.address, memory.nbytes, writes, what)
-
-
 _redirect_runtime()
-CudaDevice.launch = _launch_and_report

@@ -1,4 +1,4 @@
-// The parts of the CUDA driver with which CuPy loads and launches kernels.
+// The parts of the CUDA driver with which dectool and CuPy load and launch kernels.
 //
 // NVRTC really compiles dectool's kernels, but what runs is their source, compiled for the CPU.
 // CuPy's own kernels are skipped and counted.
@@ -44,8 +44,9 @@ CUresult cuModuleGetFunction(CUfunction *function, CUmodule, const char *name) {
     return CUDA_SUCCESS;
 }
 
-CUresult cuLaunchKernel(CUfunction function, unsigned blocks, unsigned, unsigned, unsigned threads,
-                        unsigned, unsigned, unsigned, CUstream stream, void **arguments, void **) {
+CUresult cuLaunchKernel(CUfunction function, unsigned blocks, unsigned calls, unsigned,
+                        unsigned threads, unsigned, unsigned, unsigned, CUstream stream,
+                        void **arguments, void **) {
     std::lock_guard<std::mutex> guard(lock);
     const char *name = (const char *)function;
     if (find_gpu(stream) != find_gpu(nullptr)) return CUDA_ERROR_INVALID_HANDLE;
@@ -53,9 +54,10 @@ CUresult cuLaunchKernel(CUfunction function, unsigned blocks, unsigned, unsigned
     for (const auto &kernel : kernels) {
         if (strcmp(kernel.name, name)) continue;
         increment("launches");
+        if (stub_is_dry) return CUDA_SUCCESS;
         timespec start, end;
         clock_gettime(CLOCK_THREAD_CPUTIME_ID, &start);
-        launch(kernel.run, arguments, blocks, threads);
+        launch(kernel.run, arguments, blocks, calls, threads);
         clock_gettime(CLOCK_THREAD_CPUTIME_ID, &end);
         stub_add("kernel ns", (end.tv_sec - start.tv_sec) * 1000000000L + end.tv_nsec - start.tv_nsec);
         return CUDA_SUCCESS;
@@ -63,6 +65,10 @@ CUresult cuLaunchKernel(CUfunction function, unsigned blocks, unsigned, unsigned
     fprintf(stderr, "CUDA stub: skipped the kernel %s\n", name);
     increment("skipped kernels");
     return CUDA_SUCCESS;
+}
+
+CUresult cuMemsetD8Async(CUdeviceptr to, unsigned char value, size_t size, CUstream stream) {
+    return (CUresult)cudaMemsetAsync((void *)to, value, size, stream);
 }
 
 CUresult cuCtxGetDevice(CUdevice *device) { return (CUresult)cudaGetDevice(device); }

@@ -12,6 +12,9 @@ from typing import NamedTuple
 
 import torch
 
+from dectool.backends.devices._device import KernelSequence
+from dectool.backends.devices._module import KernelModule
+
 _stub = ctypes.CDLL("libcuda.so.1")
 _stub.stub_count.restype = ctypes.c_long
 _stub.stub_add.argtypes = [ctypes.c_char_p, ctypes.c_long]
@@ -19,6 +22,7 @@ _stub.stub_wait.argtypes = [ctypes.c_void_p]
 _stub.stub_access.argtypes = [
     *(ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_char_p)
 ]
+_stub.stub_kernel_access.argtypes = _stub.stub_access.argtypes[1:]
 _CPU = torch.device("cpu")
 
 _NATIVE = {
@@ -177,6 +181,25 @@ def _replace_kernels(library: torch.library.Library) -> None:
                 library.impl(op, kernel, "CUDA")
 
 
+@_timed
+def _report_accesses(kernel, operands) -> None:
+    """Report a kernel's memory to the race detector; the driver sees only untyped arguments."""
+    calls = [operands]
+    if isinstance(kernel, KernelSequence):
+        calls = [[operands[k].part(*span) for *span, k in call.regions] for call in kernel]
+    what = type(kernel).__name__.encode()
+    for out, *inputs in calls:
+        for memory in inputs:
+            _stub.stub_kernel_access(memory.address, memory.nbytes, False, what)
+        _stub.stub_kernel_access(out.address, out.nbytes, True, what)
+
+
+def _launch_and_report(self, kernel, out, inputs, stream, launch=KernelModule.launch) -> None:
+    launch(self, kernel, out, inputs, stream)
+    _report_accesses(kernel, (out, *inputs))
+
+
+KernelModule.launch = _launch_and_report
 _library = torch.library.Library("aten", "IMPL")
 with warnings.catch_warnings(action="ignore"):  # about overriding kernels
     _replace_kernels(_library)

@@ -122,6 +122,7 @@ ncclResult_t launch(const std::string &entries, std::function<void()> work) {
 ncclResult_t flush() {
     if (group_depth || queued_entries.empty()) return ncclSuccess;
     auto queues = {std::exchange(sends, {}), std::exchange(receives, {})};
+    if (stub_is_dry) return queued_entries.clear(), ncclSuccess;
     return launch(std::exchange(queued_entries, ""), [&] {
         for (auto &queue : queues)
             for (auto &work : queue) work();
@@ -280,6 +281,18 @@ ncclResult_t ncclRecv(void *out, size_t count, ncclDataType_t type, int peer, nc
     queued_entries += comm->describe("ncclRecv", bytes, peer, comm->rank);
     return enqueue("ncclRecv", stream, nullptr, 0, out, bytes,
                    [=] { comm->receive(peer, out, bytes, POINT_TO_POINT); });
+}
+
+// Weak, so that a profiler that is linked with the stub can define its own.
+[[gnu::weak]]
+ncclResult_t ncclAlltoAll(const void *x, void *out, size_t count, ncclDataType_t type,
+                          ncclComm_t comm, cudaStream_t stream) {
+    size_t row = count * size_of(type), bytes = row * comm->size;
+    queued_entries += comm->describe("ncclAlltoAll", bytes);
+    return enqueue("ncclAlltoAll", stream, x, bytes, out, bytes, [=] {
+        for (int k = 0; k < comm->size; k++) comm->send(k, (const char *)x + k * row, row);
+        for (int k = 0; k < comm->size; k++) comm->receive(k, (char *)out + k * row, row);
+    });
 }
 
 ncclResult_t ncclAllReduce(const void *x, void *out, size_t count, ncclDataType_t type,

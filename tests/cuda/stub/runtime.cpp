@@ -170,6 +170,8 @@ void stub_wait(Stream stream) {
 
 // -- for tests -------------------------------------------------------------------------------------
 
+bool stub_is_dry = false;
+
 // From now on, queries of events fail with this error, as after an illegal address; 0 undoes it.
 void stub_fail(cudaError_t error) {
     LOCK;
@@ -244,6 +246,12 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp *properties, int device) {
     properties->warpSize = 32;
     properties->maxThreadsPerBlock = 1024;
     properties->maxThreadsPerMultiProcessor = 2048;
+    properties->maxBlocksPerMultiProcessor = 32;
+    properties->regsPerMultiprocessor = 64 << 10;
+    properties->sharedMemPerBlock = 48 << 10;
+    std::fill_n(properties->maxThreadsDim, 3, 1024);
+    std::fill_n(properties->maxGridSize, 3, 65535);
+    properties->maxGridSize[0] = INT32_MAX;
     properties->totalGlobalMem = MEMORY;
     // As on real clusters, all nodes have the same PCI addresses.
     properties->pciBusID = properties->uuid.bytes[0] = 16 + process.visible.at(device);
@@ -318,7 +326,8 @@ cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, cudaMemcpyK
     if (find_device(to) >= 0) note_access(stream, to, size, true, "cudaMemcpyAsync");
     stub_add("launches", 1);
     if ((find_device(from) >= 0) != (find_device(to) >= 0)) stub_add("host bytes", size);
-    memmove(to, from, size);
+    if (!stub_is_dry) memmove(to, from, size);
+    else if (find_device(to) < 0) memset(to, 0, size);
     return cudaSuccess;
 }
 
@@ -330,7 +339,7 @@ cudaError_t cudaMemcpy(void *to, const void *from, size_t size, cudaMemcpyKind k
 cudaError_t cudaMemsetAsync(void *to, int value, size_t size, cudaStream_t stream) {
     note_access(stream, to, size, true, "cudaMemsetAsync");
     stub_add("launches", 1);
-    memset(to, value, size);
+    if (!stub_is_dry) memset(to, value, size);
     return cudaSuccess;
 }
 
@@ -431,7 +440,7 @@ cudaError_t cudaEventQuery(cudaEvent_t handle) {
     LOCK;
     if (process.sticky_error) return process.sticky_error;
     // A watchdog thread polls at times that vary, so what it learns must not order anything.
-    if (!has_submitted) return cudaSuccess;
+    if (!has_submitted || stub_is_dry) return cudaSuccess;
     Event &event = *(Event *)handle;
     Clock &host = process.detector.host;
     auto is_known = [&](auto &entry) { return entry.second <= host[entry.first]; };
@@ -459,5 +468,5 @@ unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, void *) {
 }  // extern "C"
 
 void note_access(cudaStream_t stream, const void *at, size_t size, bool writes, const char *what) {
-    stub_access(identify(stream), at, size, writes, what);
+    if (!stub_is_dry) stub_access(identify(stream), at, size, writes, what);
 }

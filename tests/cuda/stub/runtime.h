@@ -32,3 +32,6 @@ void increment(const char *counter);
 
 // Adds to such a counter.
 extern "C" void stub_add(const char *counter, long amount);
+
+// While this is set, kernels, copies and NCCL's transfers are only counted; see dry_run.py.
+extern "C" bool stub_is_dry;

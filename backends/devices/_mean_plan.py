@@ -1,0 +1,187 @@
+r"""The kernels of a compressed mean, whose number does not depend on the ranks.
+
+A vector z is cut into one block for each of n ranks. With ē and the errors only for error feedback:
+
+1. *compress:* c = C(z) for all blocks, and z ← z - c. An all-to-all sends block k to rank k.
+2. *reduce:* y = ē + Σ c / n, and C(y). An all-gather sends that to all ranks.
+3. *decompress:* the result is C(y) of all blocks, and ē = y - C(y).
+
+The bits are those of the communicator's loops over blocks on the host.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import pairwise
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar, final
+
+import numpy as np
+
+from dectool.backends.devices._device import (
+    Bytes,
+    Decode,
+    Encode,
+    KernelCall,
+    KernelSequence,
+    MemoryRegion,
+    RowSum,
+)
+from dectool.backends.devices._generators import STATE_BYTES, pack_states, reserve_floats
+from dectool.backends.devices._launches import room_to_encode
+from dectool.backends.devices._packed_launches import pack_sequence
+from dectool.communicator.arrays._layout import itemsize
+from dectool.kernels._casts import is_half
+
+if TYPE_CHECKING:
+    from dectool.communicator.arrays._devices import MeanSpec
+
+_T = TypeVar("_T")
+
+
+class MeanOperands(NamedTuple, Generic[_T]):
+    """The memory of a mean. Any other array can stand for one that its plan does not use.
+
+    Attributes:
+        z: The values; with error feedback, replaced by their compression error.
+        out: Receives the result; without error feedback, it may be ``z``.
+        sent: A slot for each rank: the input of the all-to-all, and then the all-gather's memory.
+        received: Likewise, the output of the all-to-all.
+        y: With error feedback, this rank's block, which ends as the next ē.
+        mean_error: The previous ē.
+        states: The result of :meth:`MeanPlan.pack_generators`.
+        workspace: Temporary memory.
+    """
+
+    z: _T
+    out: _T
+    sent: _T
+    received: _T
+    y: _T
+    mean_error: _T
+    states: _T
+    workspace: _T
+
+
+_AT = MeanOperands(*(MemoryRegion(0, 0, k) for k in range(len(MeanOperands._fields))))
+
+
+@final
+class MeanPlan:
+    """The three phases of a mean; each is launched on its :class:`MeanOperands` and its table.
+
+    Attributes:
+        phases: Compress, reduce and decompress.
+        tables: The table of each phase.
+        width: Elements of this rank's block.
+        payload_bytes: Size of each compressed block.
+        slot_bytes: Size of a rank's slot in ``sent`` and ``received``.
+        workspace_bytes: Size of the workspace.
+    """
+
+    def __init__(self, spec: MeanSpec) -> None:
+        self._spec = spec
+        self._itemsize = itemsize(spec.dtype)
+        self._widths = widths = [stop - start for start, stop in pairwise(spec.cuts)]
+        self.width = widths[spec.rank]
+        self.payload_bytes = [spec.compressor.wire_bytes(width, spec.dtype) for width in widths]
+        self.slot_bytes = _align(max(self.payload_bytes))
+        # The workspace has room for the kernels of each block, and then for n blocks of values.
+        self._room = _align(room_to_encode(spec.compressor, max(widths), spec.dtype))
+        self._values = _AT.workspace.part(len(widths) * self._room, 0)
+        self.workspace_bytes = len(widths) * (self._room + self.width * self._itemsize)
+        phases = self._compress(), self._reduce(), self._decompress()
+        self.phases = [KernelSequence(batches) for batches in phases]
+        self.tables = [pack_sequence(phase).table for phase in self.phases]
+
+    def pack_generators(self, generators: Sequence[np.random.Generator]) -> Bytes:
+        """Return the states for the n blocks and for y, whose generators may be the same."""
+        counts = [*self._widths, self.width]
+        return pack_states([reserve_floats(*pair) for pair in zip(generators, counts, strict=True)])
+
+    def _compress(self) -> list[list[KernelCall]]:
+        spec = self._spec
+        if not spec.error_feedback:
+            return [self._encode_blocks(_AT.z)]
+        z = self._slice(_AT.z, 0, spec.size)
+        padded = self._slice(self._values, 0, spec.cuts[-1])
+        return [
+            self._copy(padded, z),
+            self._encode_blocks(padded),
+            self._decode(self._split(padded), _AT.sent),
+            self._subtract(z, padded.part(0, z.nbytes)),
+        ]
+
+    def _reduce(self) -> list[list[KernelCall]]:
+        spec = self._spec
+        n = len(self._widths)
+        if not self.width:
+            return []
+        y = (
+            self._slice(_AT.y, 0, self.width)
+            if spec.error_feedback
+            else self._split(_AT.out)[spec.rank]
+        )
+        terms = self._values.part(0, n * y.nbytes)
+        error = [_AT.mean_error.part(0, y.nbytes)] if spec.error_feedback else []
+        return [
+            self._decode((terms.part(k * y.nbytes, y.nbytes) for k in range(n)), _AT.received),
+            [KernelCall(RowSum(spec.dtype, n, 0.0, spec.divisor), (y, terms, *error))],
+            [self._encode(y, spec.rank, generator=n)],
+        ]
+
+    def _decompress(self) -> list[list[KernelCall]]:
+        spec = self._spec
+        if not spec.error_feedback:
+            return [self._decode(self._split(_AT.out), _AT.sent)]
+        # Padding carries no error.
+        start, stop = (min(cut, spec.size) for cut in spec.cuts[spec.rank : spec.rank + 2])
+        return [
+            self._decode(self._split(self._values), _AT.sent),
+            self._subtract(
+                self._slice(_AT.y, 0, self.width), self._slice(self._values, start, stop)
+            ),
+            self._copy(self._slice(_AT.out, 0, spec.size), self._slice(self._values, 0, spec.size)),
+        ]
+
+    def _slice(self, x: MemoryRegion, start: int, stop: int) -> MemoryRegion:
+        return x.part(start * self._itemsize, (stop - start) * self._itemsize)
+
+    def _split(self, x: MemoryRegion) -> list[MemoryRegion]:
+        return [self._slice(x, *span) for span in pairwise(self._spec.cuts)]
+
+    def _copy(self, out: MemoryRegion, x: MemoryRegion) -> list[KernelCall]:
+        """Return the call that copies ``x``, and zeroes the rest of ``out``."""
+        return [KernelCall(RowSum(self._spec.dtype), (out, x))]
+
+    def _subtract(self, x: MemoryRegion, other: MemoryRegion) -> list[KernelCall]:
+        """Return the call that subtracts in place, and zeroes the rest of ``x``."""
+        kernel = RowSum(self._spec.dtype, weight=-1.0)
+        return [KernelCall(kernel, (x, x.part(0, other.nbytes), other))]
+
+    def _encode_blocks(self, x: MemoryRegion) -> list[KernelCall]:
+        return [self._encode(block, k, k) for k, block in enumerate(self._split(x)) if block.nbytes]
+
+    def _encode(self, x: MemoryRegion, k: int, generator: int) -> KernelCall:
+        """Return the call that compresses a block into slot k of ``sent``."""
+        C = self._spec.compressor
+        payload = _AT.sent.part(k * self.slot_bytes, self.payload_bytes[k])
+        room = _AT.workspace.part(k * self._room, self._room)
+        state = [_AT.states.part(generator * STATE_BYTES, STATE_BYTES)] if C.uses_rng else []
+        return KernelCall(Encode(C, self._widths[k], self._spec.dtype), (payload, x, room, *state))
+
+    def _decode(self, blocks: Iterable[MemoryRegion], slots: MemoryRegion) -> list[KernelCall]:
+        """Return the calls that decompress each slot into its block."""
+        C = self._spec.compressor
+        dtype = self._spec.dtype
+        calls = []
+        for k, block in enumerate(blocks):
+            if width := block.nbytes // self._itemsize:
+                payload = slots.part(k * self.slot_bytes, C.wire_bytes(width, dtype))
+                wide = [_AT.workspace.part(k * self._room, 4 * width)] if is_half(dtype) else []
+                calls.append(KernelCall(Decode(C, width, dtype), (block, payload, *wide)))
+        return calls
+
+
+def _align(nbytes: int) -> int:
+    """Round up to the alignment that vectorized kernels and NCCL's fast copies need."""
+    return -(-nbytes // 16) * 16

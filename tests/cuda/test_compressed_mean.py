@@ -1,0 +1,112 @@
+"""The fused compressed mean has the bits of the simulator's, in a fixed number of launches."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+
+import dectool
+from dectool import compression, optim
+from dectool.communicator import _stages
+from tests.cuda.checks import checked, natively
+from tests.integrations.hook_checks import CHECKS, run_check
+from tests.optim.test_momentum_overlap import EDITS, STRATEGIES, train
+
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
+
+NAMES = ["bf16", "minmax8", "minmax8:100", "sign", "qsgd:4", "topk:0.1"]
+
+
+def means(comm, where, sizes):
+    """Return the bytes of sums in each dtype, and of two means with error feedback."""
+    results = {}
+    for C in map(compression.get, NAMES):
+        for size in sizes:
+            x = torch.from_numpy(comm.rng("x").standard_normal(size))
+            tensors = [
+                comm.allreduce(x.to(where, getattr(torch, dtype)), "sum", "flat", compressor=C)
+                for dtype in C.device_dtypes
+            ]
+            error = 0.0
+            mean_error = None
+            for blocking in (True, False):
+                z = x.float().to(where) + error
+                mean, error, mean_error = _stages.mean_with_feedback(
+                    comm, z, mean_error, C, 7, hierarchical=False, blocking=blocking
+                ).wait()
+            tensors += [mean, error, mean_error]
+            results[repr(C), size] = [t.cpu().double().numpy().tobytes() for t in tensors]
+    return results
+
+
+@pytest.mark.parametrize(
+    ("wrappers", "sizes"),
+    [
+        # Some blocks are empty, or all padding.
+        pytest.param([natively], (2, 301), id="nccl"),
+        pytest.param([], (4,), id="messages"),
+        # The blocks are on either side of the sizes at which kernels change their grids.
+        pytest.param(
+            [natively],
+            [3 * k + 1 for k in (1024, 4096, 16384, 65536)],
+            id="large",
+            marks=pytest.mark.nightly,
+        ),
+    ],
+)
+def test_results_are_those_of_the_simulator(gpus, wrappers, sizes):
+    real = gpus.run(checked, args=(*wrappers, means, sizes), n=3, timeout=300).values
+    for rank, expected in zip(
+        real, dectool.run(means, n=3, args=("cpu", sizes)).values, strict=True
+    ):
+        assert [case for case in expected if rank[case] != expected[case]] == []
+
+
+@pytest.mark.parametrize("kind", STRATEGIES)
+def test_momentum_overlaps_unless_a_gradient_is_edited(gpus, kind):
+    def program(comm, where):
+        with torch.cuda.device(where):  # the step of AdamW opens the current GPU
+            runs = [train(comm, where, kind, EDITS[edit]) for edit in ("none", "once through data")]
+            return runs, natively(comm, where, train, kind, EDITS["none"])
+
+    (plain, edited), native = gpus.run(checked, args=[program], n=3, timeout=60).values[0]
+    for run, edit in ((plain, "none"), (edited, "once through data")):
+        expected = dectool.run(train, n=3, args=("cpu", kind, EDITS[edit], False)).values[0]
+        assert run.weights.tobytes() == expected.weights.tobytes()
+    assert np.allclose(native.weights, plain.weights, atol=1e-5)
+    assert plain.overlapped == native.overlapped == [3, 4, 5, 6]
+    assert edited.overlapped == [3, 4, 6]
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        optim.SparseLoCo(1, 4, 16),
+        optim.SparseLoCo(2, 4, 16, senders=True, delay=1, offload=True),
+        optim.PowerSGD(2),
+    ],
+    ids=["SparseLoCo", "delayed", "PowerSGD"],
+)
+def test_stacks_of_tensors_give_the_results_of_single_ones(gpus, strategy):
+    def program(comm, where):
+        ones = [torch.ones(8, 3, 2, 2).to(memory_format=torch.channels_last), torch.ones(6)] * 3
+        model = torch.nn.ParameterList(x.to(where, copy=True) for x in [*ones, torch.ones(64, 64)])
+        sgd = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
+        optimizer = optim.DistributedOptimizer(sgd, comm, strategy, model, check=False)
+        for k in range(4):
+            for p in model:
+                g = torch.from_numpy(comm.rng("g").standard_normal(p.shape, np.float32))
+                p.grad = torch.empty_like(p).copy_(g)
+            if k == 0 and isinstance(strategy, optim.PowerSGD):
+                model[0].grad.zero_()  # whose Q must be drawn again
+            optimizer.step()
+        return torch.cat([p.detach().cpu().flatten() for p in model]).numpy()
+
+    real = gpus.run(checked, args=[program], n=3, timeout=60).values
+    assert np.array_equal(real, dectool.run(program, n=3, args=["cpu"]).values)
+
+
+@pytest.mark.parametrize("check", CHECKS)
+def test_the_ddp_hook(gpus, check, tmp_path):
+    gpus.run(checked, args=(run_check, check, str(tmp_path)), n=4, timeout=120)

@@ -1,0 +1,73 @@
+"""The launches and waits of a step of ResNet-50, and what a simulated GPU charges for them."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+import dectool
+from benchmarks.host_time import WAYS, Model, measure, start_ranks
+from dectool import optim
+from dectool.optim._engine._launch_counts import COUNTERS
+
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
+
+
+LAUNCHES = {
+    "hook, minmax8": 253,
+    "AllReduce": 72,
+    "AllReduce, cast:bfloat16": 291,
+    "AllReduce, minmax8": 435,
+    "AllReduce, sign": 389,
+    "AllReduce, qsgd:4": 458,
+    "AllReduce, topk:0.01": 826,
+    "QAdam": 242,
+    "OneBitAdam": 348,
+    "PowerSGD": 941,
+    "LocalSGD, a round": 17,
+    "DiLoCo, minmax8, a round": 279,
+}
+
+ALWAYS = ("hook, minmax8", "AllReduce, minmax8", "OneBitAdam", "PowerSGD")
+
+
+@pytest.fixture(scope="module")
+def ranks(stub_env):
+    with start_ranks(4, stub_env) as cluster:
+        yield cluster
+
+
+def count_as_planned(comm, strategy):
+    model = Model("meta")
+    adamw = torch.optim.AdamW(model.parameters())
+    optimizer = optim.DistributedOptimizer(adamw, comm, strategy, model, sync="backward")
+    return optimizer._stepper.count_launches()
+
+
+def check_plan(strategy, n, costs):
+    """PyTorch splits an operator on many tensors into several launches, which plans do not know."""
+    planned = dectool.run(count_as_planned, n=n, args=[strategy]).values[0]
+    tolerance = (
+        0.06 if isinstance(strategy, (optim.QAdam, optim.OneBitAdam, optim.SparseLoCo)) else 0.005
+    )
+    assert planned.total == pytest.approx(costs.launches, rel=tolerance)
+    assert planned.waits == costs.waits
+
+
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=[] if name in ALWAYS else pytest.mark.nightly) for name in LAUNCHES],
+)
+def test_launches_depend_on_neither_ranks_nor_transport(ranks, name):
+    for n, transport in ((2, "CuPy"), (4, "PyTorch")):
+        costs = measure(ranks, WAYS[name], n, transport, rounds=1)
+        assert (costs.launches, costs.waits) == (LAUNCHES[name], 0)
+    if type(WAYS[name]) in COUNTERS:
+        check_plan(WAYS[name], n, costs)
+
+
+@pytest.mark.nightly
+def test_a_round_of_sparse_loco(ranks):
+    costs = measure(ranks, optim.SparseLoCo(1), 2, "CuPy", rounds=1)
+    assert (costs.launches, costs.waits) == (4138, 0)
+    check_plan(optim.SparseLoCo(1), 2, costs)

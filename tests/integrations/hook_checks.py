@@ -1,0 +1,128 @@
+"""Checks of the DDP hook, which run on every rank of a process group, on CPUs or on GPUs."""
+
+from __future__ import annotations
+
+import io
+import os
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from dectool import optim
+from dectool.errors import ArgumentError
+from dectool.integrations.ddp import compression_hook
+
+SIZES = (301, 70, 5, 200)
+
+
+class Linear(torch.nn.Module):
+    """A model whose gradient is its input."""
+
+    def __init__(self, sizes, where):
+        super().__init__()
+        self.weights = torch.nn.ParameterList(torch.zeros(size, device=where) for size in sizes)
+
+    def forward(self, g):
+        return (torch.cat([*self.weights]) * g).sum()
+
+
+def wrap(where, state, *arguments, sizes=SIZES, **options):
+    model = DistributedDataParallel(Linear(sizes, where), bucket_cap_mb=0.0005)
+    model.register_comm_hook(state, compression_hook(*arguments, **options))
+    return model
+
+
+def draw(rank, k, size=576):
+    return torch.from_numpy(np.random.default_rng([rank, k]).standard_normal(size, np.float32))
+
+
+def average(model, g):
+    model.zero_grad()
+    model(g.to(model.module.weights[0].device)).backward()
+    return torch.cat([p.grad for p in model.parameters()]).cpu()
+
+
+def equals_the_strategy(comm, where):
+    for name, feedback in [("minmax8", True), ("sign", False), ("topk:0.1", True), ("bf16", True)]:
+        hooked = wrap(where, None, name, error_feedback=feedback, sizes=[301])
+        strategy = optim.AllReduce("flat", name, error_feedback=feedback)
+        own = optim.DistributedDataParallel(Linear([301], "cpu"), strategy, comm)
+        sgd = torch.optim.SGD(own.parameters(), 0.1)
+        for k in range(3):
+            g = draw(comm.rank, k, 301)
+            assert torch.equal(average(hooked, g), average(own, g)), (name, k)
+            sgd.step()
+
+
+def loses_nothing(comm, where):
+    """What top-k holds back arrives later, although DDP cuts new buckets after the first step."""
+    for ranks_per_node in (1, 2):
+        with mock.patch.dict(os.environ, GROUP_RANK=str(comm.rank // ranks_per_node)):
+            model = wrap(where, state := {}, "topk:0.5")
+            means = [average(model, draw(comm.rank, 0) * (k == 0)) for k in range(6)]
+        exact = sum(draw(rank, 0) for rank in range(comm.size)) / comm.size
+        assert (means[0] - exact).abs().max() > 0.1
+        assert torch.allclose(sum(means), exact, atol=1e-6)
+        assert len(state["errors"]) > 1
+        assert state["owner"][2] == comm.size // ranks_per_node
+
+
+def resumes(comm, where):
+    model = wrap(where, state := {}, "qsgd:64")
+    for k in range(3):
+        average(model, draw(comm.rank, k))
+    torch.save(state, file := io.BytesIO())
+
+    def load():
+        return torch.load(io.BytesIO(file.getvalue()), "cpu", weights_only=True)
+
+    resumed = wrap(where, load(), "qsgd:64")
+    for k in range(3, 5):
+        g = draw(comm.rank, k)
+        assert torch.equal(average(resumed, g), average(model, g))
+    with pytest.raises(ArgumentError, match="load the state on all ranks"):
+        average(wrap(where, {} if comm.rank else load(), "qsgd:64"), g)
+    with pytest.raises(ArgumentError, match=r"shape \[576\] is not in the hook's state"):
+        average(wrap(where, load(), "qsgd:64", sizes=[576]), g)
+    with pytest.warns(RuntimeWarning, match="state of rank 7 of 8"):
+        average(wrap(where, load() | {"owner": [7, 8, 8]}, "qsgd:64"), g)
+
+
+def follows_a_scaler(comm, where):
+    """An overflow in one bucket of one rank skips the step everywhere, and leaves no trace."""
+    scaler = torch.amp.GradScaler(torch.device(where).type, growth_interval=2)
+    scaled = wrap(where, None, "sign", scaler=scaler)
+    plain = wrap(where, None, "sign")
+    sgd = torch.optim.SGD(scaled.parameters(), 1.0)
+    expected = 0.0
+    for k in range(5):
+        g = draw(comm.rank, k)
+        if k != 3:
+            expected -= average(plain, g)
+        elif comm.rank == 1:
+            g[0] = torch.inf
+        sgd.zero_grad()
+        scaler.scale(scaled(g.to(where))).backward()
+        scaler.step(sgd)
+        scaler.update()
+    assert torch.equal(torch.cat([*scaled.parameters()]).cpu(), expected)
+
+
+CHECKS = [equals_the_strategy, loses_nothing, resumes, follows_a_scaler]
+
+
+def run_check(comm, where, check, folder):
+    backend = "gloo" if where == "cpu" else "nccl"
+    with mock.patch.dict(os.environ, GLOO_SOCKET_IFNAME="lo"):
+        dist.init_process_group(
+            backend, f"file://{folder}/store", world_size=comm.size, rank=comm.rank
+        )
+        try:
+            with torch.cuda.device(-1 if where == "cpu" else where):
+                check(comm, where)
+        finally:
+            dist.destroy_process_group()
